@@ -220,8 +220,8 @@ pub(crate) struct Extend {
 pub(crate) enum Extended {
     /// The vote stands.
     Stands { seq: u64 },
-    /// Another has the vote; the holder is first in line for it.
-    InLine,
+    /// Another request has the vote for `taken_for`, or without an end. The holder is first in line for it.
+    InLine { taken_for: Option<Duration> },
     /// The vote is not here.
     Gone,
 }
@@ -231,7 +231,7 @@ impl Extended {
     pub(crate) fn counter(self) -> u64 {
         match self {
             Self::Stands { seq } => seq,
-            Self::InLine | Self::Gone => 0,
+            Self::InLine { .. } | Self::Gone => 0,
         }
     }
 

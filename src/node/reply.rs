@@ -46,10 +46,11 @@ pub(super) fn enqueued(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
 
 /// The answers of `extend.lua`.
 pub(super) fn extended(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
-    let one = |answer: &Value| match number(answer)? {
-        0 => Some(Extended::Gone),
-        1 => Some(Extended::InLine),
-        seq => (seq >= LEAST_COUNTER).then_some(Extended::Stands { seq }),
+    let one = |answer: &Value| match (number(answer), array(answer)) {
+        (Some(0), _) => Some(Extended::Gone),
+        (Some(seq @ LEAST_COUNTER..), _) => Some(Extended::Stands { seq }),
+        (_, Some([left])) => Some(Extended::InLine { taken_for: ttl(left)? }),
+        _ => None,
     };
     all(answers, |answer| one(answer).map(Reply::Extended))
 }
@@ -251,8 +252,9 @@ mod tests {
             assert_eq!(enqueued(0, &[answer]), Some(vec![Reply::Enqueued(expected)]));
         }
         let seq = 1 << 50;
-        let answers = [seq, 1, 0].map(Value::Int);
-        let expected = [Extended::Stands { seq: seq as u64 }, Extended::InLine, Extended::Gone];
+        let answers = [Value::Int(seq), ints(&[3]), Value::Int(0)];
+        let in_line = Extended::InLine { taken_for: Some(millis(3)) };
+        let expected = [Extended::Stands { seq: seq as u64 }, in_line, Extended::Gone];
         let expected = expected.into_iter().map(Reply::Extended).collect();
         assert_eq!(extended(0, &answers), Some(expected));
         let answers = [2, 1, 0].map(Value::Int);
@@ -294,9 +296,9 @@ mod tests {
             assert_eq!(enqueued(0, std::slice::from_ref(&answer)), None, "{answer:?}");
         }
         for answer in [
-            ints(&[1]),
+            Value::Int(1),
             ints(&[1, -1]),
-            ints(&[1 << 50]),
+            ints(&[-3]),
             Value::Int(2),
             Value::Int(LEAST_COUNTER as i64 - 1),
             Value::Int(-1),

@@ -116,11 +116,13 @@ impl Request {
         // When the holder's lease ends, nobody may be there to pass the vote on (L2), and the waiters ahead may be as
         // dead as the holder (F3).
         let expiry = node.place().and_then(|place| place.holder_until);
-        expiry.map_or(due, |until| {
-            let shortest = self.config.head_poll().min(SHORTEST_EXPIRY);
-            let after = until.plus(Duration::from_millis(1));
-            due.min(after.max(node.ended.plus(shortest)))
-        })
+        expiry.map_or(due, |until| due.min(self.after_expiry(node, until)))
+    }
+
+    /// When to ask a node whose vote another request has `until` then. An expiry runs no script, so it sends no push.
+    fn after_expiry(&self, node: &NodeState, until: Time) -> Time {
+        let shortest = self.config.head_poll().min(SHORTEST_EXPIRY);
+        until.plus(Duration::from_millis(1)).max(node.ended.plus(shortest))
     }
 
     /// From when on the time to the next poll of a waiter counts. Outside of the line that is when the last node has
@@ -180,10 +182,11 @@ impl Request {
         }
         match node.has {
             // The holder hears of the vote by a push, which may be lost.
-            Belief::Gone { in_line: true, .. } => {
-                Some(node.ended.plus(self.config.head_poll().min(interval)))
+            Belief::Gone { in_line_until: Some(until), .. } => {
+                let poll = node.ended.plus(self.config.head_poll().min(interval));
+                Some(poll.min(self.after_expiry(node, until)))
             }
-            Belief::Gone { in_line: false, .. } if !self.repairable(index, now) => Some(retry),
+            Belief::Gone { .. } if !self.repairable(index, now) => Some(retry),
             // The push of a vote may be on its way, and one that a release passed on lasts for a waiter ttl.
             Belief::Waiting(_) => Some(lease.since.plus(MADE_WHOLE)),
             Belief::Vote(vote) if !vote.doubtful => {

@@ -265,7 +265,11 @@ impl NodeState {
                     ..vote
                 })
             }
-            gone => Belief::Gone { in_line: gone == Extended::InLine, counts_until },
+            Extended::InLine { taken_for } => {
+                let in_line_until = Some(now.plus(taken_for.unwrap_or(Duration::MAX)));
+                Belief::Gone { in_line_until, counts_until }
+            }
+            Extended::Gone => Belief::Gone { in_line_until: None, counts_until },
         };
         self.checked_serial = self.ended_serial;
         if !ttl.is_zero() {

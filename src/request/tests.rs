@@ -362,7 +362,8 @@ fn s3_a_holder_is_told_at_its_next_renewal_that_all_nodes_have_started_anew() {
             let Command::Extend(extend) = &asked.command else {
                 continue;
             };
-            let value = if extend.repair { Extended::InLine } else { Extended::Gone };
+            let value =
+                if extend.repair { Extended::InLine { taken_for: None } } else { Extended::Gone };
             let answer = if node == 2 {
                 Err(NodeError::Down("away".to_owned()))
             } else {

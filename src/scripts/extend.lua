@@ -6,7 +6,7 @@
 -- whether the vote stands. The repair of a shared lease joins other readers, even past a waiting writer.
 --
 -- group:  id, ttl ms, fencing token, 1 for a repair
--- answer: the counter if the lease stands; 1 in line for a repair; 0 the vote is not here
+-- answer: the counter if the lease stands; {ms left of the lock key} in line for a repair; 0 the vote is not here
 -- Upholds S2, S4, L5.
 
 local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
@@ -17,7 +17,7 @@ local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
     return 0
   end
   -- A reader whose vote was taken away must wait until that has run out, as a writer must.
-  if shared_end(waiters, holder, 'taken away:' .. id) then return 1 end
+  if shared_end(waiters, holder, 'taken away:' .. id) then return { redis.call('PTTL', lock) } end
   -- The first write needs no memory, so that a lease is also repaired when that is full (L6).
   redis.call('ZREM', waiters, is_open(holder, id) and id or '')
   if not is_open(holder, id) then
@@ -29,7 +29,7 @@ local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
       budget = budget - 1
       tell(other, 0, 0)
     end
-    return 1
+    return { redis.call('PTTL', lock) }
   end
   redis.call('ZREM', queue, id)
   -- Readers that join this one take the counter as their token. It may be a later writer's if this repair is late (S7).

@@ -243,7 +243,11 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                 .into_iter()
                 .map(|answer| match answer {
                     Extended::Stands { seq } => format!("stands {};", subject.rank(seq)),
-                    other => format!("{other:?};"),
+                    Extended::InLine { taken_for } => format!(
+                        "in line {:?};",
+                        taken_for.map(|left| about(left.as_millis() as u64))
+                    ),
+                    Extended::Gone => "gone;".to_owned(),
                 })
                 .collect()
         }

@@ -49,7 +49,10 @@ async fn a_holder_waits_first_in_line_for_a_vote_that_another_has(mut s: Subject
     let (holder, first, second) = (s.id(), s.id(), s.id());
     let number = s.join(&first).await;
     s.join(&second).await;
-    assert_eq!(s.extend(&holder, TTL, 0, true).await, Extended::InLine);
+    let in_line = s.extend(&holder, TTL, 0, true).await;
+    assert!(
+        matches!(in_line, Extended::InLine { taken_for: Some(left) } if left > TTL / 2 && left <= TTL)
+    );
     let ask = Enqueue { number: Some(number), ..s.ask(&first) };
     let outranked = s.enqueue(&ask).await;
     assert!(matches!(outranked, Enqueued::Voted { outranked: true, .. }));

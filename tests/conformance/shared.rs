@@ -90,7 +90,7 @@ async fn a_vote_that_was_taken_away_is_not_repaired(s: Subject) {
     let token = s.join(&reader).await;
     assert!(s.take_away("r", reader.text(), false).await);
     assert!(s.take_away("r", &s.inspect().await.readers[0].0, false).await, "once more");
-    assert_eq!(s.extend(&reader, TTL, token, true).await, Extended::InLine);
+    assert!(matches!(s.extend(&reader, TTL, token, true).await, Extended::InLine { .. }));
     assert!(!s.set_nx("r", "foreign", TTL));
 }
 

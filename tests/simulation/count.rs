@@ -123,7 +123,7 @@ impl World {
         match extended {
             Extended::Stands { .. } if !had && ask.repair => count("vote taken again by a repair"),
             Extended::Stands { .. } => count("lease prolonged"),
-            Extended::InLine => count("holder in line with number 0"),
+            Extended::InLine { .. } => count("holder in line with number 0"),
             Extended::Gone => count("lease gone"),
         }
     }

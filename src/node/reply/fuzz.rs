@@ -56,15 +56,18 @@ fn enqueued() -> impl Strategy<Value = Vec<Vec<i64>>> {
 
 /// What `extend.lua` answers to a few requests.
 fn prolonged() -> impl Strategy<Value = Vec<Vec<i64>>> {
-    let answer =
-        prop_oneof![(COUNTER..1_i64 << 53).prop_map(|seq| vec![seq]), Just(vec![1]), Just(vec![0])];
+    let answer = prop_oneof![
+        (COUNTER..1_i64 << 53).prop_map(|seq| vec![seq]),
+        (1..100_000_i64).prop_map(|left| vec![left]),
+        Just(vec![0])
+    ];
     prop::collection::vec(answer, 1..5)
 }
 
 fn reply_of(answers: &[Vec<i64>]) -> Value {
     let int = |number: &i64| Value::Int(*number);
     let answer = |answer: &Vec<i64>| match answer.as_slice() {
-        [one] => int(one),
+        [one @ (0 | COUNTER..)] => int(one),
         all => Value::Array(all.iter().map(int).collect()),
     };
     let clock = Value::Int(1_700_000_000_000);

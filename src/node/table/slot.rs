@@ -148,14 +148,14 @@ impl Slot {
             return Extended::Gone;
         }
         if self.votes.is_taken_away(id) {
-            return Extended::InLine;
+            return Extended::InLine { taken_for: self.holder_left(header.now()) };
         }
         if !self.votes.is_open_to(id) {
             self.record(header.now(), id, 0, ttl);
             for other in self.votes.holders().take(DEAD_AT_ONCE) {
                 tell(other, 0, 0, publish);
             }
-            return Extended::InLine;
+            return Extended::InLine { taken_for: self.holder_left(header.now()) };
         }
         self.forget(id);
         if is_shared(id) && self.votes.is_free() {

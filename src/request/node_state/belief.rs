@@ -17,10 +17,13 @@ pub(crate) enum Belief {
     Waiting(NodePlace),
     /// The vote.
     Vote(NodeVote),
-    /// The node says that it has not got the holder's vote. A holder that is `in_line` there gets it once the request
-    /// that has it gives it up. If the server forgot the vote by a restart, it counts until `counts_until` all the
-    /// same: nobody counts another vote of that server before then (S5).
-    Gone { in_line: bool, counts_until: Time },
+    /// The node does not have the holder's vote.
+    Gone {
+        /// Set if the holder is in line for the vote: when the other request's vote expires.
+        in_line_until: Option<Time>,
+        /// A vote that a restart erased still counts until then, as no client counts that server's new votes (S5).
+        counts_until: Time,
+    },
 }
 
 /// A node's vote.

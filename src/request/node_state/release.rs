@@ -119,7 +119,7 @@ impl NodeState {
                 release.failure = None;
                 release.failures = 0;
                 if value == Released::Nothing && had_vote {
-                    self.has = Belief::Gone { in_line: false, counts_until };
+                    self.has = Belief::Gone { in_line_until: None, counts_until };
                 }
             }
             Err(error) => {
