@@ -77,13 +77,17 @@ impl LockGuard {
             Look::Again(Some(request.valid_until(cx.now).min(limit)))
         };
         self.entry.wait(whole).await.map_err(ExtendError::Stopped)?;
-        if let Some(until) = self.change(|request, _| request.stop_rejoining())? {
-            nodes.clock.sleep_until(until).await;
-        }
-        let holder_id = self.change(|request, cx| {
+        let hand_over = |request: &mut Request, cx: Cx<'_>| {
+            if let Some(why) = request.check(cx.now) {
+                return Look::Done(Err(ExtendError::Lost(why)));
+            }
+            if let Some(until) = request.pause_repairs(cx.now) {
+                return Look::Again(Some(until));
+            }
             request.hand_over(cx.now);
-            request.id().text().to_string()
-        })?;
+            Look::Done(Ok(request.id().text().to_string()))
+        };
+        let holder_id = self.entry.wait(hand_over).await.map_err(ExtendError::Stopped)??;
         Ok(Handover { resource: self.resource().to_owned(), holder_id }.to_string())
     }
 }

@@ -142,7 +142,7 @@ impl Request {
         let here = self.nodes.get(index).is_some_and(|node| node.stands(now));
         let standing = |node: &&NodeState| node.stands(now) || self.counts_forgotten(node, now);
         let standing = self.nodes.iter().filter(standing);
-        let repairs = self.lease().is_some_and(|lease| lease.repairs);
+        let repairs = self.lease().is_some_and(|lease| lease.repairs_from <= now);
         repairs && !here && standing.count() >= self.quorum.size()
     }
 }

@@ -22,8 +22,8 @@ pub(crate) struct Lease {
     pub(super) since: Time,
     /// Whether no guard is out; see [`reserve`](Request::reserve).
     pub(super) reserved: bool,
-    /// False just before a hand-over; see [`stop_rejoining`](Request::stop_rejoining).
-    pub(super) repairs: bool,
+    /// No repair is sent before this; see [`pause_repairs`](Request::pause_repairs).
+    pub(super) repairs_from: Time,
     renewal: Renewal,
     /// Renewals ask for at least this: the ttl that they began with.
     least_ttl: Duration,
@@ -81,7 +81,7 @@ impl Lease {
             token,
             since: now,
             reserved: false,
-            repairs: true,
+            repairs_from: Time::ORIGIN,
             renewal: Renewal::Third,
             least_ttl: ttl,
             ends: None,

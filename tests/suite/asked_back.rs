@@ -92,3 +92,38 @@ async fn l5_by_a_first_round_that_has_failed_and_is_not_polled() {
     assert!(back < Some(millis(500)) && back.is_some(), "{back:?}");
     drop(guard);
 }
+
+/// No script runs when a vote expires, so no push tells the holder.
+#[tokio::test(start_paused = true)]
+async fn l5_a_holder_takes_a_dead_requests_vote_as_soon_as_it_expires() {
+    for left in [30, 250, 1010] {
+        let cluster = MemoryCluster::new(3);
+        let redlock = client(&cluster).await;
+        cluster.node(0).set_nx("r", "dead", millis(left));
+        let _guard = redlock.lock("r", TTL).await.unwrap();
+        sleep(millis(left + 12)).await;
+        assert_eq!(cluster.node(0).get("r"), cluster.node(1).get("r"), "{left} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l5_a_hand_over_that_is_no_longer_polled_does_not_stop_repairs() {
+    for polled_for in (100..1000).step_by(50) {
+        let cluster = MemoryCluster::new(3);
+        let redlock = client(&cluster).await;
+        cluster.node(0).pause();
+        let guard = redlock.lock("r", TTL).shared().await.unwrap();
+        sleep(millis(400)).await;
+        let mut hand_over = Box::pin(guard.hand_over(TTL));
+        if tokio::time::timeout(millis(polled_for), &mut hand_over).await.is_ok() {
+            continue;
+        }
+        cluster.node(0).resume();
+        for node in cluster.nodes() {
+            sleep(TTL).await;
+            node.delete("r");
+        }
+        assert!(guard.is_valid().await.unwrap(), "polled for {polled_for} ms");
+        hand_over.await.unwrap();
+    }
+}

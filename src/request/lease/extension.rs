@@ -53,7 +53,6 @@ impl Request {
         let Some(lease) = self.lease_mut() else {
             return;
         };
-        lease.repairs = true;
         if lease.extend_asked == Some(extension.asked) {
             (lease.wanted_until, lease.extend_asked) = extension.before;
         }
@@ -73,13 +72,14 @@ impl Request {
         asked.is_some_and(|asked| self.verdict(asked, true, now) == Some(Verdict::Stands))
     }
 
-    /// Stops the repairs of a shared lease that is about to be handed over, and returns the last moment at which one
-    /// may still run. A late repair would put this reader back beside its successor, for a second taker to find (S9).
-    /// An exclusive lease needs no such wait, as the successor's vote is in the way.
-    pub(crate) fn stop_rejoining(&mut self) -> Option<Time> {
-        let is_shared = self.is_shared();
-        self.lease_mut().filter(|_| is_shared)?.repairs = false;
-        self.nodes.iter().map(NodeState::takes_until).max()
+    /// Prepares a shared lease for its hand-over. Returns how long to wait if a repair may still run: it would put this
+    /// reader back beside its successor, for a second taker to find (S9). An exclusive successor's vote blocks repairs.
+    pub(crate) fn pause_repairs(&mut self, now: Time) -> Option<Time> {
+        let until = self.nodes.iter().map(NodeState::takes_until).max();
+        let until = until.filter(|until| *until > now && self.is_shared())?;
+        // The pause ends by itself, because the caller may never be polled again (L5).
+        self.lease_mut()?.repairs_from = until.plus(self.config.node_timeout);
+        Some(until)
     }
 
     /// Whether an extension has reached all nodes that answer, also those where somebody else had the vote.
