@@ -383,5 +383,7 @@ pub(crate) const MAX_REPORTED: usize = 1000;
 
 /// `span` in whole milliseconds, rounded up.
 pub(crate) fn millis_up(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+    span.as_secs()
+        .saturating_mul(1000)
+        .saturating_add(span.subsec_nanos().div_ceil(1_000_000).into())
 }

@@ -1,9 +1,14 @@
 //! What counts as a majority of the nodes.
 
+use smallvec::SmallVec;
+
 use crate::time::Time;
 
 /// The index of a node in its client's list.
 pub(crate) type NodeIndex = usize;
+
+/// At most one value per node. It needs no allocation for the usual numbers of nodes.
+pub(crate) type PerNode<T> = SmallVec<[T; 7]>;
 
 /// How many nodes there are, and so how many make a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,16 +44,11 @@ impl Quorum {
     }
 
     /// The largest value that at least a quorum of `values` reaches.
-    ///
-    /// For a handful of nodes it is cheaper to count again for each of them than to make a list.
-    pub(crate) fn weakest<T: Ord>(self, values: impl Iterator<Item = T> + Clone) -> Option<T> {
-        // Most often so, while answers come in.
-        if values.clone().count() < self.size() {
-            return None;
-        }
-        let shared = |value: &T| values.clone().filter(|other| other >= value).count();
-        let shared_by_quorum = |value: &T| shared(value) >= self.size();
-        values.clone().filter(shared_by_quorum).max()
+    pub(crate) fn weakest<T: Ord + Copy>(self, values: impl Iterator<Item = T>) -> Option<T> {
+        let mut values: PerNode<T> = values.collect();
+        let index = values.len().checked_sub(self.size)?;
+        values.sort_unstable();
+        values.get(index).copied()
     }
 }
 

@@ -11,7 +11,9 @@ const GRANULARITY: Duration = Duration::from_millis(2);
 
 /// What is taken off `ttl`: `factor` of it, plus two milliseconds.
 pub(crate) fn drift(ttl: Duration, factor: f64) -> Duration {
-    ttl.mul_f64(factor).saturating_add(GRANULARITY)
+    // `Duration::mul_f64` is several times slower, and every answer comes through here.
+    Duration::from_nanos((ttl.as_secs_f64() * factor * 1e9 + 0.5) as u64)
+        .saturating_add(GRANULARITY)
 }
 
 /// The inverse of [`of`]: the ttl whose validity is this long.

@@ -43,8 +43,7 @@ impl Request {
         let now = cx.now;
         let node = self.nodes.get(index)?;
         // A command of another kind does not wait where the one before it stood.
-        let urgency = self.urgency(index, now);
-        if node.queued.is_some_and(|queued| queued.is_like(urgency)) {
+        if node.queued.is_some_and(|queued| queued.is_like(self.urgency(index, now))) {
             return None;
         }
         let due = match &self.phase {
@@ -165,14 +164,13 @@ impl Request {
     ) -> Option<Time> {
         let asked = lease.is_extension_open(node) || lease.is_check_open(node);
         let lacks = lacks(node);
-        let interval = lease.interval(self.config.validity(self.ttl));
         if !lease.renews() && !asked && (!lacks || self.time_left(now) < SHORTEST_REPAIR) {
             return None;
         }
         // By what the lease has left, whatever the user has asked for meanwhile.
-        let retry = node.ended.plus(self.retry(lease.interval(self.time_left(now))));
+        let retry = || node.ended.plus(self.retry(lease.interval(self.time_left(now))));
         if node.failure.is_some() {
-            return Some(retry);
+            return Some(retry());
         }
         if node.urgent || asked {
             return AT_ONCE;
@@ -183,10 +181,11 @@ impl Request {
         match node.has {
             // The holder hears of the vote by a push, which may be lost.
             Belief::Gone { in_line_until: Some(until), .. } => {
+                let interval = lease.interval(self.config.validity(self.ttl));
                 let poll = node.ended.plus(self.config.head_poll().min(interval));
                 Some(poll.min(self.after_expiry(node, until)))
             }
-            Belief::Gone { .. } if !self.repairable(index, now) => Some(retry),
+            Belief::Gone { .. } if !self.repairable(index, now) => Some(retry()),
             // The push of a vote may be on its way, and one that a release passed on lasts for a waiter ttl.
             Belief::Waiting(_) => Some(lease.since.plus(MADE_WHOLE)),
             Belief::Vote(vote) if !vote.doubtful => {

@@ -159,8 +159,8 @@ impl Request {
         let until = |node: &NodeState| node.vote_until().filter(|until| *until > now);
         let forgotten = |node: &&NodeState| node.is_gone() && until(node).is_some();
         let until = until(node)?;
-        let forgot = self.nodes.iter().filter(forgotten).count();
-        (!node.is_gone() || self.quorum.possible_without(forgot)).then_some(until)
+        let forgot = || self.nodes.iter().filter(forgotten).count();
+        (!node.is_gone() || self.quorum.possible_without(forgot())).then_some(until)
     }
 
     /// Whether the node forgot its vote, and that counts all the same.

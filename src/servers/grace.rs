@@ -24,6 +24,9 @@ pub(crate) struct Grace {
     starts: Vec<Option<Start>>,
     /// How many times all nodes were looked at.
     looks: u64,
+    /// The earliest and the latest of `starts`, and whether they came one by one. Every vote needs these.
+    range: Option<(Time, Time)>,
+    one_by_one: bool,
 }
 
 /// Between which moments a node started.
@@ -43,7 +46,7 @@ struct Start {
 impl Grace {
     /// For `nodes` nodes that were not reached yet.
     pub(crate) fn new(nodes: usize, period: Duration, cold: bool) -> Self {
-        Self { period, cold, starts: vec![None; nodes], looks: 0 }
+        Self { period, cold, starts: vec![None; nodes], looks: 0, range: None, one_by_one: false }
     }
 
     /// All nodes are looked at once more.
@@ -75,6 +78,13 @@ impl Grace {
                 None => known.map(|known| known.last),
             },
         });
+        let told = (incarnation.up_before, incarnation.up_since);
+        if same.is_none_or(|same| (same.earliest, same.latest) != told) {
+            let reached = || self.starts.iter().flatten();
+            let first = reached().map(|start| start.earliest).min();
+            self.range = first.zip(reached().map(|start| start.latest).max());
+            self.one_by_one = self.started_one_by_one();
+        }
     }
 
     /// How long the vote of a node that is up since `up_since` still does not count. This is asked for every vote again
@@ -94,12 +104,9 @@ impl Grace {
     }
 
     fn started_together(&self, up_since: Time) -> bool {
-        let reached = || self.starts.iter().flatten();
-        let first = reached().map(|start| start.earliest).min();
+        let (first, last) = self.range.unwrap_or((up_since, up_since));
         // Its own start need not be among them: a connection may break before it is seen.
-        let last = reached().map(|start| start.latest).chain([up_since]).max();
-        let (first, last) = (first.unwrap_or(up_since), last.unwrap_or(up_since));
-        last.since(first) <= TOGETHER && !self.started_one_by_one()
+        last.max(up_since).since(first) <= TOGETHER && !self.one_by_one
     }
 
     /// Whether an earlier run of one server was still there when the present run of another was.

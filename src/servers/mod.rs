@@ -7,7 +7,7 @@ use std::{cmp::Reverse, time::Duration};
 use crate::{
     config::Config,
     message::{CallTerms, Incarnation, LEAST_COUNTER},
-    quorum::{NodeIndex, Quorum},
+    quorum::{NodeIndex, PerNode, Quorum},
     servers::grace::Grace,
     time::Time,
 };
@@ -55,7 +55,7 @@ pub(crate) fn terms(
     // The same for all nodes: numbers pass from a node in its grace to the others, and must not fall behind when
     // those lose their memory, too.
     let mut extra = 0;
-    let mut clocks = Vec::with_capacity(quorum.nodes());
+    let mut clocks = PerNode::new();
     for incarnation in incarnations {
         clocks.push(incarnation.node_micros(now));
         extra = extra.max(incarnation.extra(now, config.restart_grace));
@@ -144,7 +144,7 @@ impl Servers {
         let connected = self.incarnations.iter().any(Option::is_some);
         let known = if connected { &self.incarnations } else { &self.last };
         let incarnations = known.iter().flatten();
-        let mut clocks: Vec<u64> =
+        let mut clocks: PerNode<u64> =
             incarnations.map(|incarnation| incarnation.node_micros(now)).collect();
         clocks.sort_unstable();
         agreed_clock(&clocks, self.quorum).unwrap_or(0)
