@@ -1,5 +1,5 @@
-//! What happens to a request, for the log and the metrics. Events are plain data: they are made where the request
-//! is changed, and emitted when nothing is locked any more, since subscribers and recorders are user code.
+//! Request events for the log and the metrics. Events are plain data, created when a request changes. They are emitted
+//! after the table is unlocked, because subscribers and recorders are user code.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,11 +13,10 @@ use crate::{
 pub(crate) struct Subject {
     pub(crate) resource: Arc<Resource>,
     pub(crate) holder_id: Arc<str>,
-    /// The number of its ticket; none if it never stood in line.
+    /// The ticket number; `None` if the request never queued.
     pub(crate) ticket: Option<u64>,
 }
 
-/// An event about a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Event {
     pub(crate) subject: Subject,
@@ -31,37 +30,36 @@ pub(crate) enum EventKind {
     Step(&'static str),
     /// A quorum agreed on the ticket.
     InLine { position: u64 },
-    /// A guard is out.
+    /// The caller received a guard.
     Acquired { token: u64, wait: Duration },
-    /// It ended before its turn: its future or ticket was dropped, left, or timed out.
+    /// The request ended before its turn: it was dropped, left the line, or timed out.
     Left { position: u64, wait: Duration },
-    /// Its guard was released or dropped.
+    /// The guard was released or dropped.
     Released { token: u64, held: Duration },
-    /// Its lease ended under its guard; `faults` says what was wrong with which node, `overdue` how long after
-    /// the end of the validity that was noticed.
+    /// The lease was lost while its guard was alive. `faults` lists the nodes at fault, and `overdue` is how long after
+    /// the end of the validity the client noticed.
     Lost { token: u64, held: Duration, why: LeaseLost, overdue: Duration, faults: Vec<Fault> },
     /// A release found that a quorum did not have the lease any more.
     LostUnnoticed { token: u64 },
-    /// A renewal got through to a quorum when `margin` of the lease was left; `usual` is what is left if it
-    /// gets through at the first try.
+    /// A renewal reached a quorum with `margin` left on the lease. `usual` is the margin when the first try succeeds.
     Renewed { token: u64, margin: Duration, usual: Duration, ttl: Duration },
-    /// It is held for longer than `long_hold`.
+    /// The lock has been held for longer than `long_hold`.
     HeldLong { token: u64, held: Duration },
-    /// It gave its votes back, for the waiter that comes first.
+    /// The request gave its votes back so that the earliest waiter can collect them.
     Split,
-    /// Its grant was passed on, since nobody polled for it.
+    /// The grant was passed on because the caller's future was not polled.
     Unpolled { granted: Duration },
-    /// The same task has left the line of the resource again and again.
+    /// The same task has repeatedly left this resource's line.
     KeepsLeaving { times: u32 },
-    /// A quorum is missing because these nodes restarted: by index, with how long their votes still do not count.
+    /// There is no quorum because these nodes restarted. Each entry is a node's index and its remaining grace.
     InGrace { nodes: Vec<(usize, Duration)> },
-    /// On the node with this index somebody else has written to this key.
+    /// Another program has written to `key` on this node.
     NotALock { node: usize, key: String },
-    /// Nodes do not answer within the short time that a short lease leaves them.
+    /// The nodes do not answer within the reduced timeout that a short ttl allows.
     TooSlow { waited: Duration, waiter_ttl: Duration },
 }
 
-/// What is wrong with a node, by its index: why it did not answer; `None` if it no longer has the lease.
+/// A node's index and its error. `None` means that the node answered but no longer has the lease.
 pub(crate) type Fault = (usize, Option<NodeError>);
 
 /// Which events a subscriber or a recorder may want.

@@ -4,16 +4,16 @@ use std::{fmt, str::FromStr};
 
 use crate::{error::ArgumentError, holder::Parts};
 
-/// What the text begins with: its version.
+/// The prefix of the text, which includes the format version.
 const VERSION: &str = "redlock-fifo/1/";
 
-/// No holder id of this crate is longer. A huge one would block the connections, and cost the client its other leases.
+/// A bound on this crate's holder ids. A huge id would block the connections and cost the client its other leases.
 const MAX_HOLDER_ID: usize = 256;
 
-/// What it ends with, so that a text that was cut short or padded does not name another lock.
+/// The terminator, which keeps a truncated or padded text from naming another lock.
 const END: char = ';';
 
-/// What the next holder has to know of a lease.
+/// What the next holder needs to know about a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Handover {
     pub(crate) resource: String,
@@ -27,7 +27,7 @@ impl fmt::Display for Handover {
     }
 }
 
-/// The text may come from anywhere. The name in it is checked like any other before it is used.
+/// The text is untrusted. The resource name is validated later, like any other name.
 impl FromStr for Handover {
     type Err = ArgumentError;
 
@@ -39,7 +39,7 @@ impl FromStr for Handover {
             Parts::of(holder_id)?;
             let (resource, holder_id) = (resource.to_owned(), holder_id.to_owned());
             let parsed = Self { resource, holder_id };
-            // There is one way to write it.
+            // Accept only the canonical form.
             (parsed.to_string() == text).then_some(parsed)
         };
         parse().ok_or(ArgumentError::NotHandedOver)

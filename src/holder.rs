@@ -1,10 +1,10 @@
-//! Holder ids: the value that stands in a lock key and in a queue.
+//! Holder ids, the values stored in lock keys and queues.
 //!
-//! `<uuid>:<client name>:<unix ms of the request>`. The uuid is the request's: equal tickets are ordered by it, that
-//! is by chance. A uuid of version 8 ends with the twelve digits of its client (the *node* of the older UUID
-//! layouts), which name the channel on which the client hears of handoffs. A node that cannot push to the client is
-//! given version 4 instead, and takes nobody for dead who does not hear. Name and time are for people; no decision
-//! reads them. The id of a shared request ends in `:shared`.
+//! The format is `<uuid>:<client name>:<unix ms of the request>`, plus `:shared` for a shared request. The uuid
+//! identifies the request, and breaks ties between tickets at random. A version 8 uuid ends in twelve digits (the
+//! *node* of older UUID layouts) that name the client's channel for handoffs. A node that cannot push to the client
+//! gets version 4 instead, so that it does not treat the unsubscribed client as dead. The name and time are only for
+//! human readers.
 
 use std::{
     fmt::{self, Write},
@@ -13,7 +13,7 @@ use std::{
 
 use uuid::Uuid;
 
-/// What a client writes into all its holder ids.
+/// The parts that all holder ids of one client share.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientId {
     name: Arc<str>,
@@ -22,13 +22,12 @@ pub(crate) struct ClientId {
 }
 
 impl ClientId {
-    /// A new client.
     pub(crate) fn new(random: Uuid, name: &str) -> Self {
         let [.., a, b, c, d, e, f] = *random.as_bytes();
         Self { name: name.into(), node: [a, b, c, d, e, f] }
     }
 
-    /// The channel on which this client hears of handoffs, the same on every node.
+    /// The channel on which this client is notified of handoffs. It is the same on every node.
     pub(crate) fn channel(&self) -> String {
         let [a, b, c, d, e, f] = self.node;
         format!("{CHANNEL_PREFIX}{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}{f:02x}")
@@ -42,19 +41,18 @@ impl ClientId {
     }
 }
 
-/// What every channel starts with, so that an ACL can allow just these.
+/// The prefix of every channel, so that an ACL can allow just these.
 pub(crate) const CHANNEL_PREFIX: &str = "redlock-fifo:";
 
 /// The value of a lock key while readers have its votes.
 pub(crate) const SHARED: &str = "redlock-fifo:shared";
 
-/// What the id of a shared request ends in.
 const SHARED_SUFFIX: &str = ":shared";
 
-/// Where the version stands in a uuid.
+/// The index of the version digit in a hyphenated uuid.
 const VERSION: usize = 14;
 
-/// The identity under which one request stands on the nodes.
+/// Identifies one request on the nodes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct HolderId {
     uuid: Uuid,
@@ -83,7 +81,7 @@ impl HolderId {
         Self { uuid: self.uuid, text: text.into() }
     }
 
-    /// The request.
+    /// The uuid that identifies the request.
     pub(crate) fn uuid(&self) -> Uuid {
         self.uuid
     }
@@ -105,8 +103,7 @@ pub(crate) fn is_shared(id: &str) -> bool {
     id.ends_with(SHARED_SUFFIX)
 }
 
-/// The id of the same request on nodes of the other kind, those that can push to its client or those that cannot.
-/// `None` if one of our clients did not write it.
+/// Converts a request's id between the forms for nodes that can and cannot push. Returns `None` for a foreign id.
 pub(crate) fn sibling(id: &str) -> Option<String> {
     let other = if Parts::of(id)?.channel().is_some() { "4" } else { "8" };
     let mut sibling = id.to_owned();
@@ -114,7 +111,7 @@ pub(crate) fn sibling(id: &str) -> Option<String> {
     Some(sibling)
 }
 
-/// A stored id taken apart. Ids of other clients (redlock-py, redsync, …) do not parse; they still hold.
+/// A parsed holder id. Ids of other clients (redlock-py, redsync, …) do not parse, but still count as holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Parts<'a> {
     pub(crate) uuid: Uuid,
@@ -123,7 +120,7 @@ pub(crate) struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// Takes `text` apart, or `None` if one of our clients did not write it.
+    /// Parses `text`. Returns `None` if this crate did not write it.
     pub(crate) fn of(text: &'a str) -> Option<Self> {
         let (uuid, rest) = text.strip_suffix(SHARED_SUFFIX).unwrap_or(text).split_once(':')?;
         let (name, unix_millis) = rest.rsplit_once(':')?;
@@ -134,7 +131,7 @@ impl<'a> Parts<'a> {
         })
     }
 
-    /// What the ids of one request have in common on all nodes.
+    /// The id without its version digit, which identifies a request across all nodes.
     pub(crate) fn request(id: &'a str) -> (&'a str, &'a str) {
         match Self::of(id) {
             Some(_) => (&id[..VERSION], &id[VERSION + 1..]),

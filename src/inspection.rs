@@ -1,4 +1,4 @@
-//! Who holds, who waits: the answers to [`FifoRedlock::inspect`](crate::FifoRedlock::inspect) and
+//! The results of [`FifoRedlock::inspect`](crate::FifoRedlock::inspect) and
 //! [`resources`](crate::FifoRedlock::resources).
 
 use std::{
@@ -30,14 +30,13 @@ impl Resources {
         &self.names
     }
 
-    /// Whether each node was looked through to its end. If not, it has so many names or other keys that some were left
-    /// out.
+    /// Whether every node was scanned completely. If not, a node has too many keys, and some names may be missing.
     pub fn is_complete(&self) -> bool {
         self.complete
     }
 }
 
-/// What the nodes know of a resource, each for itself and merged.
+/// The state of a resource, both per node and merged.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Inspection {
     resource: String,
@@ -88,7 +87,7 @@ impl Inspection {
         &self.readers
     }
 
-    /// The waiters in order: of each node at most the first 1000.
+    /// The waiters in order. Each node lists at most its first 1000.
     pub fn waiters(&self) -> &[Waiter] {
         &self.waiters
     }
@@ -99,7 +98,7 @@ impl Inspection {
     }
 }
 
-/// Who holds a lock.
+/// The holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     id: String,
@@ -113,30 +112,30 @@ impl Holder {
         &self.id
     }
 
-    /// The name of its client; `None` if another Redlock client wrote the key.
+    /// The name of the holder's client; `None` if another Redlock client wrote the key.
     pub fn client_name(&self) -> Option<&str> {
         Parts::of(&self.id).map(|parts| parts.name)
     }
 
-    /// When it asked for the lock, by its own clock.
+    /// When the holder requested the lock, by its own clock.
     pub fn since(&self) -> Option<SystemTime> {
         since(&self.id)
     }
 
-    /// What is left of the lease.
+    /// The time left on the lease.
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// The resource's counter. The holder's fencing token is this or lower, as nodes do not keep the token apart. The
-    /// counter is higher once others have asked, and far higher after a node lost its memory or the counter expired,
-    /// a minute or two after the last request. `None` if no client of this crate has asked lately.
+    /// The resource's counter, an upper bound on the holder's fencing token; nodes do not store the token itself. The
+    /// counter rises with later requests. It jumps when a node loses its data, or when it expires a minute or two after
+    /// the last request. `None` if no client of this crate has requested the lock recently.
     pub fn counter(&self) -> Option<u64> {
         self.counter
     }
 }
 
-/// Who waits for a lock.
+/// A request that is waiting for a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
     id: String,
@@ -145,32 +144,32 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// The holder id under which it stands in line.
+    /// The waiter's holder id.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The name of its client.
+    /// The name of the waiter's client.
     pub fn client_name(&self) -> Option<&str> {
         Parts::of(&self.id).map(|parts| parts.name)
     }
 
-    /// When it asked for the lock, by its own clock.
+    /// When the waiter requested the lock, by its own clock.
     pub fn since(&self) -> Option<SystemTime> {
         since(&self.id)
     }
 
-    /// Whether it asks for a [shared](crate::LockRequest::shared) lease.
+    /// Whether the waiter wants a [shared](crate::LockRequest::shared) lease.
     pub fn is_shared(&self) -> bool {
         is_shared(&self.id)
     }
 
-    /// The number of its ticket.
+    /// The waiter's ticket number.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// How long it stays in line if it is not heard of again.
+    /// How long the waiter keeps its place without another keep-alive.
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
@@ -197,32 +196,32 @@ impl NodeInspection {
         Self { node: node.to_owned(), view: report.and_then(NodeView::new) }
     }
 
-    /// Its address, without credentials.
+    /// The node's address, without credentials.
     pub fn node(&self) -> &str {
         &self.node
     }
 
-    /// Why it gave no answer, if it did not.
+    /// The error, if the node gave no usable answer.
     pub fn error(&self) -> Option<&NodeError> {
         self.view.as_ref().err()
     }
 
-    /// The request that has its exclusive vote.
+    /// The request that has this node's exclusive vote.
     pub fn holder(&self) -> Option<&Holder> {
         self.view.as_ref().ok()?.holder.as_ref()
     }
 
-    /// The requests that have shared votes on it: at most 1000.
+    /// The requests that have shared votes on this node, up to 1000.
     pub fn readers(&self) -> &[Holder] {
         self.view.as_ref().map_or(&[], |view| &view.readers)
     }
 
-    /// How many wait on it.
+    /// The number of waiters on this node.
     pub fn waiting(&self) -> u64 {
         self.view.as_ref().map_or(0, |view| view.waiting)
     }
 
-    /// Who waits on it, in order: at most the first 1000.
+    /// The waiters on this node in order, up to the first 1000.
     pub fn waiters(&self) -> &[Waiter] {
         self.view.as_ref().map_or(&[], |view| &view.waiters)
     }

@@ -68,7 +68,7 @@
 //! servers. After that runtime has ended, every call fails with an error that says so ([`ClientStopped`]). The client's
 //! futures may be polled anywhere; see [`docs::tuning`].
 
-// Says on docs.rs which items a feature brings.
+// Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod acquire;

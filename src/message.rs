@@ -4,18 +4,18 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{error::NodeError, holder::HolderId, resource::Resource, time::Time};
 
-/// What all commands of a call have in common.
+/// The parameters shared by all commands in a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallTerms {
-    /// After this the node refuses to carry the call out (S4), and nobody waits for the answer. The release of a
-    /// request that is over is carried out at any time; it is just not waited for.
+    /// After this, the node rejects the call (S4) and the client stops waiting for the answer. A final release may
+    /// still run later.
     pub(crate) deadline: Time,
-    /// How long a waiter's place lasts unless the waiter is heard of again.
+    /// How long a waiter's place lasts without a keep-alive.
     pub(crate) waiter_ttl: Duration,
-    /// How long a vote lasts if its waiter did not hear of it.
+    /// How long a vote lasts if its waiter misses the push.
     pub(crate) unheard: Duration,
-    /// What a counter starts from, in microseconds: the furthest clock of a majority of the nodes that agree, or of all
-    /// if none do, and `extra` on top. 0 if no clock is known: then each node goes by its own.
+    /// The initial value of a counter, in microseconds: the reference clock (see `agreed_clock`), a small margin, and
+    /// `extra`. 0 if no clock is known, in which case each node uses its own.
     pub(crate) start: u64,
     /// What a restart grace adds to the clock, in microseconds.
     pub(crate) extra: u64,
@@ -23,19 +23,19 @@ pub(crate) struct CallTerms {
     pub(crate) at: Time,
     /// The most that a grace can add, in microseconds.
     pub(crate) lead: i64,
-    /// For how long a counter is kept from when it starts: until no client's clock can be behind it.
+    /// A new counter's lifetime, long enough for every client's reference clock to pass its value.
     pub(crate) keep: Duration,
 }
 
-/// How far behind the clock a counter may fall before it starts again, in microseconds. So its expiry need not be
-/// moved at every use.
+/// How far a counter may fall behind the clock before it restarts, in microseconds. Restarting avoids updating the
+/// expiry on every use.
 const OLD: u64 = 60_000_000;
 
 impl CallTerms {
-    /// The least counter that is still counted on (S2). An earlier run of the server may have lost what came after a
-    /// snapshot, so a lower counter may have repeated itself.
+    /// The lowest counter value that is still trusted (S2). A server restored from a snapshot may have lost later
+    /// increments, so a lower counter could repeat values.
     ///
-    /// It is the value of a counter that is made as the server starts: the clock and half the grace.
+    /// The floor is at least the value of a counter created at server start: the clock plus half the grace.
     pub(crate) fn floor(&self, incarnation: &Incarnation) -> u64 {
         if self.start == 0 {
             let start = incarnation.node_micros(incarnation.up_since);
@@ -49,33 +49,31 @@ impl CallTerms {
     }
 }
 
-/// An answer, and the connection that it came over.
+/// An answer, and the connection it arrived on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer<T> {
     /// When the command was sent.
     pub(crate) sent: Time,
-    /// The connection that it came over.
     pub(crate) incarnation: Incarnation,
-    /// What was answered.
     pub(crate) value: T,
 }
 
 /// One unbroken connection to one run of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Incarnation {
-    /// Rises with every connection; what was believed of the node before it is unknown.
+    /// Increases with every reconnect, which invalidates what the client knew about the node.
     pub(crate) epoch: u64,
-    /// Tells the run of the server from others: what an earlier one was asked died with it. 0 if unknown.
+    /// Identifies the server process; 0 if unknown. Commands sent to an earlier run can no longer execute.
     pub(crate) run: u64,
-    /// When the server started, as the client's clock has it; never earlier than it really was.
+    /// The latest time at which the server may have started, on the client's clock.
     pub(crate) up_since: Time,
-    /// The same, and never later than it really was.
+    /// The earliest time at which the server may have started.
     pub(crate) up_before: Time,
     /// The server's clock, in microseconds, at the origin of the client's.
     pub(crate) clock_offset: i64,
-    /// How far off that may be.
+    /// The maximum error of `clock_offset`.
     pub(crate) clock_doubt: Duration,
-    /// Whether the node tells this client of votes; else it must be polled.
+    /// Whether the node pushes votes to this client. If not, the client must poll.
     pub(crate) pushes: bool,
 }
 
@@ -86,7 +84,7 @@ impl Incarnation {
         u64::try_from(self.clock_offset.saturating_add(since)).unwrap_or_default()
     }
 
-    /// The offset, if the server's clock read `millis` halfway between two moments.
+    /// Estimates the clock offset, assuming the server's clock read `millis` halfway through the round trip.
     pub(crate) fn offset(millis: u64, sent: Time, received: Time) -> i64 {
         let halfway = sent.plus(received.since(sent) / 2).since(Time::default());
         let micros = i64::try_from(millis.saturating_mul(1000)).unwrap_or(i64::MAX);
@@ -98,9 +96,9 @@ impl Incarnation {
         grace.saturating_sub(now.since(self.up_since))
     }
 
-    /// What a counter that starts now gets on top, in microseconds. Half of what is left of the grace:
-    /// a counter of a node whose clock lags must not be low when its grace ends, and the start must
-    /// still rise with time within the grace, so that a second loss of memory does not repeat it (S2).
+    /// The amount added to a new counter, in microseconds: half the remaining grace. This keeps a lagging node's
+    /// counter high enough when its grace ends. Adding only half lets the initial value rise during the grace, so a
+    /// second data loss does not repeat it (S2).
     pub(crate) fn extra(&self, now: Time, grace: Duration) -> u64 {
         u64::try_from(self.grace_left(now, grace).as_micros() / 2).unwrap_or_default()
     }
@@ -122,42 +120,42 @@ impl Incarnation {
     }
 }
 
-/// A request for a place in line, or for the vote if nobody is in the way.
+/// A command that asks for a place in line, or for the vote if there is no holder or waiter.
 #[derive(Clone, Debug)]
 pub(crate) struct Enqueue {
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
-    /// The number of its ticket; `None` if it is new.
+    /// The ticket number; `None` for a new request.
     pub(crate) number: Option<u64>,
     pub(crate) ttl: Duration,
-    /// How many waiters there may be for a new one to get in line; `None`: any number.
+    /// The queue length at which a new request is turned away; `None` for no limit.
     pub(crate) room: Option<u64>,
-    /// Whether it first gives up the vote that it may have there, and without a number also the place.
+    /// Whether to give back the request's vote first. A request without a number also gives back its place.
     pub(crate) gives_back: bool,
-    /// The holder whose vote it takes over. It takes no other vote, and no place in line.
+    /// The holder whose vote to take over. If set, the request takes no other vote and no place in line.
     pub(crate) before: Option<Arc<str>>,
 }
 
-/// What became of a request for a place in line on a node.
+/// A node's reply to an enqueue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Enqueued {
-    /// It has the vote.
+    /// The request has the vote.
     Voted {
         seq: u64,
-        /// For how long.
+        /// The time until the vote expires.
         left: Duration,
-        /// A waiter on this node comes before it.
+        /// Whether an earlier waiter is queued on this node.
         outranked: bool,
     },
-    /// It is in line.
+    /// The request is in line.
     Waiting {
         number: u64,
         ahead: u64,
         /// When its waiter ttl ends, in milliseconds of the node's clock.
         waiter_end: u64,
-        /// What is left of the holder's lease; `None` if it has no end.
+        /// The time left on the holder's lease; `None` if the key has no expiry.
         holder_left: Option<Duration>,
-        /// The counter. A vote that comes of this place has a higher one.
+        /// The node's counter. Any vote later granted to this place has a higher one.
         seq: u64,
     },
     /// There was no room.
@@ -165,7 +163,7 @@ pub(crate) enum Enqueued {
 }
 
 impl Enqueued {
-    /// The number or counter that it tells; 0 if none.
+    /// The highest ticket number or counter in the reply; 0 if there is none.
     pub(crate) fn counter(self) -> u64 {
         match self {
             Self::Voted { seq, .. } => seq,
@@ -174,7 +172,7 @@ impl Enqueued {
         }
     }
 
-    /// Whether the lock key has no end, as none of a lock has.
+    /// Whether the lock key has no expiry, which means it is not a lock.
     pub(crate) fn is_endless(&self) -> bool {
         let (Self::Waiting { holder_left, .. } | Self::Full { holder_left, .. }) = self else {
             return false;
@@ -182,10 +180,9 @@ impl Enqueued {
         holder_left.is_none()
     }
 
-    /// Whether no correct node can answer this to `asked`. A request with a number keeps that number in line,
-    /// whatever room there is; one without comes last, and gets nothing if it gives something back; and one that gives
-    /// its vote back gets it again only as the first in line. A node that says otherwise would be asked again as fast as
-    /// it answers.
+    /// Whether a correct node could never give this reply to `asked`. A request with a number keeps it, even if the
+    /// line is full. A request without a number goes last, and gets nothing from a give-back. After a give-back, only
+    /// the first waiter can get the vote again. Accepting any other reply would make the client retry in a busy loop.
     pub(crate) fn contradicts(&self, asked: &Enqueue) -> bool {
         match self {
             Self::Voted { .. } | Self::Waiting { .. }
@@ -202,12 +199,12 @@ impl Enqueued {
     }
 }
 
-/// A request to prolong a lease.
+/// A command that extends a lease.
 #[derive(Clone, Debug)]
 pub(crate) struct Extend {
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
-    /// Zero only asks whether the vote stands.
+    /// A zero ttl only checks that the request still has the vote.
     pub(crate) ttl: Duration,
     /// The counter is raised to this fencing token.
     pub(crate) token: u64,
@@ -215,10 +212,10 @@ pub(crate) struct Extend {
     pub(crate) repair: bool,
 }
 
-/// What became of a lease on a node.
+/// A node's reply to an extend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Extended {
-    /// The vote stands.
+    /// The holder has the vote.
     Stands { seq: u64 },
     /// Another request has the vote for `taken_for`, or without an end. The holder is first in line for it.
     InLine { taken_for: Option<Duration> },
@@ -227,7 +224,7 @@ pub(crate) enum Extended {
 }
 
 impl Extended {
-    /// The counter it tells of; 0 if it tells of none.
+    /// The counter in the reply; 0 if there is none.
     pub(crate) fn counter(self) -> u64 {
         match self {
             Self::Stands { seq } => seq,
@@ -235,23 +232,23 @@ impl Extended {
         }
     }
 
-    /// Whether the counter is at `token` or past it, if it tells of one.
+    /// Whether the counter has reached `token`. True if the reply has no counter.
     pub(crate) fn is_at_least(self, token: u64) -> bool {
         !matches!(self, Self::Stands { seq } if seq < token)
     }
 }
 
-/// A request to give up whatever a request has.
+/// A command that removes a request's vote or ticket.
 #[derive(Clone, Debug)]
 pub(crate) struct Release {
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
-    /// Whether the request is over. If not, it may stand in line again, and a release that comes late must not take
-    /// away what it has by then.
+    /// Whether the request has ended. If not, it may rejoin the line, and a late release must not remove its new vote
+    /// or place.
     pub(crate) for_good: bool,
 }
 
-/// What was given up.
+/// What a release removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Released {
     Vote,
@@ -268,12 +265,12 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Whether it is carried out however late it comes, as it harms nobody.
+    /// Whether the command is harmless however late it runs.
     pub(crate) fn has_no_deadline(&self) -> bool {
         matches!(self, Self::Release(release) if release.for_good)
     }
 
-    /// Whether it takes something from a request that may ask again: carried out late, it would take a newer vote (S1).
+    /// Whether the command removes an active request's vote or place. A late one could remove a newer vote (S1).
     pub(crate) fn takes_back(&self) -> bool {
         match self {
             Self::Enqueue(enqueue) => enqueue.gives_back,
@@ -282,7 +279,7 @@ impl Command {
         }
     }
 
-    /// Whether it can give the request a vote or a place.
+    /// Whether the command can give the request a vote or a place.
     pub(crate) fn can_grant(&self) -> bool {
         match self {
             Self::Enqueue(_) => true,
@@ -300,7 +297,7 @@ impl Command {
     }
 }
 
-/// What a node answers to a command, of the same kind.
+/// A node's reply. The variant matches that of the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     Enqueued(Enqueued),
@@ -332,7 +329,7 @@ impl Reply {
 }
 
 impl<T> Answer<T> {
-    /// The same answer with another value; an error if there is none.
+    /// Maps the value, or fails with `Garbled` if `read` returns `None`.
     pub(crate) fn read<U>(self, read: impl FnOnce(T) -> Option<U>) -> Result<Answer<U>, NodeError> {
         let Self { sent, incarnation, value } = self;
         let value = read(value).ok_or(NodeError::Garbled)?;
@@ -340,19 +337,19 @@ impl<T> Answer<T> {
     }
 }
 
-/// All that a node knows of a resource.
+/// A resource's state on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Report {
     /// The node's clock, in milliseconds.
     pub(crate) clock: u64,
-    /// The value of the lock key and what is left of it.
+    /// The lock key's value and remaining ttl.
     pub(crate) holder: Option<(String, Option<Duration>)>,
-    /// The shared votes and what is left of each, the longest first.
+    /// The shared votes and their remaining ttls, longest first.
     pub(crate) readers: Vec<(String, Duration)>,
     pub(crate) seq: Option<u64>,
-    /// How many wait in all.
+    /// The total number of waiters.
     pub(crate) waiting: u64,
-    /// The first of them, in order.
+    /// The waiters at the front of the line, in order.
     pub(crate) line: Vec<Waiting>,
 }
 
@@ -365,20 +362,20 @@ pub(crate) struct Waiting {
     pub(crate) waiter_end: u64,
 }
 
-/// Some of the names that are in use on a node.
+/// One page of the names in use on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Used {
     /// Their lock keys.
     pub(crate) locks: Vec<String>,
-    /// Where to go on; `None` at the end.
+    /// The cursor for the next page; `None` on the last page.
     pub(crate) next: Option<u64>,
 }
 
-/// No counter is below this: they start from the time in microseconds, and no clock of a server is before 2005. So no
-/// other number in an answer can be taken for a counter.
+/// A lower bound for counters, which start from the time in microseconds; no server's clock is before 2005. The bound
+/// keeps other numbers in an answer from being mistaken for a counter.
 pub(crate) const LEAST_COUNTER: u64 = 1 << 50;
 
-/// How many waiters a report lists at most, and how many readers.
+/// The maximum number of waiters, and of readers, in a report.
 pub(crate) const MAX_REPORTED: usize = 1000;
 
 /// `span` in whole milliseconds, rounded up.

@@ -23,8 +23,8 @@ impl Quorum {
         Self { nodes, size: nodes / 2 + 1 }
     }
 
-    /// For clients between two lists of nodes, which have `nodes` in all: so many that a majority of either list is
-    /// among them, whichever they are.
+    /// The quorum while migrating between two lists with `nodes` distinct nodes in total. Any set of this size contains
+    /// a majority of both lists.
     pub(crate) fn joint(current: usize, next: usize, nodes: usize) -> Self {
         let spare = current.min(next).saturating_sub(1) / 2;
         Self { nodes, size: nodes.saturating_sub(spare) }
@@ -57,7 +57,7 @@ impl Quorum {
 pub(crate) struct Vote {
     /// The end of its validity.
     pub(crate) until: Time,
-    /// The node's counter when it was given.
+    /// The node's counter when it granted the vote.
     pub(crate) seq: u64,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Majority {
 }
 
 impl Majority {
-    /// The majority that `votes` make at `now`, if they do.
+    /// Returns a majority if a quorum of `votes` is valid at `now`.
     pub(crate) fn of(
         quorum: Quorum,
         votes: impl Iterator<Item = Vote> + Clone,
@@ -83,7 +83,7 @@ impl Majority {
         Some(Self { until, token, agreed })
     }
 
-    /// The end of the validity of a quorum of the votes.
+    /// The time until which a quorum of the votes is valid.
     pub(crate) fn until(self) -> Time {
         self.until
     }
@@ -93,7 +93,7 @@ impl Majority {
         self.token
     }
 
-    /// Whether a quorum has that counter already. If not, it must be written to one first (S2).
+    /// Whether a quorum already has the token. If not, the client must first write it to a quorum (S2).
     pub(crate) fn agreed(self) -> bool {
         self.agreed
     }

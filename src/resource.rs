@@ -41,19 +41,19 @@ impl Ttl {
     }
 }
 
-/// A valid name and its four keys. They share one string, since each request has its own.
+/// A valid name and its four keys. The keys share one allocation, because every request builds its own set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Resource {
     /// The keys, one after the other.
     keys: Box<str>,
     /// Where each key ends.
     ends: [usize; 4],
-    /// Where the name starts in the first of them.
+    /// Where the name starts in the lock key.
     name: usize,
 }
 
 impl Resource {
-    /// `name` as the user gave it; the keys carry `prefix`.
+    /// Validates `name` and derives its keys, which include `prefix`.
     pub(crate) fn new(prefix: &str, name: &str) -> Result<Self, ArgumentError> {
         if name.is_empty() {
             return Err(ArgumentError::EmptyResource);
@@ -67,7 +67,7 @@ impl Resource {
         keys.push_str(prefix);
         keys.push_str(name);
         let (open, close) = match tag(&keys) {
-            // Its queue would be that of the name without braces, whose votes would go to those who wait for it.
+            // `{R}` would share the queue of `R`, so a vote for `R` could go to a waiter for `{R}`.
             Some(tag) if tag.len() + 2 == length => return Err(ArgumentError::ResourceBraced),
             Some(_) => ("", ""),
             None if keys.contains(['{', '}']) => return Err(ArgumentError::ResourceBraces),
@@ -98,15 +98,13 @@ impl Resource {
         [0..lock, lock..queue, queue..waiters, waiters..seq].map(|key| &self.keys[key])
     }
 
-    /// The key that is the lock.
     pub(crate) fn lock_key(&self) -> &str {
         let [lock, ..] = self.keys();
         lock
     }
 }
 
-/// The hash tag of a key as Redis Cluster reads it: what stands between the first `{` and the first `}`
-/// after it, unless that is nothing.
+/// A key's Redis Cluster hash tag: the text between the first `{` and the next `}`, unless it is empty.
 fn tag(key: &str) -> Option<&str> {
     let (_, rest) = key.split_once('{')?;
     let (tag, _) = rest.split_once('}')?;
@@ -146,7 +144,7 @@ mod tests {
     }
 
     proptest! {
-        // Passing on the vote of one resource would give it to those who wait for the other.
+        // With a shared key, one resource's vote could pass to a waiter for the other.
         #[test]
         fn s1_no_two_resources_share_a_key(
             one in "[{}ab]{1,4}(:redlock-fifo:(queue|waiters|seq))?",

@@ -1,33 +1,32 @@
-//! Moments in time, as the core computes with them. They come from the [`clock`](crate::runtime::clock).
+//! The core's timestamps, which come from the [`clock`](crate::runtime::clock).
 
 use std::time::Duration;
 
-/// A moment, as the distance from the origin of the clock it came from, in nanoseconds: 584 years of them, in
-/// half of what a `Duration` takes. A waiter keeps many.
+/// An instant, in nanoseconds since its clock's origin. This covers 584 years in half the size of a `Duration`, which
+/// matters because each waiter stores many.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(u64);
 
 impl Time {
-    /// The origin of the clock: before everything.
+    /// The earliest possible time.
     pub(crate) const ORIGIN: Self = Self(0);
 
-    /// The time that passed from `earlier` to this moment, zero if it lies ahead.
+    /// The time elapsed since `earlier`, saturating at zero.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// This moment plus `span`; the end of time rather than an overflow.
+    /// Adds `span`, saturating on overflow.
     pub(crate) fn plus(self, span: Duration) -> Self {
         Self(self.0.saturating_add(nanos(span)))
     }
 
-    /// This moment less `span`; the origin rather than an underflow.
+    /// Subtracts `span`, saturating at the origin.
     pub(crate) fn minus(self, span: Duration) -> Self {
         Self(self.0.saturating_sub(nanos(span)))
     }
 
-    /// This moment rounded down to a multiple of `grid`, so that what is due about the same time is
-    /// due at the same time and shares a request.
+    /// Rounds down to a multiple of `grid`, so that commands due at about the same time share a batch.
     pub(crate) fn aligned(self, grid: Duration) -> Self {
         let grid = nanos(grid).max(1);
         Self(self.0 / grid * grid)

@@ -1,7 +1,7 @@
 //! How a lease passes to another process.
 //!
-//! The taker is a request like any other, except that it takes the votes of one holder and no others. Nodes compare before
-//! they let it. So at most one taker gets a quorum (S9), and nobody's place in line is touched.
+//! Taking over is an ordinary request, except that it takes only the previous holder's votes. Each node compares the
+//! holder id first, so at most one taker gets a quorum (S9). The line is not affected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     request::NEVER_WAITS,
 };
 
-/// Takes a lease over; `None` if it has ended, or somebody else has taken it over.
+/// Takes over a lease. Returns `None` if the lease has ended or was already taken over.
 pub(crate) async fn take_over(
     client: &Arc<Client>,
     handover: &str,

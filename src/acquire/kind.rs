@@ -11,11 +11,11 @@ use crate::{
     request::NEVER_WAITS,
 };
 
-/// What a [`LockRequest`](crate::LockRequest) gives: a [`LockGuard`], a [`MultiGuard`] or a [`Permit`].
+/// The result of a [`LockRequest`](crate::LockRequest): a [`LockGuard`], a [`MultiGuard`] or a [`Permit`].
 ///
 /// No other type can implement it.
 pub trait Guard: Kind {
-    /// Completes when the lock is lost, and tells why.
+    /// Completes with the reason when the lock is lost.
     ///
     /// # Cancel safety
     ///
@@ -34,7 +34,7 @@ pub trait Guard: Kind {
     fn release(self) -> impl Future<Output = Result<(), ReleaseError>> + Send;
 }
 
-/// How a guard is had.
+/// How to acquire this kind of guard.
 pub trait Kind: Sized + Send + Sync + 'static {
     type Wanted: fmt::Debug + Send + Sync + Unpin;
 
@@ -47,7 +47,7 @@ pub trait Kind: Sized + Send + Sync + 'static {
 
 /// A guard for which callers wait in one line, so that they can have a ticket.
 pub trait Queued: Guard {
-    /// What a wait has reached beyond its place in line. A ticket keeps that when the wait is cancelled (C2).
+    /// The state of a wait, apart from its place in line. A ticket keeps this state when the wait is cancelled (C2).
     type Progress: Default + Send + Sync + Unpin;
 
     /// The name that the caller gave.
@@ -83,7 +83,7 @@ pub(super) async fn wait_in_line<G: Queued>(
     options.instrument(call, G::name(&options.wanted), guard, G::token).await
 }
 
-/// Each has methods of these names, which can be called without the trait.
+/// Implements `Guard` by forwarding to each type's inherent methods.
 macro_rules! guards {
     ($($guard:ty),*) => {$(
         impl Guard for $guard {
@@ -109,7 +109,7 @@ impl Kind for LockGuard {
 
     async fn try_once(options: LockOptions<String>) -> Result<Option<Self>, LockError> {
         let resource = &*options.wanted;
-        // With no room at all the script gives the vote or nothing: no ticket is left behind.
+        // With `NEVER_WAITS`, a node grants its vote or records nothing, so no ticket is left behind.
         let attempt = async {
             let mut place = options.enter(resource, NEVER_WAITS, options.served()).await?;
             place.take_at_once(options.hold).await

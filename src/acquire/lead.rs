@@ -1,4 +1,4 @@
-//! Leading again and again.
+//! The leader election loop.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,11 +18,11 @@ pub(crate) async fn lead<T>(
 ) -> Result<T, LockError> {
     loop {
         let request = LockRequest::<LockGuard>::new(client.clone(), resource.clone(), ttl);
-        // To lead for weeks is nothing to warn of.
+        // A leader may hold the lock for weeks, so turn off the long-hold warning.
         match request.wait_forever().auto_extend(true).long_hold(None).await {
             Ok(guard) => match while_held(&guard, work(&guard)).await {
                 Ok(value) => {
-                    // The work is done, whatever becomes of the release.
+                    // The work is done even if the release fails.
                     let _ = guard.release().await;
                     return Ok(value);
                 }

@@ -1,4 +1,4 @@
-//! How a caller gets a lock: [`LockRequest`], and what it can end in.
+//! Acquiring a lock: [`LockRequest`] and the ways to complete it.
 
 mod handover;
 mod kind;
@@ -78,7 +78,7 @@ use crate::{
 /// ```
 #[must_use = "futures do nothing unless awaited"]
 pub struct LockRequest<G: Guard = LockGuard> {
-    /// Until the first poll.
+    /// `None` after the first poll.
     options: Option<LockOptions<G::Wanted>>,
     running: Option<BoxFuture<'static, Result<G, LockError>>>,
 }
@@ -106,8 +106,7 @@ impl<G: Guard> LockRequest<G> {
 
     /// Whether the guard is extended in the background until it is dropped.
     ///
-    /// Defaults to the builder's `auto_extend`, which defaults to true, because work that takes longer
-    /// than planned is the rule.
+    /// Defaults to the builder's `auto_extend`, which defaults to true, because work often takes longer than planned.
     #[must_use = "futures do nothing unless awaited"]
     pub fn auto_extend(self, auto_extend: bool) -> Self {
         self.set(|options| options.hold = options.hold.auto_extend(auto_extend))
@@ -134,7 +133,7 @@ impl<G: Guard> LockRequest<G> {
     ///
     /// # Errors
     ///
-    /// Those of [`enqueue`](LockRequest::enqueue), but for `QueueFull`.
+    /// Those of [`enqueue`](LockRequest::enqueue), except `QueueFull`.
     ///
     /// # Examples
     ///
@@ -190,7 +189,7 @@ impl<G: Guard> LockRequest<G> {
         run_under(self.await?, work).await
     }
 
-    /// When the log warns that the lock is held for long; see the builder's setting of that name.
+    /// Overrides the builder's `long_hold`, the hold time after which a warning is logged.
     fn long_hold(self, long_hold: Option<Duration>) -> Self {
         self.set(|options| options.hold.long_hold = long_hold)
     }
@@ -313,7 +312,7 @@ impl LockGuard {
     /// ```
     pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> Result<T, LockError> {
         if !self.is_held() {
-            // Only work that has begun may go on after a hand-over.
+            // `run_under` lets work continue after a hand-over, but new work must not start after one.
             return Err(LockError::LeaseLost(self.lost().await));
         }
         run_under(self, work).await
@@ -330,7 +329,7 @@ async fn run_under<G: Guard, T>(guard: G, work: impl AsyncFnOnce(&G) -> T) -> Re
     }
 }
 
-/// Runs `work` until `guard` is lost. Work that hands its own lock over goes on.
+/// Runs `work` until `guard` is lost. Handing the lock over does not stop the work.
 async fn while_held<T>(guard: &impl Guard, work: impl Future<Output = T>) -> Result<T, LeaseLost> {
     let mut work = pin!(work);
     tokio::select! {

@@ -1,8 +1,8 @@
 //! Several locks at once.
 //!
-//! All names are asked for in the first round, so each has a ticket from then on. After that the caller waits for the
-//! first name that it lacks. It keeps the locks whose names sort before that one, and stands aside in the lines of the
-//! others. So it never waits for a name while it holds a later one, and no two callers can wait for each other (L7).
+//! The first round requests all names, so each gets a ticket. The caller then waits for the first missing name. It
+//! keeps the names that sort earlier and stands aside on later ones. A caller thus never waits for a name while holding
+//! a later one, so callers cannot deadlock (L7).
 
 use futures::future::{BoxFuture, pending, select_all, try_join_all};
 
@@ -59,14 +59,14 @@ impl LockOptions<Vec<String>> {
         room: Option<u64>,
         patience: WaitPolicy,
     ) -> Result<Vec<Place>, LockError> {
-        // Nothing is sent if one of the names cannot be had.
+        // Validate all names before sending anything.
         let requests = self.wanted.iter().map(|name| self.named(name, room));
         let requests = requests.collect::<Result<Vec<_>, _>>()?;
         let enter = |request| Place::enter(&self.client, request, patience);
         try_join_all(requests.into_iter().map(enter)).await
     }
 
-    /// For the log.
+    /// Summarizes the names for the log.
     fn names(&self) -> String {
         match &*self.wanted {
             [] => String::new(),

@@ -11,7 +11,7 @@ use crate::{
     time::Time,
 };
 
-/// What is `wanted`, and how.
+/// What to lock, and with which options.
 #[derive(Clone, Debug)]
 pub struct LockOptions<W> {
     pub(super) client: Arc<Client>,
@@ -22,7 +22,7 @@ pub struct LockOptions<W> {
     pub(super) hold: HoldOptions,
 }
 
-/// For how long the request waits.
+/// How long the request waits.
 #[derive(Clone, Debug)]
 pub(super) enum Wait {
     Configured,
@@ -36,7 +36,7 @@ impl<W> LockOptions<W> {
         Self { client, wanted, ttl, shared: false, wait: Wait::Configured, hold }
     }
 
-    /// Asks for the lock `name`, and returns once that has a verdict.
+    /// Requests the lock `name`, and returns once the first round is decided.
     pub(super) async fn enter(
         &self,
         name: &str,
@@ -46,7 +46,7 @@ impl<W> LockOptions<W> {
         Place::enter(&self.client, self.named(name, room)?, patience).await
     }
 
-    /// A request for a name that the caller gave. The names of a semaphore's gate and slots are refused.
+    /// Builds a request for a user-supplied name. Rejects the names reserved for a semaphore's gate and slots.
     pub(super) fn named(&self, name: &str, room: Option<u64>) -> Result<Request, LockError> {
         if name.ends_with(":redlock-fifo:gate") || name.contains(":redlock-fifo:permit") {
             return Err(ArgumentError::ResourceReserved.into());
@@ -54,7 +54,7 @@ impl<W> LockOptions<W> {
         self.request(self.ttl, name, room)
     }
 
-    /// A request that was not sent yet.
+    /// Builds a request without sending it.
     pub(super) fn request(
         &self,
         ttl: Duration,
@@ -72,13 +72,13 @@ impl<W> LockOptions<W> {
         self.client.nodes.config.fifo_queue_length
     }
 
-    /// For as long as the ticker runs: the time to wait is for the line.
+    /// The policy for waiting on the nodes: wait while the ticker runs. The caller's timeout applies only to the line.
     pub(super) fn served(&self) -> WaitPolicy {
         WaitPolicy::WhileMoving(self.client.nodes.config.patience())
     }
 
-    /// Whether the patience is over since this was called first, with the same `limit`. Where leases are lost again and
-    /// again before there is a guard, nothing else ends the wait.
+    /// Whether `patience` has run out since the first call with this `limit`. This bounds a wait whose leases keep
+    /// getting lost before they become guards.
     pub(super) fn gives_up(&self, patience: WaitPolicy, limit: &mut Option<Option<Time>>) -> bool {
         let now = self.client.nodes.clock.now();
         let limit = *limit.get_or_insert_with(|| patience.limit(now));
@@ -93,7 +93,7 @@ impl<W> LockOptions<W> {
         }
     }
 
-    /// Carries out a call that may wait, within a span of its own.
+    /// Runs a call that may wait in its own tracing span.
     pub(super) async fn instrument<T>(
         &self,
         call: &'static str,

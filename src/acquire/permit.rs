@@ -1,8 +1,8 @@
-//! How a permit is had.
+//! Acquiring a semaphore permit.
 //!
-//! A semaphore is one lock per permit, its *slots*, and one more, the *gate*. Whoever has the gate looks for a free
-//! slot, or waits until one is free, and then leaves the gate to the next in line. So permits are given in the order of
-//! the tickets at the gate (F7), and no more slots can be held than there are (S8).
+//! A semaphore consists of one lock per permit, the *slots*, and one more, the *gate*. The gate's holder finds a free
+//! slot or waits for one, and then releases the gate. Permits are therefore granted in the order of the gate's tickets
+//! (F7), and there are never more holders than slots (S8).
 
 use std::{
     fmt,
@@ -27,16 +27,16 @@ use crate::{
     time::Time,
 };
 
-/// How many slots are looked at in the first round. Each further round looks at twice as many.
+/// How many slots the first round tries. Each further round tries twice as many.
 const FIRST_LOOK: u32 = 4;
 
-/// The most permits that a semaphore can have: who waits for one stands in line at each.
+/// The number of permits is limited because the gate's holder may queue for every slot.
 const MOST_PERMITS: u32 = 1000;
 
-/// Whoever finds a free slot has the gate for less than this.
+/// How long `try_once` waits for the gate. A caller that finds a free slot releases the gate sooner.
 const SOON: Duration = Duration::from_millis(200);
 
-/// A semaphore by its name, and how many permits it has.
+/// A semaphore's name and number of permits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slots {
     pub(super) name: String,
@@ -48,7 +48,7 @@ impl Slots {
         format!("{}:redlock-fifo:gate", self.name)
     }
 
-    /// Whether the name and the number of permits are valid.
+    /// Validates the name and the number of permits.
     pub(super) fn check(&self) -> Result<(), ArgumentError> {
         match self.permits {
             _ if self.name.is_empty() => Err(ArgumentError::EmptyResource),
@@ -91,7 +91,7 @@ impl Kind for Permit {
     }
 }
 
-/// The search for a slot, by the caller that has the gate.
+/// The gate holder's search for a slot.
 #[derive(Default)]
 pub struct Search {
     /// The mutex is never locked; it makes a ticket `Sync`.
@@ -146,7 +146,7 @@ impl Queued for Permit {
             let found = tokio::select! {
                 biased;
                 permit = search => permit,
-                // Others may have had the gate meanwhile.
+                // Start over if the gate is lost, since other callers may have held it in the meantime.
                 lost = gate.kept() => lost.map(|()| None),
             };
             *running = None;
@@ -166,15 +166,15 @@ impl Queued for Permit {
 }
 
 impl LockOptions<Slots> {
-    /// The gate and the slots are asked for with this ttl. Only the permit that is kept gets all of the caller's, so a
-    /// process that dies meanwhile blocks nothing for longer than a waiter does, or than a node needs to answer.
+    /// The ttl for the gate and the slots; only the final permit gets the caller's full ttl. A process that dies during
+    /// the search blocks others for about a waiter ttl or three `node_timeout`s, whichever is longer.
     fn short_ttl(&self) -> Duration {
         let config = &self.client.nodes.config;
         self.ttl.min(config.fifo_ephemeral_ttl.max(config.ttl_of(config.node_timeout * 3)))
     }
 
-    /// Waits for a slot; `None` if its lease was lost before there was a permit. If too few nodes answer, a caller that
-    /// has come this far goes on for as long as it would wait in any line.
+    /// Waits for a slot. Returns `None` if the slot's lease is lost before it becomes a permit. If too few nodes
+    /// answer, retries until `patience` runs out.
     async fn any_slot(
         &self,
         patience: WaitPolicy,
@@ -196,7 +196,7 @@ impl LockOptions<Slots> {
         }
     }
 
-    /// Stands in line at all slots until it is the turn at one. Only the caller that has the gate does so.
+    /// Queues for all slots and takes the first one granted. Only the gate's holder calls this.
     async fn next_slot(
         &self,
         patience: WaitPolicy,
@@ -213,7 +213,7 @@ impl LockOptions<Slots> {
         self.permit(first, patience, asked).await
     }
 
-    /// Looks for a free slot, from a random one on if there are many: then few are looked at, whoever looks.
+    /// Looks for a free slot. With many slots, a random start spreads the callers out, so each needs few tries.
     async fn free_slot(
         &self,
         patience: WaitPolicy,
@@ -260,7 +260,7 @@ impl LockOptions<Slots> {
         Ok((slot, Place::enter(&self.client, request, patience).await?))
     }
 
-    /// The permit of a slot whose lease is reserved; `None` if that was lost meanwhile.
+    /// Turns a reserved slot into a permit. Returns `None` if the lease was lost in the meantime.
     async fn permit(
         &self,
         (slot, place): (u32, Place),

@@ -1,9 +1,8 @@
 //! A request and its place in line.
 //!
 //! A place owns its request from the first command until a guard takes it over. Dropping it ends the request, and the
-//! ticker releases whatever the request had on the nodes (C1). The ticker asks, hears and keeps the place. The future
-//! that waits only looks whether the turn has come, so it can be dropped and made again (C2), or kept without being
-//! polled (C4).
+//! ticker releases whatever the request had on the nodes (C1). The ticker also talks to the nodes and keeps the place
+//! alive. The waiting future only checks for its turn, so it can be dropped and recreated (C2), or left unpolled (C4).
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,22 +17,21 @@ use crate::{
     time::Time,
 };
 
-/// The shortest pause between two rounds, so that a caller who asks again and again leaves time for others.
+/// The shortest pause between two rounds, so that a retrying caller cannot starve other tasks.
 pub(super) const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 
-/// A request and its place in line. Dropping it takes back whatever was sent.
+/// A request and its place in line. Dropping it releases the request's votes and tickets.
 #[derive(Debug)]
 pub struct Place {
     client: Arc<Client>,
     resource: Arc<Resource>,
-    /// Until the guard takes it over.
+    /// `None` once a guard owns the request.
     entry: Option<Entry>,
     task: CallerTask,
 }
 
 impl Place {
-    /// Asks the nodes for the vote or a ticket, up to `retry_count` times while too few of them answer, and not beyond
-    /// the end of `patience`.
+    /// Asks the nodes for a vote or a ticket. If too few answer, makes up to `retry_count` attempts within `patience`.
     pub(crate) async fn enter(
         client: &Arc<Client>,
         request: Request,
@@ -81,8 +79,7 @@ impl Place {
         Ok(())
     }
 
-    /// Waits for `retry_delay`. True if there is a verdict all the same: the client may be shut down meanwhile, or late
-    /// answers may make a quorum.
+    /// Waits for `retry_delay`. Returns true if a shutdown or a quorum of late answers decides the request first.
     async fn pause(&self, patience: WaitPolicy) -> Result<bool, LockError> {
         let nodes = &self.client.nodes;
         let deadline = match patience {
@@ -100,7 +97,7 @@ impl Place {
         Ok(has_come)
     }
 
-    /// Waits for the verdict of a round, but no longer than the patience.
+    /// Waits until the round is decided. Returns false if `patience` runs out first.
     async fn first_round(&self, patience: WaitPolicy) -> Result<bool, LockError> {
         let has_verdict =
             |request: &Request| !matches!(request.phase(), Phase::Asking) || request.is_hopeless();
@@ -132,12 +129,12 @@ impl Place {
         &self.client
     }
 
-    /// How many waiters are ahead, as last heard.
+    /// How many waiters are ahead, as last reported by the nodes.
     pub(crate) fn position(&self) -> u64 {
         self.look(|request, _| request.position())
     }
 
-    /// Whether nothing is left to wait for, but for a round that a grant may take.
+    /// Whether the wait is over. Taking a grant may still need one more round.
     pub(crate) fn is_ready(&self) -> bool {
         let is_over = || self.is(|phase| matches!(phase, Phase::Ended(_)));
         self.has_turn() || is_over() || self.client.requests.stopped().is_some()
@@ -155,13 +152,12 @@ impl Place {
         self.look(|request, _| phase(request.phase()))
     }
 
-    /// Whether there was no room in the line.
     fn has_no_room(&self) -> bool {
         self.is(|phase| matches!(phase, Phase::NoRoom))
     }
 
-    /// The error for a full line. The number of waiters comes from this client's first request for room, as only that
-    /// one still asks.
+    /// Builds the error for a full line. The waiter count comes from this client's first request outside the line,
+    /// because only that request keeps polling.
     pub(crate) fn queue_full(&self) -> LockError {
         let requests = &self.client.requests;
         let first = requests.first_in_overflow(self.resource.name());
@@ -172,8 +168,8 @@ impl Place {
         LockError::QueueFull { waiting }
     }
 
-    /// Waits until a quorum has the ticket under its agreed number, or a token that stands for it. False if there was
-    /// no room in the line.
+    /// Waits until a quorum has recorded the agreed ticket number, or the fencing token that replaces it. Returns false
+    /// if the line is full.
     pub(crate) async fn recorded(&self) -> Result<bool, LockError> {
         let nodes = &self.client.nodes;
         let secure = |request: &mut Request, cx: Cx<'_>| {
@@ -199,7 +195,7 @@ impl Place {
         self.guard(taken)
     }
 
-    /// Waits until `take` returns `Some`, as long as the patience lasts.
+    /// Waits until `take` returns `Some` or `patience` runs out.
     pub(super) async fn turn<T>(
         &self,
         patience: WaitPolicy,
@@ -228,7 +224,7 @@ impl Place {
         taken.map(|taken| self.guard(taken)).transpose()
     }
 
-    /// Waits for what an attempt comes to: what `take` returns if the lock is free, and `None` if not.
+    /// Waits for the outcome of a single attempt. Returns the result of `take`, or `None` if the lock is not free.
     pub(super) async fn at_once<T>(
         &self,
         take: impl Fn(&mut Request, Cx<'_>) -> Option<T>,
@@ -261,13 +257,13 @@ impl Place {
         }
     }
 
-    /// The guard of a lease, which takes the request over.
+    /// Moves the request into a new guard.
     pub(super) fn guard_with(&mut self, token: u64) -> Result<LockGuard, LockError> {
         let entry = self.entry.take().ok_or(LockError::TicketSpent)?;
         Ok(LockGuard::new(self.client.clone(), self.resource.clone(), entry, token))
     }
 
-    /// Waits until `is` holds, or until `deadline`; tells whether it holds.
+    /// Waits until the predicate `is` holds. Returns false if `deadline` passes first.
     async fn wait_for(
         &self,
         is: impl Fn(&Request) -> bool,
@@ -310,24 +306,24 @@ impl Place {
         entry.map_or_else(T::default, |entry| entry.look(look))
     }
 
-    /// When a caller gives up who has waited `since` then.
+    /// The deadline of a caller that started waiting at `since`.
     fn deadline(&self, patience: WaitPolicy, since: Time) -> Option<Time> {
         match patience {
-            // A turn that has come may take one more round.
+            // Allow one more round to take a lock that is already granted.
             WaitPolicy::Until(deadline) if self.has_turn() => {
                 Some(deadline.max(since).plus(self.client.nodes.config.node_timeout))
             }
             WaitPolicy::Until(deadline) => Some(deadline),
             WaitPolicy::WhileMoving(None) => None,
             WaitPolicy::WhileMoving(Some(span)) => {
-                // Without a pause, a request that moves forward all the time would be looked at without an end.
+                // A zero span would busy-loop on a request that keeps moving forward.
                 let span = span.max(SHORTEST_PAUSE);
                 Some(self.look(|request, cx| request.progress(cx)).plus(span))
             }
         }
     }
 
-    /// The error when the patience ends: a timeout, unless too few nodes have answered by then, or may vote.
+    /// The error for a wait that ran out: `TimedOut`, unless too few nodes answer or may vote, or the line is full.
     pub(super) fn timeout_error(&self) -> LockError {
         let unanswered = |request: &Request, cx: Cx<'_>| {
             let grace = request.waits_for_grace(cx) && !request.is_answered(cx);
@@ -347,7 +343,7 @@ impl Place {
     }
 }
 
-/// Why a request that has ended gives no guard.
+/// The error for a request that ended without a guard.
 pub(super) fn ended(end: End) -> LockError {
     match end {
         End::ShutDown => LockError::ShutDown,
@@ -356,7 +352,7 @@ pub(super) fn ended(end: End) -> LockError {
     }
 }
 
-/// Takes the lease if it was granted, or tells that it never will be.
+/// Takes the lease if it was granted. Returns `None` while the request is still waiting.
 fn taken(request: &mut Request, cx: Cx<'_>, hold: HoldOptions) -> Option<Taken> {
     match request.take(cx, hold) {
         Taken::NotYet => None,

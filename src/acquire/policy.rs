@@ -12,7 +12,7 @@ use crate::{
 /// How long to wait.
 #[derive(Clone, Copy, Debug)]
 pub enum WaitPolicy {
-    /// As long as the request moves forward at least this often; `None`: for ever.
+    /// Wait while the request moves forward at least this often. `None` waits forever.
     WhileMoving(Option<Duration>),
     Until(Time),
 }
@@ -26,7 +26,7 @@ impl WaitPolicy {
         }
     }
 
-    /// When a request gives up that does not move forward from `now` on; `None`: never.
+    /// When a request gives up if it makes no progress after `now`. `None` means never.
     pub(crate) fn limit(self, now: Time) -> Option<Time> {
         match self {
             Self::Until(limit) => Some(limit),

@@ -1,7 +1,6 @@
-//! Places whose leases have no guard yet, as their caller wants other locks as well.
+//! Reserved leases, which have no guard yet because the caller needs other locks as well.
 //!
-//! Such a lease lasts only as long as its caller goes on polling (C4). A caller that is dropped releases it like any
-//! other (C5).
+//! A reserved lease lasts only while the caller's future is polled (C4). Dropping the future releases the lease (C5).
 
 use std::{
     future::{Future, poll_fn},
@@ -25,11 +24,11 @@ use crate::{
 };
 
 impl Place {
-    /// Waits for the turn, and has the lease without a guard.
+    /// Waits for the turn and reserves the lease, without creating a guard.
     pub(super) async fn reserve(&self, patience: WaitPolicy) -> Result<(), LockError> {
         let clock = self.client().nodes.clock;
         loop {
-            // The request has to hear from its caller now and then.
+            // Wake up regularly, so that the request sees that its caller is still polled.
             let pause = self.look(|request, _| request.waiter_ttl() / 3).max(SHORTEST_PAUSE);
             tokio::select! {
                 biased;
@@ -39,7 +38,7 @@ impl Place {
         }
     }
 
-    /// The same, but returns false at once if others come first. The place in line is kept.
+    /// Like `reserve`, but returns false at once if other requests are ahead. Keeps the place in line.
     pub(super) async fn reserve_if_first(&self) -> Result<bool, LockError> {
         let verdict = |request: &mut Request, cx: Cx<'_>| match reserved(request, cx) {
             None => request.is_behind().then_some(Ok(false)),
@@ -49,12 +48,12 @@ impl Place {
         verdict.unwrap_or_else(|| Err(self.timeout_error()))
     }
 
-    /// The same for an attempt, which has no place in line: false if the lock is not free.
+    /// Like `reserve`, for a single attempt with no place in line. Returns false if the lock is not free.
     pub(super) async fn reserve_at_once(&self) -> Result<bool, LockError> {
         Ok(self.at_once(reserved).await?.transpose()?.is_some())
     }
 
-    /// Keeps a reserved lease, and completes when that is lost.
+    /// Keeps a reserved lease alive, and completes when the lease is lost.
     pub(super) async fn kept(&self) -> Result<(), LockError> {
         let Some(entry) = self.entry() else {
             return Err(LockError::TicketSpent);
@@ -66,7 +65,7 @@ impl Place {
         self.attended(entry.wait(look)).await.map_err(LockError::Stopped)
     }
 
-    /// Waits until the lease, which is reserved, lasts for `ttl`.
+    /// Waits until the reserved lease has been extended to `ttl`.
     async fn make_whole(&self, ttl: Ttl, limit: Option<Time>) -> Result<(), Unmade> {
         let Some(entry) = self.entry() else {
             return Err(Unmade::Failed(LockError::TicketSpent));
@@ -88,7 +87,7 @@ impl Place {
         }
     }
 
-    /// The outcome of `wait`. Each poll tells the request that its caller is there (C4).
+    /// Awaits `wait`, and records on each poll that the caller is still active (C4).
     async fn attended<T>(&self, wait: impl Future<Output = T>) -> T {
         let mut wait = pin!(wait);
         poll_fn(|cx| {
@@ -98,31 +97,31 @@ impl Place {
         .await
     }
 
-    /// Lets others go first, until it is reserved again.
+    /// Lets other requests go first until the next call to `reserve`.
     pub(super) fn stand_aside(&self) {
         self.change(|request, _| request.stand_aside());
     }
 
-    /// It is no longer needed.
+    /// Ends a request that is no longer needed. This does not count as giving up.
     pub(super) fn withdraw(&self) {
         self.change(|request, _| request.withdraw());
     }
 }
 
-/// What the wait for the full ttl has come to.
+/// The outcome of waiting for the full ttl.
 enum Awaited {
     Whole,
     Lost,
     TimedOut,
 }
 
-/// Why a reserved lease does not last as long as it is to.
+/// Why a reserved lease was not extended to its full ttl.
 enum Unmade {
     Lost,
     Failed(LockError),
 }
 
-/// Has the lease, if it is the request's turn.
+/// Reserves the lease if the request's turn has come.
 fn reserved(request: &mut Request, cx: Cx<'_>) -> Option<Result<(), LockError>> {
     match request.reserve(cx) {
         Ok(reserved) => reserved.then_some(Ok(())),
@@ -131,16 +130,16 @@ fn reserved(request: &mut Request, cx: Cx<'_>) -> Option<Result<(), LockError>> 
 }
 
 impl<W> LockOptions<W> {
-    /// The guards of `places`, whose leases are all reserved; `None` if one of them was lost meanwhile.
+    /// Turns the reserved leases of `places` into guards. Returns `None` if a lease was lost in the meantime.
     pub(super) async fn hand_out(
         &self,
         places: &mut [Place],
         patience: WaitPolicy,
     ) -> Result<Option<Vec<LockGuard>>, LockError> {
-        // Some of the leases may have begun long ago, and are not renewed from now on.
+        // Some leases may be old, and nothing will renew them, so extend them to the full ttl first.
         if self.hold.renewal == Renewal::Off {
             let (ttl, nodes) = (Ttl::new(self.ttl)?, &self.client.nodes);
-            // A turn that has come may take one more round.
+            // The locks are already granted, so allow one more round.
             let (now, round) = (nodes.clock.now(), nodes.config.node_timeout);
             let limit = patience.limit(now).map(|limit| limit.max(now).plus(round));
             let whole = places.iter().map(|place| place.make_whole(ttl, limit));
@@ -160,7 +159,7 @@ impl<W> LockOptions<W> {
         let guard = |place: &mut Place| {
             let hand_out = |request: &mut Request, cx: Cx<'_>| request.hand_out(self.hold, cx.now);
             let token = place.entry().and_then(|entry| entry.update(hand_out));
-            // It was lost in this very moment.
+            // A missing token means that the lease was lost since the check above.
             place.guard_with(token.ok_or(LockError::LeaseLost(LeaseLost::Expired))?)
         };
         places.iter_mut().map(guard).collect::<Result<_, _>>().map(Some)

@@ -11,7 +11,7 @@ use crate::{
     guard::Permit,
 };
 
-/// How many slots are asked about at once.
+/// How many slots are inspected concurrently.
 const AT_ONCE: u32 = 64;
 
 /// A semaphore that processes share: it has a fixed number of permits. Returned by
@@ -20,11 +20,11 @@ const AT_ONCE: u32 = 64;
 /// Permits are given in the order in which they were asked for. If a process dies, its permits are free again when
 /// their ttl has run out.
 ///
-/// All clients have to name the same number of permits, and the log warns if they differ. The largest number is then
-/// the limit, but a client with a smaller one may hold up those behind it although permits are free.
+/// All clients must use the same number of permits; a mismatch logs a warning. The largest number is then the limit,
+/// but a client with a smaller one may block the waiters behind it although permits are free.
 ///
-/// If a permit is lost, `run` stops your work. A request that the work has already sent elsewhere may still be under
-/// way when the next holder begins.
+/// If a permit is lost, `run` stops your work. A request that the work has already sent elsewhere may still be in
+/// flight when the next holder begins.
 ///
 /// # Examples
 ///
@@ -53,12 +53,12 @@ impl Semaphore {
         Self { client, slots: Slots { name, permits } }
     }
 
-    /// Its name.
+    /// The semaphore's name.
     pub fn name(&self) -> &str {
         &self.slots.name
     }
 
-    /// How many permits it has.
+    /// The total number of permits.
     pub fn permits(&self) -> u32 {
         self.slots.permits
     }
@@ -68,13 +68,13 @@ impl Semaphore {
     /// `ttl` is how long the permit lasts if this process dies. See [`FifoRedlock::lock`](crate::FifoRedlock::lock) for
     /// how to choose it, and for how long the request waits. [`try_once`](LockRequest::try_once) returns `None` if no
     /// permit is free, or if others have waited in front of it for 200 ms. [`enqueue`](LockRequest::enqueue) returns a
-    /// ticket that tells its position in line.
+    /// ticket that reports its position in line.
     pub fn acquire(&self, ttl: Duration) -> LockRequest<Permit> {
         LockRequest::new(self.client.clone(), self.slots.clone(), ttl)
     }
 
-    /// How many permits are free at the moment. Others may have taken them by the time this returns. Whoever looks for
-    /// a permit may have several for a moment.
+    /// How many permits are currently free. Other callers may have taken them by the time this returns. A caller that
+    /// is acquiring a permit may briefly hold several.
     ///
     /// # Cancel safety
     ///

@@ -1,4 +1,4 @@
-//! A ticket: a place in line, in the user's hands.
+//! Tickets, the public handles on places in line.
 
 use std::{
     fmt,
@@ -53,10 +53,10 @@ use futures::{
 /// ```
 #[must_use = "the place in line is given up when the ticket is dropped"]
 pub struct Ticket<G: Queued = LockGuard> {
-    /// Until the ticket is spent.
+    /// `None` once the ticket is spent.
     waiting: Option<(Place, LockOptions<G::Wanted>, G::Progress)>,
     patience: WaitPolicy,
-    /// The last position, once the ticket is spent and nothing of the request is kept.
+    /// The last known position, which a spent ticket keeps reporting.
     last: u64,
 }
 
@@ -88,13 +88,13 @@ impl<G: Queued> Ticket<G> {
     ///
     /// [`LockError::TimedOut`] when the time to wait is over, [`LockError::NoQuorum`] if too few nodes can be reached
     /// by then, [`LockError::ShutDown`] when the client is shut down, [`LockError::LeaseLost`] if a copy of this
-    /// process runs ([`Copied`](crate::LeaseLost::Copied)), and [`LockError::TicketSpent`] if the ticket has given a
-    /// guard, or an error, before. [`LockError::Stopped`], each time, if the client's runtime has ended.
+    /// process runs ([`Copied`](crate::LeaseLost::Copied)), and [`LockError::TicketSpent`] if the ticket has already
+    /// returned a guard or an error. Every call returns [`LockError::Stopped`] once the client's runtime has ended.
     pub async fn acquire(&mut self) -> Result<G, LockError> {
         let (place, options, progress) = self.waiting.as_mut().ok_or(LockError::TicketSpent)?;
         let turn = G::wait(options, place, progress, self.patience);
         let outcome = options.instrument("acquire", G::name(&options.wanted), turn, G::token).await;
-        // A client that has stopped takes nothing back: what becomes of the place must not look settled.
+        // A stopped client cannot release the place. Keep it, so that later calls report `Stopped` too.
         if !matches!(outcome, Err(LockError::Stopped(_))) {
             self.last = self.position();
             self.waiting = None;
@@ -102,12 +102,12 @@ impl<G: Queued> Ticket<G> {
         outcome
     }
 
-    /// How many waiters are ahead, as last heard; 0 means next.
+    /// How many waiters are ahead, as last reported by the nodes; 0 means next.
     pub fn position(&self) -> u64 {
         self.place().map_or(self.last, Place::position)
     }
 
-    /// The position now and at every change, until the ticket is used or given up.
+    /// Returns a stream of the current position and every change, until the ticket is used or given up.
     ///
     /// From this call on, the ticket asks the nodes every `fifo_retry_delay` (200 ms). A position that lasts for less
     /// than that may be skipped.
@@ -124,7 +124,7 @@ impl<G: Queued> Ticket<G> {
     ///
     /// # Cancel safety
     ///
-    /// If this future is dropped, the leaving goes on in the background.
+    /// If this future is dropped, the ticket still leaves the line in the background.
     ///
     /// # Errors
     ///
@@ -139,14 +139,14 @@ impl<G: Queued> Ticket<G> {
 }
 
 impl Ticket {
-    /// Whether [`acquire`](Self::acquire) returns at once: the turn has come, or the ticket is good for nothing any
-    /// more, as after a `shutdown`. A turn passes to the next in line if nobody calls `acquire` in time.
+    /// Whether [`acquire`](Self::acquire) returns at once: the turn has come, or the ticket is no longer usable, as
+    /// after a `shutdown`. The turn passes to the next in line if `acquire` is not called in time.
     pub fn is_ready(&self) -> bool {
         self.place().is_none_or(Place::is_ready)
     }
 }
 
-/// The next position of a ticket, and what the one after that follows from.
+/// One step of the `positions` stream: returns the next position and the new stream state.
 async fn next_position((view, last): (View, Option<u64>)) -> Option<(u64, (View, Option<u64>))> {
     let position = view.next_position(last).await?;
     Some((position, (view, Some(position))))

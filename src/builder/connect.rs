@@ -1,4 +1,4 @@
-//! Makes a client from nodes and settings: opens the nodes, and refuses those that cannot be a quorum.
+//! Builds a client from nodes and settings: opens the nodes, and fails if they cannot form a quorum.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::{
     runtime::task,
 };
 
-/// How many events of the nodes may wait; more are dropped, and found by polls.
+/// The capacity of the node event channel. Excess events are dropped, and polling makes up for them.
 const EVENTS: usize = 16 * 1024;
 
 /// A real node.
@@ -32,17 +32,17 @@ pub(crate) enum Source {
     Connection(Open),
 }
 
-/// The list that a server was given for.
+/// The node list that a server belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum List {
     Current,
     Next,
 }
 
-/// Makes a node of a connection whose type only the builder's caller knows.
+/// Turns a user-supplied connection into a node, erasing the connection's type.
 pub(crate) type Open = Box<dyn FnOnce(&str, Context, Arc<Roster>) -> Arc<RedisNode> + Send>;
 
-/// Connects to real nodes or to memory nodes, and returns once a quorum has shaken hands.
+/// Connects to real nodes or memory nodes, and returns once a quorum has completed the handshake.
 pub(crate) async fn connect(
     servers: Vec<Result<(List, Source), BuildError>>,
     memory: Vec<MemoryCluster>,
@@ -95,7 +95,7 @@ fn on_memory(clusters: &[MemoryCluster], config: Config) -> Result<Client, Build
 }
 
 pub(crate) fn to_memory(clusters: &[MemoryCluster], config: Config) -> Client {
-    // The one that began first: no node began before its origin.
+    // Use the earliest clock, so that no node started before the clock's origin.
     let clocks = clusters.iter().map(MemoryCluster::clock);
     let clock = clocks.reduce(Clock::earlier).unwrap_or_else(Clock::tokio);
     let shared = Shared::new(config, clock);
@@ -149,8 +149,8 @@ fn encrypt(mut sources: Vec<Source>, config: &Config) -> Result<Vec<Source>, Bui
     Ok(sources)
 }
 
-/// The servers of both lists, each once, and how many of them make a quorum. Two URLs of one address in one list would
-/// be one server with two votes.
+/// Merges both lists and computes the quorum. Rejects an address that appears twice in one list, because that server
+/// would have two votes.
 fn unite(sources: Vec<(List, Source)>) -> Result<(Vec<Source>, Quorum), BuildError> {
     let mut known: Vec<(List, String, String)> = Vec::new();
     let mut servers = Vec::new();
@@ -177,7 +177,7 @@ fn unite(sources: Vec<(List, Source)>) -> Result<(Vec<Source>, Quorum), BuildErr
     Ok((servers, quorum))
 }
 
-/// Waits until a quorum has shaken hands, and a little longer for the others.
+/// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other nodes.
 async fn greet(nodes: &[Arc<RedisNode>], quorum: usize, shared: &Shared) -> Result<(), BuildError> {
     let clock = shared.clock;
     let greeting = |(index, node): (usize, &Arc<RedisNode>)| {
@@ -220,8 +220,8 @@ async fn greet(nodes: &[Arc<RedisNode>], quorum: usize, shared: &Shared) -> Resu
     Err(BuildError::NoQuorum(NoQuorum::new(quorum, greeted, failures)))
 }
 
-/// Refuses to run beside clients whose list of nodes collides with this one. They are looked for twice, as one that has
-/// just lost a connection may not know it yet.
+/// Fails if another client's node list collides with ours. Checks twice, because a client that has just lost a
+/// connection may still announce an outdated list.
 async fn refuse_others(nodes: &[Arc<RedisNode>], roster: &Roster) -> Result<(), BuildError> {
     let look = || async {
         let found = join_all(nodes.iter().map(|node| node.other_nodes(roster))).await;

@@ -44,7 +44,7 @@ use crate::{
 #[derive(Default)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct FifoRedlockBuilder {
-    /// Real nodes; the first that cannot be read is told of by `connect`.
+    /// The real nodes. `connect` reports the first invalid URL.
     servers: Vec<Result<(List, Source), BuildError>>,
     memory: Vec<MemoryCluster>,
     config: Config,
@@ -59,9 +59,9 @@ impl FifoRedlockBuilder {
         self.server(List::Current, url.as_ref())
     }
 
-    /// Adds the server at `url` to the *next* list of nodes, for the time while clients change from one list to
-    /// another. Name every node of the new list, also those that stay. Such a client takes a lock only with a majority
-    /// of both lists, so it can run beside clients with either of them:
+    /// Adds the server at `url` to the *next* list of nodes, for use while clients migrate from one list to another.
+    /// Add every node of the new list, including those that stay. The client then needs a majority of both lists for a
+    /// lock, so it can run alongside clients that use either list:
     ///
     /// ```no_run
     /// # async fn connect() -> Result<(), redlock_fifo::BuildError> {
@@ -77,9 +77,9 @@ impl FifoRedlockBuilder {
     /// # }
     /// ```
     ///
-    /// While it lasts, fewer nodes may be down: as many as the smaller list can spare, in both lists together. And
-    /// [`FifoRedlock::inspect`] may not name a holder whose client has one list only. The steps:
-    /// [`changing_nodes`](crate::docs::changing_nodes).
+    /// During the migration, both lists together tolerate only as many failed nodes as the smaller list does.
+    /// [`FifoRedlock::inspect`] may also miss a holder whose client uses only one list. See
+    /// [`changing_nodes`](crate::docs::changing_nodes) for the steps.
     pub fn next_node(self, url: impl AsRef<str>) -> Self {
         self.server(List::Next, url.as_ref())
     }
@@ -93,10 +93,9 @@ impl FifoRedlockBuilder {
     /// Adds a node that is reached through a connection of yours: a `ConnectionManager`, a cluster or
     /// sentinel connection, or any other that can be cloned.
     ///
-    /// Such a node is polled every `fifo_retry_delay`, as it cannot push. A restart of the server is seen
-    /// only when it surfaces as an error, so S5 (no vote from a server that forgot) is weaker there; and
-    /// behind a cluster or sentinel a failover may lose the lock, as replication there is asynchronous. How to
-    /// hand such a connection over: [`tuning`](crate::docs::tuning).
+    /// Such a node cannot push, so it is polled every `fifo_retry_delay`. The client notices a server restart only if
+    /// it causes an error, which weakens S5 (no vote from a server that lost its data). A cluster or sentinel failover
+    /// may lose the lock, because replication is asynchronous. See [`tuning`](crate::docs::tuning) for the setup.
     pub fn connection<C>(mut self, connection: C) -> Self
     where
         C: redis::aio::ConnectionLike + Clone + Send + Sync + 'static,
@@ -123,7 +122,7 @@ impl FifoRedlockBuilder {
 
     /// How many times the nodes are asked when too few of them answer.
     ///
-    /// Defaults to 1, as in Python: a caller who asks again soon anyway wants to know at once.
+    /// Defaults to 1, as in Python, because a caller that retries anyway wants the error at once.
     pub fn retry_count(mut self, attempts: u32) -> Self {
         self.config.retry_count = attempts;
         self
@@ -137,8 +136,8 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// After how many polls in a row without moving forward a waiter gives up; `None` means never. A poll
-    /// counts as `retry_delay` plus `fifo_retry_delay`, as in Python.
+    /// How many consecutive polls without progress make a waiter give up; `None` means never. A poll counts as
+    /// `retry_delay` plus `fifo_retry_delay`, as in Python.
     ///
     /// Defaults to 30, as in Python, which makes 12 s. If a holder may work for longer, set `None` here, or
     /// [`LockRequest::wait_forever`](crate::LockRequest::wait_forever) on the request.
@@ -147,18 +146,17 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// How long requests wait in all, however the line moves. The round trips to the nodes count, so with zero no lock
-    /// is ever had: use [`try_lock`](crate::FifoRedlock::try_lock) to not wait.
+    /// How long a request waits in total, even if the line is moving. Round trips to the nodes count, so zero never
+    /// acquires a lock; use [`try_lock`](crate::FifoRedlock::try_lock) to avoid waiting.
     ///
-    /// Defaults to none: then `fifo_retry_count` says when a waiter gives up, as in Python. A request can have a time
-    /// of its own: [`LockRequest::wait_timeout`](crate::LockRequest::wait_timeout).
+    /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A request can override
+    /// this with [`LockRequest::wait_timeout`](crate::LockRequest::wait_timeout).
     pub fn wait_timeout(mut self, patience: impl Into<Option<Duration>>) -> Self {
         self.config.wait_timeout = patience.into();
         self
     }
 
-    /// How often the first in line asks the nodes, in case the message of its turn is lost. Zero means as often
-    /// as possible.
+    /// How often the first waiter polls the nodes, in case its notification is lost. Zero means as often as possible.
     ///
     /// Defaults to 200 ms, as in Python. Servers that push pass the turn on at once, whatever this setting is.
     pub fn fifo_retry_delay(mut self, delay: Duration) -> Self {
@@ -176,8 +174,8 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// For how long a node keeps the place of a waiter that it does not hear of, 20 ms to an hour. If the ttl of
-    /// a request is shorter, the ttl counts instead.
+    /// How long a node keeps a silent waiter's place, from 20 ms to an hour. If a request's ttl is shorter, that ttl
+    /// applies instead.
     ///
     /// Defaults to 5 s, as in Python. All dead waiters together delay the next live one by at most this long.
     /// A client that is cut off for longer loses its places.
@@ -196,7 +194,7 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// By which part of a ttl clocks may drift apart within that ttl, 0 to 0.5.
+    /// How far clocks may drift apart during a ttl, as a fraction of that ttl, from 0 to 0.5.
     ///
     /// Defaults to 0.01, as in every Redlock, because only broken clocks drift by more.
     pub fn clock_drift_factor(mut self, factor: f64) -> Self {
@@ -212,8 +210,8 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// For how long the vote of a server does not count after the server restarted. Set it to the longest lease of
-    /// *any* client that the server may have forgotten, and to the same value in all clients.
+    /// How long a server's vote is ignored after a restart. Set this to the longest lease of *any* client, which the
+    /// server may have forgotten, and use the same value in all clients.
     ///
     /// Defaults to 30 s. A longer ttl is allowed, but then a restart may let in a second holder. Zero turns the
     /// protection off, for servers that lose nothing (`appendfsync always`).
@@ -231,11 +229,11 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// Whether [`connect`](Self::connect) fails while another client is connected whose list of nodes differs from this
-    /// one by so much that both could hold a lock at the same time ([`BuildError::OtherNodes`]).
+    /// Whether [`connect`](Self::connect) fails if another connected client's node list differs so much that both
+    /// clients could hold a lock at the same time ([`BuildError::OtherNodes`]).
     ///
-    /// Defaults to false, because a process that does not start is a harder failure than a warning. Such lists are
-    /// always warned of in the log. Clients that connect at the same moment may miss each other here.
+    /// Defaults to false, because a process that does not start is a harder failure than a warning. The client logs a
+    /// warning either way. Clients that connect at the same moment may miss each other in this check.
     pub fn refuse_other_nodes(mut self, refuse: bool) -> Self {
         self.config.refuse_other_nodes = refuse;
         self
@@ -243,7 +241,7 @@ impl FifoRedlockBuilder {
 
     /// Whether guards are extended in the background.
     ///
-    /// Defaults to true, because work that takes longer than planned is the rule.
+    /// Defaults to true, because work often takes longer than planned.
     pub fn auto_extend(mut self, auto_extend: bool) -> Self {
         self.config.auto_extend = auto_extend;
         self
@@ -258,7 +256,7 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// After how long a held guard is warned of in the log, once for each guard; `None` means never.
+    /// How long a guard may be held before the client logs a warning, once per guard; `None` means never.
     ///
     /// Defaults to 10 minutes, because most locks are held for far less, and a longer one is often a forgotten
     /// guard or work that hangs. Set `None` if guards are meant to live long. [`lead`](FifoRedlock::lead) turns the
@@ -268,12 +266,12 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// User name and password for the servers, for passwords that change while the client lives. `credentials` gives
-    /// both as they are now; if the name is empty, that of the URL counts. It is called for each new connection, and
-    /// must not block: keep the password in memory, and refresh it elsewhere.
+    /// Sets a callback that returns the current user name and password, for passwords that rotate. An empty name
+    /// selects the user in the URL. The callback runs for each new connection and must not block: keep the password in
+    /// memory, and refresh it elsewhere.
     ///
-    /// Defaults to what each node's URL says. How to change a password without losing a lease:
-    /// [`tuning`](crate::docs::tuning).
+    /// Defaults to the credentials in each node's URL. See [`tuning`](crate::docs::tuning) for how to change a password
+    /// without losing a lease.
     pub fn credentials(
         mut self,
         credentials: impl Fn() -> (String, String) + Send + Sync + 'static,
@@ -288,8 +286,8 @@ impl FifoRedlockBuilder {
     /// Defaults to those that the platform trusts (on Linux, the files that OpenSSL would read; they can
     /// be named in `SSL_CERT_FILE`), because certificates of a public authority need no setup.
     ///
-    /// [`connect`](Self::connect) refuses a value that is no certificate, and any value if no node has a
-    /// `rediss://` URL, with [`BuildError::InvalidSetting`].
+    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the value is not a certificate, or if no
+    /// node has a `rediss://` URL.
     #[cfg(feature = "tls")]
     pub fn tls_ca_pem(mut self, authorities: impl Into<Vec<u8>>) -> Self {
         self.config.tls.ca = Some(authorities.into());
@@ -303,18 +301,16 @@ impl FifoRedlockBuilder {
     /// Defaults to none, because only servers with `tls-auth-clients yes` ask for a certificate. That is the
     /// default of Redis.
     ///
-    /// [`connect`](Self::connect) refuses a value that is no certificate, no key or the key of another
-    /// certificate, and any value if no node has a `rediss://` URL, with [`BuildError::InvalidSetting`]. The key
-    /// appears in no error, `Debug` or log.
+    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the certificate or key is invalid, if
+    /// they do not match, or if no node has a `rediss://` URL. The key never appears in errors, `Debug` output or logs.
     #[cfg(feature = "tls")]
     pub fn tls_client_pem(self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         let identity = (certificate.into(), key.into());
         self.tls_client_pem_from(move || identity.clone())
     }
 
-    /// As [`tls_client_pem`](Self::tls_client_pem), for certificates that are replaced while the client lives:
-    /// `identity` gives the certificate and its key as they are now. It is called for each new connection, and must not
-    /// block. Needs the feature `tls`.
+    /// Like [`tls_client_pem`](Self::tls_client_pem), for certificates that rotate. `identity` returns the current
+    /// certificate and key. It is called for each new connection, and must not block. Needs the feature `tls`.
     ///
     /// [`connect`](Self::connect) fails if the first certificate or key that `identity` gives is not valid. If a later
     /// one is not valid, the node counts as down until `identity` gives a valid one, and the log has the reason.
@@ -327,12 +323,11 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// Connects, and returns once a quorum of the nodes has shaken hands.
+    /// Connects, and returns once a quorum of the nodes has completed the handshake.
     ///
-    /// A node that is down is no error. After the quorum it waits for the other nodes, too, to detect servers that
-    /// cannot be nodes, but for no longer than `node_timeout`. Call this within a tokio runtime. The client lives on
-    /// that runtime: its background task starts here, and when the runtime ends every call says so
-    /// ([`ClientStopped`](crate::ClientStopped)).
+    /// A node that is down is not an error. Once it has a quorum, this call waits up to `node_timeout` for the other
+    /// nodes, to detect unsuitable servers. Call this within a tokio runtime, which will run the client's background
+    /// task. After that runtime ends, every call fails with [`ClientStopped`](crate::ClientStopped).
     ///
     /// # Cancel safety
     ///
@@ -346,7 +341,7 @@ impl FifoRedlockBuilder {
         Ok(FifoRedlock::new(client))
     }
 
-    /// A client on nodes of any kind: those of the simulation.
+    /// Builds a client on arbitrary nodes, for the simulation.
     #[cfg(test)]
     pub(crate) fn on_nodes(
         self,

@@ -26,17 +26,16 @@ pub(super) struct Batch {
     pub(super) lane: Lane,
     pub(super) sent: Time,
     pub(super) deadline: Time,
-    /// How many times it was sent and came too late.
+    /// How many times the batch has failed with `Late`.
     pub(super) late: u8,
 }
 
-/// A batch, and what it has come to.
 pub(super) struct Answered {
     pub(super) batch: Batch,
     pub(super) outcome: Result<Answer<Vec<Reply>>, NodeError>,
 }
 
-/// The batches of these commands: those of one kind that have the same time to be answered go together.
+/// Groups the commands into batches by kind and timeout.
 pub(super) fn of(
     node: NodeIndex,
     lane: Lane,
@@ -70,12 +69,11 @@ fn kind(outgoing: &Outgoing) -> (u8, Duration) {
 }
 
 impl Batch {
-    /// How long the batch may take.
     pub(super) fn timeout(&self) -> Duration {
         self.deadline.since(self.sent)
     }
 
-    /// Sends the batch to its node in one call, once that is polled.
+    /// Creates the call that sends this batch when polled.
     pub(super) fn send(self, node: &dyn Node, terms: CallTerms) -> OpenCall {
         let first = self.commands.first();
         let terms = CallTerms {
@@ -94,7 +92,7 @@ impl Batch {
     }
 }
 
-/// A batch under way. It has no timer: it has to be [woken](Self::wake) when its deadline has come.
+/// A batch in flight. It has no timer, so it must be [woken](Self::wake) at its deadline.
 pub(super) struct OpenCall {
     batch: Batch,
     call: Call<Vec<Reply>>,
@@ -106,7 +104,6 @@ impl OpenCall {
         self.batch.deadline
     }
 
-    /// Has the call polled again.
     pub(super) fn wake(&self) {
         if let Some(waker) = &self.waker {
             waker.wake_by_ref();

@@ -1,4 +1,4 @@
-//! Handles on a request in the table: the one that owns it, and those that only see it.
+//! Owning and non-owning handles to a request in the table.
 
 use std::sync::{Arc, Weak};
 
@@ -12,7 +12,7 @@ use crate::{
     runtime::clock::Clock,
 };
 
-/// The only owner of a request. Dropping it ends the request, and the ticker releases what that has on the nodes.
+/// The sole owner of a request. Dropping it ends the request, and the ticker releases its votes and places.
 #[derive(Debug)]
 pub(crate) struct Entry {
     requests: Arc<Requests>,
@@ -21,7 +21,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Enters a request into the table.
+    /// Inserts a request into the table.
     pub(crate) fn new(requests: &Arc<Requests>, request: Request) -> Self {
         let (key, notifier) = requests.add(request);
         let requests = requests.clone();
@@ -33,13 +33,12 @@ impl Entry {
         self.requests.update(self.key, change).unwrap_or_default()
     }
 
-    /// Looks at the request.
     pub(crate) fn look<T: Default>(&self, look: impl FnOnce(&Request, Cx<'_>) -> T) -> T {
         self.requests.look(self.key, look).unwrap_or_default()
     }
 
-    /// Calls `look` until it returns `Look::Done`: at each change, and at the moment that `look` names. The caller has
-    /// its own timer, so this works without the ticker (S3). Fails if the ticker has stopped and `look` is not done.
+    /// Calls `look` after each change, and at the time it asks for, until it returns `Look::Done`. The caller has its
+    /// own timer, so this works without the ticker (S3). Fails if the ticker has stopped and `look` is not done.
     pub(crate) async fn wait<T>(
         &self,
         look: impl Fn(&mut Request, Cx<'_>) -> Look<T>,
@@ -53,7 +52,6 @@ impl Entry {
         self.notifier.wait(clock, look).await
     }
 
-    /// A handle that sees the request without owning it.
     pub(crate) fn view(&self) -> View {
         View {
             requests: Arc::downgrade(&self.requests),
@@ -70,7 +68,7 @@ impl Drop for Entry {
     }
 }
 
-/// Sees a request without owning it, and without keeping anything of its client.
+/// A weak handle that keeps neither the request nor its client alive.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
     requests: Weak<Requests>,
@@ -80,7 +78,7 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Why the lease ended, as soon as it has. The timer is that of the runtime that polls this (S3).
+    /// Waits for the lease to end and returns the reason. Uses the timer of the polling runtime (S3).
     pub(crate) async fn lost(self) -> LeaseLost {
         let look = || {
             let look = |request: &mut Request, cx: Cx<'_>| match request.check(cx.now) {
@@ -93,8 +91,8 @@ impl View {
         self.notifier.wait(self.clock, look).await
     }
 
-    /// How many waiters are ahead, once that is another number than `last`; `None` once the request no longer waits,
-    /// or its ticker has stopped.
+    /// Waits until the number of waiters ahead differs from `last`, and returns it. Returns `None` once the request
+    /// stops waiting or the ticker stops.
     pub(crate) async fn next_position(&self, last: Option<u64>) -> Option<u64> {
         let look = || {
             let position = |request: &Request| request.waits().then(|| request.position());

@@ -1,7 +1,7 @@
 //! What all handles of one client share: its nodes, its requests, and its one background task.
 //!
-//! The task starts on the runtime where the client is made, and lives there. A client that is made outside of any
-//! runtime starts it with the first request. The task ends when the last handle is gone and nothing is left to release.
+//! The task runs on the runtime that created the client. A client created outside a runtime starts the task on its
+//! first request. The task ends when the last handle is gone and nothing is left to release.
 
 mod batch;
 pub(crate) mod entry;
@@ -36,17 +36,17 @@ use crate::{
     time::Time,
 };
 
-/// The least pause before a request is made anew that was told that there is no quorum.
+/// The minimum delay before retrying a request that found no quorum.
 const LEAST_PAUSE: Duration = Duration::from_millis(100);
 
-/// One client. It lives as long as any handle, ticket or guard of it.
+/// The state of a client, kept alive by its handles, tickets and guards.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) requests: Arc<Requests>,
     pub(crate) requeues: RequeueDetector,
     compared: permits::Compared,
-    /// The events of the nodes, until the task takes them.
+    /// The receiver of node events, stored here until the ticker starts.
     pending_events: Mutex<Option<ticker::EventReceiver>>,
 }
 
@@ -60,12 +60,12 @@ impl Client {
             compared: permits::Compared::default(),
             pending_events: Mutex::new(Some(events)),
         };
-        // Without a runtime it starts with the first request.
+        // Without a runtime, the ticker starts on the first request instead.
         let _ = client.start();
         client
     }
 
-    /// A new request; nothing is sent yet.
+    /// Creates a request without sending anything.
     pub(crate) fn request(
         &self,
         resource: &str,
@@ -85,9 +85,9 @@ impl Client {
         Ok(Request::new(config.clone(), quorum, resource, id, ttl, room, now))
     }
 
-    /// Releases what a request has, and waits until it is certain what the nodes say to that.
+    /// Releases a request, and waits until the outcome is certain.
     ///
-    /// If this is dropped, the release goes on.
+    /// The release continues if this future is dropped.
     pub(crate) async fn release(&self, entry: &Entry) -> Result<Tally, ReleaseError> {
         entry.update(|request, cx| request.end(End::Done, cx.now));
         let tally = |request: &mut Request, cx: Cx<'_>| match request.tally(cx.now) {
@@ -97,7 +97,7 @@ impl Client {
         entry.wait(tally).await.map_err(ReleaseError::Stopped)
     }
 
-    /// Whether a quorum confirmed a release.
+    /// Fails unless a quorum confirmed the release.
     pub(crate) fn confirmed(&self, tally: Tally) -> Result<(), ReleaseError> {
         if tally.is_quorum(self.nodes.quorum) {
             return Ok(());
@@ -106,7 +106,7 @@ impl Client {
         Err(ReleaseError::Unconfirmed(unconfirmed))
     }
 
-    /// Waits before too few nodes are asked again, but not beyond `limit`, and not when the client is shut down.
+    /// Sleeps before retrying a request that found no quorum. Returns early at `limit` or on shutdown.
     pub(crate) async fn pause(&self, limit: Option<Time>) {
         let clock = self.nodes.clock;
         let next = clock.now().plus(self.nodes.config.retry_delay.max(LEAST_PAUSE));
@@ -117,14 +117,14 @@ impl Client {
         }
     }
 
-    /// Ends all waiting requests, and returns when everything that they had is released.
+    /// Ends all waiting requests, and waits until they are released.
     pub(crate) async fn shut_down(&self) {
         self.nodes.close();
         self.requests.shut_down();
         self.requests.idle().await;
     }
 
-    /// Ends all waiting requests, and the leases that outlast `limit`. Returns whether everything was over in time.
+    /// Ends all waiting requests, and any lease that outlasts `limit`. Returns whether all finished in time.
     pub(crate) async fn drain(&self, limit: Duration) -> bool {
         let limit = self.nodes.clock.now().plus(limit);
         self.nodes.close();
@@ -132,7 +132,7 @@ impl Client {
         self.requests.drain(limit).await
     }
 
-    /// Makes sure that the task runs; starts it if it has not begun yet.
+    /// Starts the ticker if necessary. Fails if it has stopped or cannot start.
     pub(crate) fn start(&self) -> Result<(), ClientStopped> {
         if let Some(cause) = self.requests.stopped() {
             return Err(cause);
@@ -152,8 +152,8 @@ impl Client {
     }
 }
 
-/// Runs `calls` in a task of their own if there is a runtime: the caller may not be polled for long, and that must not
-/// let calls run into their deadlines. `None` if the runtime ends meanwhile.
+/// Runs `calls` in a separate task if there is a runtime, so that they do not time out while the caller goes unpolled.
+/// Returns `None` if the runtime shuts down first.
 async fn apart<T: Send + 'static>(calls: impl Future<Output = T> + Send + 'static) -> Option<T> {
     if Handle::try_current().is_err() {
         return Some(calls.await);

@@ -24,7 +24,7 @@ use crate::{
     time::Time,
 };
 
-/// The nodes, the settings, and where time and chance come from.
+/// A client's nodes, settings, clock and identity.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) list: Vec<Arc<dyn Node>>,
@@ -58,7 +58,6 @@ impl Nodes {
         }
     }
 
-    /// A fresh holder id.
     pub(crate) fn holder_id(&self) -> HolderId {
         HolderId::new(Rng.uuid(), &self.id, self.clock.unix_millis())
     }
@@ -69,12 +68,12 @@ impl Nodes {
         servers::terms(incarnations, self.quorum, &self.config, now)
     }
 
-    /// What is known of the servers at this moment.
+    /// Updates `servers` from the current connections.
     pub(crate) fn see(&self, servers: &mut Servers) {
         servers.see_all(self.list.iter().map(|node| node.incarnation().ok()));
     }
 
-    /// What is known of the servers when the client is made.
+    /// Builds a new client's initial view of the servers.
     pub(crate) fn servers(&self) -> Servers {
         let config = &self.config;
         let mut servers = Servers::new(self.quorum, config.grace(), config.cold_start_grace);
@@ -82,12 +81,12 @@ impl Nodes {
         servers
     }
 
-    /// The name of a node, for people.
+    /// A node's display name.
     pub(crate) fn name(&self, index: NodeIndex) -> &str {
         self.list.get(index).map_or("?", |node| node.name())
     }
 
-    /// The error of a command that too few nodes answered; `open` nodes were not waited for.
+    /// Builds the error for a round that too few nodes answered. `open` counts the nodes that were not waited for.
     pub(crate) fn no_quorum(&self, failures: Vec<(NodeIndex, NodeError)>, open: usize) -> NoQuorum {
         let failures: Vec<NodeFailure> = failures
             .into_iter()
@@ -97,10 +96,10 @@ impl Nodes {
         NoQuorum::new(self.quorum.size(), answered, failures)
     }
 
-    /// The error of a request that too few nodes answered, or too few whose votes count.
+    /// Builds the error for a request that got too few answers from nodes whose votes count.
     pub(crate) fn unanswered(&self, request: &Request, cx: Cx<'_>) -> LockError {
         let (mut failures, mut open) = (request.failures(cx), request.open());
-        // The verdict may fall before the request has heard that a further node is down.
+        // The round may be decided before the request learns that another node is down.
         for (index, node) in self.list.iter().enumerate() {
             if open > 0
                 && let Err(place) = failures.binary_search_by_key(&index, |(failed, _)| *failed)
@@ -113,12 +112,11 @@ impl Nodes {
         LockError::NoQuorum(self.no_quorum(failures, open))
     }
 
-    /// Emits what happened to a request.
     pub(crate) fn emit(&self, event: Event) {
         telemetry::emit(event, |node| self.name(node), &self.limits, self.clock.now());
     }
 
-    /// Warns, once, of a ttl so long that a restarted node may vote again while the lease still stands.
+    /// Warns once if the ttl is so long that a restarted node could vote again before the lease expires.
     pub(crate) fn warn_of_ttl(&self, ttl: Ttl) {
         let ttl = ttl.get();
         let grace = self.config.restart_grace;
@@ -127,7 +125,7 @@ impl Nodes {
         }
     }
 
-    /// Takes no new requests from here on.
+    /// Stops accepting new requests.
     pub(crate) fn close(&self) {
         self.closed.send_replace(true);
     }
@@ -150,7 +148,7 @@ mod tests {
 
     use crate::MemoryCluster;
 
-    /// One clock is far ahead, and which nodes can be reached changes. Nothing is forgotten.
+    /// One clock is far ahead, and the set of reachable nodes changes. No node loses data.
     #[tokio::test(start_paused = true)]
     async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
         let ttl = Duration::from_secs(10);
@@ -161,7 +159,7 @@ mod tests {
                 sleep(Duration::from_secs(100)).await;
                 let builder = crate::FifoRedlock::builder().memory(&cluster);
                 let redlock = builder.connect().await.unwrap();
-                // Cut off for a while; it keeps its memory.
+                // Node 0 is unreachable for a while, but keeps its data.
                 cluster.node(0).stop();
                 let guard = redlock.lock("r", ttl).await.unwrap();
                 let first = guard.fencing_token();

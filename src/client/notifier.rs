@@ -6,11 +6,11 @@ use tokio::sync::Notify;
 
 use crate::{error::LeaseLost, runtime::clock::Clock, telemetry, time::Time};
 
-/// What a look at a request comes to.
+/// The result of checking a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Look<T> {
     Done(T),
-    /// Look again when the request has changed, or at this moment.
+    /// Check again when the request changes, or at the given time.
     Again(Option<Time>),
 }
 
@@ -24,17 +24,16 @@ impl<T> Default for Look<T> {
 #[derive(Debug, Default)]
 pub(crate) struct Notifier {
     changed: Notify,
-    /// Why the lease ended. It stays here when the request is gone from the table.
+    /// Why the lease ended. This outlives the request's row in the table.
     lost: OnceLock<LeaseLost>,
 }
 
 impl Notifier {
-    /// Wakes those who wait. Their wakers are user code, which may panic.
+    /// Wakes all waiting callers. Their wakers are user code, which may panic.
     pub(super) fn notify(&self) {
         telemetry::guarded(|| self.changed.notify_waiters());
     }
 
-    /// The request has ended.
     pub(super) fn note_end(&self, why: LeaseLost) {
         let _ = self.lost.set(why);
     }
@@ -47,7 +46,7 @@ impl Notifier {
     pub(super) async fn wait<T>(&self, clock: Clock, look: impl Fn() -> Look<T>) -> T {
         loop {
             let mut changed = pin!(self.changed.notified());
-            // Before the look, so that no change in between is missed.
+            // Register before calling `look`, so that no change is missed.
             changed.as_mut().enable();
             match look() {
                 Look::Done(done) => return done,

@@ -1,4 +1,4 @@
-//! What operators ask and do. This goes past the ticker, as it is about no request of the client's.
+//! Administrative operations. They bypass the ticker, because they do not concern the client's own requests.
 
 use std::{
     collections::BTreeSet,
@@ -20,7 +20,7 @@ use crate::{
     time::Time,
 };
 
-/// How many names are looked for on one node, and in how many steps: ten million keys of others are enough.
+/// The limits on names found and on scan calls per node. The calls cover about ten million keys.
 const MOST_NAMES: usize = 10_000;
 const MOST_STEPS: usize = 10_000;
 
@@ -28,7 +28,7 @@ const MOST_STEPS: usize = 10_000;
 type Answers<T> = Vec<Result<T, NodeError>>;
 
 impl Client {
-    /// What each node knows of a resource; an error if fewer than a quorum answer.
+    /// Returns each node's report on a resource. Fails if fewer than a quorum answer.
     pub(crate) async fn inspect(&self, resource: &str) -> Result<Answers<Report>, LockError> {
         let resource = self.resource(resource)?;
         let inspect = move |node: Asked| {
@@ -39,10 +39,10 @@ impl Client {
         self.need_quorum(reports)
     }
 
-    /// The names that are in use, and whether these are all; an error if fewer than a quorum answer.
+    /// Returns the names in use, and whether the list is complete. Fails if fewer than a quorum answer.
     pub(crate) async fn resources(&self) -> Result<(BTreeSet<String>, bool), LockError> {
         let prefix: Arc<str> = self.nodes.config.key_prefix.as_str().into();
-        // The search runs in a task of its own, which sees by this that its caller is gone.
+        // The scan runs in a separate task, which stops once this `Arc` is dropped.
         let caller = Arc::new(());
         let look = |node: Asked| {
             let (prefix, caller) = (prefix.clone(), Arc::downgrade(&caller));
@@ -54,7 +54,7 @@ impl Client {
         Ok((found.into_iter().flat_map(|(names, _)| names).collect(), complete))
     }
 
-    /// Whether each node took its vote away from the holder with that id.
+    /// Takes the lock away from holder `id`. Returns, for each node, whether the holder had its vote.
     pub(crate) async fn take_away(
         &self,
         resource: &str,
@@ -62,7 +62,7 @@ impl Client {
         at_once: bool,
     ) -> Result<Answers<bool>, LockError> {
         let resource = self.resource(resource)?;
-        // The holder has another id on a node that cannot push to it.
+        // The holder uses a different id on nodes that cannot push to its client.
         let ids: Arc<[String]> = iter::once(id.to_owned()).chain(holder::sibling(id)).collect();
         let take = move |node: Asked| {
             let (resource, ids) = (resource.clone(), ids.clone());
@@ -84,7 +84,7 @@ impl Client {
         Ok(Arc::new(Resource::new(&self.nodes.config.key_prefix, name)?))
     }
 
-    /// Has all nodes asked at once.
+    /// Runs `ask` on all nodes concurrently.
     async fn ask_all<T, F>(&self, ask: impl Fn(Asked) -> F) -> Result<Answers<T>, LockError>
     where
         T: Send + 'static,
@@ -110,7 +110,7 @@ impl Client {
     }
 }
 
-/// A node, and how long it may take for an answer.
+/// A node and the timeout for calls to it.
 struct Asked {
     node: Arc<dyn Node>,
     clock: Clock,
@@ -122,14 +122,14 @@ impl Asked {
         let deadline = self.clock.now().plus(self.timeout);
         let ask = || punctual(self.clock, deadline, call(&*self.node, deadline));
         let answer = match ask().await {
-            // The node had forgotten the script, and learns it now.
+            // The node had lost the script, which is now being reloaded.
             Err(NodeError::Late) => ask().await,
             answer => answer,
         };
         answer.map(|answer| answer.value)
     }
 
-    /// The names that are in use, and whether these are all.
+    /// Returns the names in use, and whether the list is complete.
     async fn resources(
         &self,
         prefix: &str,

@@ -1,7 +1,7 @@
-//! Finding out whether clients disagree on the number of a semaphore's permits.
+//! Detects clients that disagree on a semaphore's number of permits.
 //!
-//! Now and then a client leaves its number on the nodes, and reads the number that was left before. Only a warning
-//! depends on this, so no caller waits for it and failures are ignored.
+//! A client occasionally writes its number to the nodes and reads the previous one. Only a warning depends on the
+//! result, so no caller waits for it and failures are ignored.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -14,16 +14,16 @@ use tokio::runtime::Handle;
 use super::Client;
 use crate::{node::punctual, resource::Resource, runtime::task, telemetry, time::Time};
 
-/// How often one semaphore is compared at most, and how many are compared in that time.
+/// Each semaphore is compared at most once per interval, and at most `MOST` semaphores are compared per interval.
 const EVERY: Duration = Duration::from_secs(10);
 const MOST: usize = 64;
 
-/// The semaphores that were compared lately, each with its number of permits.
+/// The recently compared semaphores, each with its number of permits.
 #[derive(Debug, Default)]
 pub(super) struct Compared(Mutex<Vec<(Time, String, u32)>>);
 
 impl Compared {
-    /// Notes a comparison; false if none is due.
+    /// Records a comparison, or returns false if none is due.
     fn begin(&self, name: &str, permits: u32, now: Time) -> bool {
         let mut lately = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lately.retain(|(at, ..)| now.since(*at) < EVERY);
@@ -37,7 +37,7 @@ impl Compared {
 }
 
 impl Client {
-    /// Warns, in the background, if the semaphore was last used with another number of permits.
+    /// Warns, in the background, if the semaphore was last used with a different number of permits.
     pub(crate) fn compare_permits(&self, name: &str, permits: u32) {
         let (config, clock) = (&self.nodes.config, self.nodes.clock);
         if Handle::try_current().is_err() || !self.compared.begin(name, permits, clock.now()) {

@@ -1,12 +1,12 @@
 //! The table of a client: all its requests, and when each is due.
 //!
-//! There is one table under one lock. Only [`Rows::change`] changes a request, and notes in the same step when the
-//! request is due next, so rescheduling cannot be forgotten. Waiting callers, the log and the metrics are told when
-//! the lock is released. A request enters the table before its first round. It stays until its handle is gone and
-//! nothing of it is left on any node, so a shutdown waits for the table.
+//! One mutex guards the table. Only [`Rows::change`] modifies a request, and it also reschedules the request, so that
+//! cannot be forgotten. Wakeups, logs and metrics are deferred until the mutex is released. A request enters the table
+//! before its first round, and stays until its handle is dropped and every node is cleaned up. A shutdown therefore
+//! only has to watch the table.
 //!
-//! A lock that is granted at once costs a row here and no message: the ticker is woken only if something is due
-//! earlier than the ticker would wake by itself.
+//! An uncontended lock costs one row and no channel message. The ticker is woken only if a request falls due before its
+//! next scheduled wakeup.
 
 use std::{
     pin::pin,
@@ -30,10 +30,10 @@ use crate::{
     time::Time,
 };
 
-/// How many requests are looked at before others get a turn at the table.
+/// The maximum number of requests processed before the table is unlocked for other threads.
 const MOST_AT_ONCE: usize = 128;
 
-/// The least time before a request is looked at again.
+/// The delay before rechecking a request that was due but had nothing to send.
 const AGAIN: Duration = Duration::from_millis(1);
 
 /// All requests of a client.
@@ -41,11 +41,11 @@ const AGAIN: Duration = Duration::from_millis(1);
 pub(crate) struct Requests {
     nodes: Arc<Nodes>,
     state: Mutex<Rows>,
-    /// Wakes the ticker when something is due earlier than it knows, or when the table is closed.
+    /// Wakes the ticker when a request falls due before the next wakeup, or when the table is closed.
     changed: Notify,
-    /// Wakes a shutdown when a request that has ended is cleaned up, or as good as.
+    /// Wakes a shutdown when an ended request is released on a quorum, expires, or is removed.
     cleaned: Notify,
-    /// Why the table is no longer served.
+    /// Why the ticker stopped.
     stopped: OnceLock<ClientStopped>,
 }
 
@@ -64,8 +64,8 @@ impl Requests {
         &self.nodes
     }
 
-    /// Enters a request. It joins the overflow if others of this client wait for room in that line: a request that
-    /// comes now must not get in before them. One that takes a lease over wants no place in that line.
+    /// Inserts a request. If this client's earlier requests are waiting for room in the same line, the new one joins
+    /// the overflow so that it cannot overtake them. A takeover is exempt, because it needs no place in line.
     pub(super) fn add(&self, request: Request) -> (u64, Arc<Notifier>) {
         let notifier: Arc<Notifier> = Arc::default();
         let (mut state, mut effects) = self.changing();
@@ -98,7 +98,7 @@ impl Requests {
         (key, notifier)
     }
 
-    /// Changes a request, and notes when it is due by that. `None` if it is gone.
+    /// Changes a request and reschedules it. Returns `None` if the request is gone.
     pub(crate) fn update<T>(
         &self,
         key: u64,
@@ -111,7 +111,6 @@ impl Requests {
         changed
     }
 
-    /// Looks at a request without changing it.
     pub(crate) fn look<T>(&self, key: u64, look: impl FnOnce(&Request, Cx<'_>) -> T) -> Option<T> {
         let (state, _) = self.changing();
         let row = state.rows.get(&key)?;
@@ -120,7 +119,7 @@ impl Requests {
 
     pub(super) fn owner_dropped(&self, key: u64) {
         let (mut state, mut effects) = self.changing();
-        // Without a ticker nothing is taken back any more; everything runs out by itself.
+        // Without a ticker nothing can be released, so the votes and places are left to expire.
         let served = self.stopped().is_none();
         if let Some(row) = state.rows.get_mut(&key) {
             row.owned = false;
@@ -129,7 +128,7 @@ impl Requests {
         state.change(
             key,
             |request, cx| {
-                // A lease that had run out before was lost, and not released.
+                // A lease that has already expired counts as lost, not released.
                 request.check(cx.now);
                 request.end(End::Done, cx.now);
             },
@@ -139,20 +138,20 @@ impl Requests {
         self.carry_out(effects);
     }
 
-    /// Nobody enters any more; the ticker ends when nobody is left.
+    /// Marks the table as closed, so that the ticker exits once it is empty.
     pub(crate) fn close(&self) {
         self.state().closed = true;
         self.changed.notify_one();
     }
 
-    /// The table is no longer served. Those who wait are told.
+    /// Records that the ticker has stopped, and wakes all waiting callers.
     pub(crate) fn stop(&self, cause: ClientStopped) {
         if self.stopped.set(cause).is_err() {
             return;
         }
         let state = self.state();
         let notifiers: Vec<_> = state.rows.values().map(|row| row.notifier.clone()).collect();
-        // What a quorum has released is in nobody's way.
+        // A request that a quorum has released no longer blocks others.
         let now = self.nodes.clock.now();
         let is_over = |request: &Request| request.is_free() || request.is_expired(now);
         let needed = !(state.closed || state.shut_down)
@@ -165,12 +164,12 @@ impl Requests {
         }
     }
 
-    /// Why nobody serves the table any more, if that is so.
+    /// Why the ticker stopped, if it has.
     pub(crate) fn stopped(&self) -> Option<ClientStopped> {
         self.stopped.get().copied()
     }
 
-    /// Ends whatever still waits, and whatever comes from now on; guards stay as they are.
+    /// Ends all waiting and future requests. Guards are not affected.
     pub(crate) fn shut_down(&self) {
         self.state().shut_down = true;
         self.each(self.all(), |request, cx, ()| {
@@ -179,7 +178,7 @@ impl Requests {
         });
     }
 
-    /// Waits until everything that has ended is cleaned up, or is left on nodes only that fail again and again.
+    /// Waits until every ended request is cleaned up, except on a minority of nodes that keep failing.
     pub(crate) async fn idle(&self) {
         loop {
             let mut rung = pin!(self.cleaned.notified());
@@ -230,8 +229,8 @@ impl Requests {
         }
     }
 
-    /// When the ticker has to wake up if nothing wakes it before: at the next due time, or at `by` if that is
-    /// earlier. `None` if the ticker is no longer needed.
+    /// Records and returns the ticker's next wakeup: the next due time or `by`, whichever is earlier. Returns `None` if
+    /// the ticker is no longer needed.
     pub(crate) fn sleep_until(&self, by: Time) -> Option<Time> {
         let mut state = self.state();
         if state.closed && state.rows.is_empty() {
@@ -243,13 +242,13 @@ impl Requests {
         Some(wake_at)
     }
 
-    /// Completes when something is due earlier than the ticker knows.
+    /// Completes when the ticker must wake up earlier than planned.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Queues the nodes that some of the due requests want to ask, in order of arrival where they are due at once.
-    /// False when no request is due.
+    /// Takes a limited number of due requests, and calls `queue` for each node they need to contact. Ties are broken by
+    /// order of arrival. Returns false if no request is due.
     pub(crate) fn take_due(&self, mut queue: impl FnMut(u64, NodeIndex, Urgency)) -> bool {
         let (mut state, mut effects) = self.changing();
         let now = state.now;
@@ -264,8 +263,7 @@ impl Requests {
             let take = |request: &mut Request, cx: Cx<'_>| request.take_due(cx, queue);
             state.change(key, take, &mut effects);
             taken += 1;
-            // A request that is due but has nothing to send would be due again at once. Any other due time is later
-            // than now.
+            // Delay a request that is still due but has nothing to send; otherwise this loop would spin.
             if state.due.first().copied() == first {
                 state.schedule(key, Some(now.plus(AGAIN)));
             }
@@ -275,7 +273,7 @@ impl Requests {
         taken > 0
     }
 
-    /// The commands of `keys` to the node `index`, as their turn has come.
+    /// Builds the commands that the requests in `keys` send to node `index` now.
     pub(crate) fn next_commands(&self, keys: &[u64], index: NodeIndex) -> Vec<(u64, Outgoing)> {
         let mut asked = Vec::with_capacity(keys.len());
         let items = keys.iter().map(|key| (*key, *key));
@@ -285,7 +283,7 @@ impl Requests {
         asked
     }
 
-    /// Changes each of the requests that are still there, some at a time.
+    /// Changes each listed request that still exists, unlocking the table between chunks.
     pub(crate) fn each<I>(
         &self,
         items: impl IntoIterator<Item = (u64, I)>,
@@ -303,13 +301,13 @@ impl Requests {
         }
     }
 
-    /// Whether the ticker has looked for what is due since then, or had no reason to.
+    /// Whether the ticker has checked for due requests since the given time, or has not needed to.
     pub(crate) fn is_served_since(&self, since: Time) -> bool {
         let state = self.state();
         state.ticked.max(state.looks_by) >= since
     }
 
-    /// The first that waits for room in the line of a resource.
+    /// The first request waiting for room in a resource's line.
     pub(crate) fn first_in_overflow(&self, name: &str) -> Option<u64> {
         self.state().overflow.get(name)?.first().copied()
     }
@@ -325,13 +323,13 @@ impl Requests {
         state.rows.keys().map(|key| (*key, ())).collect()
     }
 
-    /// Takes note of the servers that are connected now. One may be gone before the next request, and has to be known
-    /// all the same (S5).
+    /// Records the currently connected servers. A server must be known even if it disconnects before the next request
+    /// (S5).
     pub(crate) fn see_servers(&self) {
         drop(self.changing());
     }
 
-    /// The table for a change, with what is known of the servers by now.
+    /// Locks the table, and refreshes its time and its view of the servers.
     fn changing(&self) -> (MutexGuard<'_, Rows>, Effects) {
         let effects = Effects { interest: telemetry::interest(), ..Effects::default() };
         let mut state = self.state();

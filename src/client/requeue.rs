@@ -1,7 +1,7 @@
-//! Finds tasks that give up their place in a line and ask for another one at once.
+//! Detects tasks that leave a line and immediately rejoin it.
 //!
-//! The usual cause is `lock` inside a `select!` loop: each turn of the loop drops the future, and with it the place.
-//! One that asks again later, as a connection that carries one request after the other, has another reason.
+//! The usual cause is `lock` inside a `select!` loop: each iteration drops the future and loses its place. A task that
+//! rejoins later, such as a connection handler serving its next request, is not reported.
 
 use std::{
     collections::VecDeque,
@@ -13,16 +13,16 @@ use tokio::task::Id;
 
 use crate::time::Time;
 
-/// How many of the tasks that left last are remembered.
+/// How many recent departures are remembered.
 const KEPT: usize = 64;
 
-/// How soon after leaving *at once* is.
+/// A task that rejoins within this time counts as rejoining immediately.
 const SOON: Duration = Duration::from_millis(10);
 
-/// How many times in a row a task must leave to be warned of; each doubling is worth another warning.
+/// The number of consecutive requeues that triggers a warning. The warning repeats at each doubling.
 const MANY: u32 = 5;
 
-/// The tasks that left last, the latest at the end.
+/// The tasks that recently left a line, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct RequeueDetector(Mutex<VecDeque<Leaver>>);
 
@@ -33,17 +33,17 @@ struct Leaver {
     at: Time,
 }
 
-/// The task that asked.
+/// The task that requested a lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallerTask {
     /// `None` outside of any task, as in `block_on`.
     task: Option<Id>,
-    /// How many places in a row it has given up before, to ask again at once.
+    /// How many times in a row the task has left and immediately rejoined.
     times: u32,
 }
 
 impl CallerTask {
-    /// How many places it has given up in a row, if that is worth a warning.
+    /// The number of consecutive requeues, if it warrants a warning.
     pub(crate) fn keeps_leaving(self) -> Option<u32> {
         let times = self.times;
         (times.is_multiple_of(MANY) && (times / MANY).is_power_of_two()).then_some(times)
@@ -51,7 +51,7 @@ impl CallerTask {
 }
 
 impl RequeueDetector {
-    /// The task that runs now asks for the lock `resource`.
+    /// Records that the current task requests `resource`.
     pub(crate) fn on_lock(&self, resource: &str, now: Time) -> CallerTask {
         let task = tokio::task::try_id();
         let mut leavers = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,5 +1,5 @@
-//! The rows of a client's table, and everything that follows from a change of one: when the request is due, which
-//! request asks for room next, and which callers are woken. [`Requests`](super::requests::Requests) holds the lock.
+//! The rows of a client's table, and the effects of changing one: when the request is due, which request asks for room
+//! next, and which callers are woken. [`Requests`](super::requests::Requests) owns the mutex.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -16,28 +16,27 @@ use crate::{
     time::Time,
 };
 
-/// Everything that is behind the lock.
+/// The state guarded by the table's mutex.
 #[derive(Debug)]
 pub(super) struct Rows {
-    /// What is known of the servers, as of the last time that the table was locked for a change.
+    /// The view of the servers as of `now`.
     pub(super) servers: Servers,
     /// In order of arrival, which is the order within a batch.
     pub(super) rows: BTreeMap<u64, Box<Row>>,
     pub(super) keys: HashMap<Uuid, u64>,
     pub(super) due: BTreeSet<(Time, u64)>,
-    /// The requests that wait for room in the line of a resource. Only the first of them asks, and the others follow
-    /// one by one, so they get in in order.
+    /// The requests waiting for room in each resource's line. Only the first one polls and the others follow one by
+    /// one, so they enter in order.
     pub(super) overflow: HashMap<String, BTreeSet<u64>>,
     pub(super) arrivals: u64,
-    /// The last moment at which the table was locked for a change. Time does not go back here, although a thread
-    /// without a runtime does not see a clock that tests have paused.
+    /// When the table was last locked for a change. This never decreases, even though a thread outside the runtime does
+    /// not see a test's paused clock.
     pub(super) now: Time,
-    /// When the ticker looked for what is due.
+    /// When the ticker last checked for due requests.
     pub(super) ticked: Time,
-    /// When the ticker wakes up if nothing wakes it before; `None` while it is awake.
+    /// The ticker's next scheduled wakeup; `None` while it is awake.
     pub(super) asleep_until: Option<Time>,
-    /// The latest moment at which a healthy ticker looks again: by then a request is due, a call has ended, or the
-    /// ticker has been woken.
+    /// The time by which a healthy ticker runs again, because a request is due, a call times out, or it was woken.
     pub(super) looks_by: Time,
     pub(super) closed: bool,
     /// Whether requests end as soon as they enter.
@@ -50,17 +49,17 @@ pub(super) struct Row {
     pub(super) notifier: Arc<Notifier>,
     pub(super) due: Option<Time>,
     pub(super) overflow: bool,
-    /// Whether it asks for room together with the reader before it, until a node says that there is none.
+    /// Whether this reader asks for room along with the reader ahead. Cleared when a node reports a full line.
     pub(super) let_in: bool,
-    /// Whether its owner is still there.
+    /// Whether the request's `Entry` still exists.
     pub(super) owned: bool,
-    /// Whether the table was no longer served when its owner dropped it: nobody cleans up.
+    /// Whether the `Entry` was dropped after the ticker stopped, so that no cleanup will happen.
     pub(super) abandoned: bool,
-    /// As last told to the metrics.
+    /// The value of `is_bare` last reported to the metrics.
     pub(super) bare: bool,
 }
 
-/// What is to be done once the table is unlocked.
+/// Work deferred until the table is unlocked.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     pub(super) interest: Interest,
@@ -94,7 +93,7 @@ impl Rows {
         Cx { now: self.now, servers: &self.servers }
     }
 
-    /// Changes a request, and sees to all that follows from that.
+    /// Changes a request, updates the schedule and the overflow, and collects the effects.
     pub(super) fn change<T>(
         &mut self,
         key: u64,
@@ -103,7 +102,7 @@ impl Rows {
     ) -> Option<T> {
         let changed = self.change_one(key, change, effects)?;
         let mut key = key;
-        // If it waited for room and has a place now, it is the turn of the next to ask.
+        // When the first request leaves the overflow, the next one starts asking for room.
         while let Some(next) = self.follow_up(key, effects) {
             if !self.is_let_in(next) {
                 self.let_in_behind(key, effects);
@@ -135,7 +134,7 @@ impl Rows {
         self.rows.get(&key).is_some_and(|row| row.let_in)
     }
 
-    /// Whether a new request has to wait for room behind others. A reader may go with readers that are let in.
+    /// Whether a new request must wait for room behind others. A reader may join readers that are being let in.
     pub(super) fn waits_behind_others(&self, request: &Request) -> bool {
         let last = self.overflow.get(request.resource().name()).and_then(BTreeSet::last);
         last.is_some_and(|last| !(request.is_shared() && self.is_let_in(*last)))
@@ -169,18 +168,18 @@ impl Rows {
         Some(changed)
     }
 
-    /// Notes when a request is due, or strikes it out. Returns whose turn it is to ask for room by that.
+    /// Reschedules or removes a request. Returns the request that became first in the overflow as a result, if any.
     fn follow_up(&mut self, key: u64, effects: &mut Effects) -> Option<u64> {
         let (row, now) = (self.rows.get(&key)?, self.now);
         let request = &row.request;
-        // One that hears of no quorum must not keep those behind it from asking.
+        // A request that cannot reach a quorum must not block the requests behind it.
         let overflows = request.waits_for_room() && !request.is_cut_off();
         let enqueued = request.is_enqueue_over();
         let over = row.abandoned || request.is_clean() || request.is_expired(now);
         let over = over && !row.owned;
         let due = request.due(self.cx());
         let uuid = request.id().uuid();
-        // What it has on a node may be in the way of others, even if it is not its turn to ask for room.
+        // A vote or place may block others, so the request must be scheduled even if it is not first in the overflow.
         let binds = request.binds_a_node();
         let mut next = None;
         if overflows {
@@ -234,7 +233,7 @@ impl Rows {
         }
     }
 
-    /// No longer waits for room, if it did. Returns whose turn to ask has come by that.
+    /// Removes a request from the overflow. If it was first, returns its successor.
     fn leave_overflow(&mut self, key: u64) -> Option<u64> {
         let row = self.rows.get_mut(&key)?;
         if !std::mem::replace(&mut row.overflow, false) {

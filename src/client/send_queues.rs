@@ -1,15 +1,13 @@
-//! Which commands wait to be sent to each node, and in which order they go out.
+//! Per-node queues that pace and order outgoing commands.
 //!
-//! Everything that goes to a node passes through here: first requests, keep-alives, renewals, releases. Many may fall
-//! due together. Sent together they would pile up at the server, and the last be answered so late that the connection
-//! seems dead; a new connection puts every lease in doubt, so all are asked about at once, and so on. So a burst
-//! waits for its turn, and the timeout of a command counts from when it is sent. How much may be under way follows
-//! from how soon the node answers ([`window`](super::window)).
+//! All first rounds, keep-alives, renewals and releases pass through here, and many may fall due together. Sent at
+//! once, they would pile up at the server until the connection seemed dead. Reconnecting would put every lease in doubt
+//! and cause another burst. Bursts are therefore queued, and a command's timeout starts when it is sent. The node's
+//! latency determines how many commands may be in flight ([`window`](super::window)).
 //!
-//! Commands that keep something have a window of their own and go first, in the order in which what they keep runs
-//! out (EDF, the earliest deadline first). That window shrinks only if answers do not come at all, and is as large as
-//! it takes to send everything in time: a longer way to the nodes must cost neither a lease nor a place (L6, F2).
-//! Commands that ask and commands that give up share the other window and take turns, so that neither is shut out.
+//! Renewals and keep-alives have their own window and go first, earliest deadline first. That window shrinks only on
+//! timeouts, and is large enough to send everything in time: higher latency must not cost a lease or a place (L6, F2).
+//! New requests and releases alternate in the other window, so that neither starves.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,45 +21,45 @@ use crate::{
     time::Time,
 };
 
-/// How many calls in a row must go unanswered for a node to count as silent, as its connection then counts as dead.
-/// Fewer may be chance: a burst keeps this process busy, too, and must not be refused for that (L1). Where a quorum
-/// of the others answers meanwhile, nothing is refused, and one is enough.
+/// After this many unanswered calls in a row, a node counts as silent and its connection as dead. Fewer may just mean
+/// that a burst is keeping this process busy, which must not fail requests (L1). One is enough if a quorum of other
+/// nodes answers in the meantime, because no request fails then.
 const SILENT: u32 = 3;
 
-/// How many of the commands that keep something are counted at most, to tell how many have to be under way.
+/// The maximum number of queued renewals and keep-alives examined when sizing their window.
 const MOST_COUNTED: usize = 32_000;
 
-/// The send queues of all nodes: what waits for its turn at each, and how much is under way there.
+/// The send queues and congestion windows of all nodes.
 #[derive(Debug)]
 pub(crate) struct SendQueues {
     queues: Vec<Queues>,
     quorum: Quorum,
 }
 
-/// The queues of one node: keys of requests that want to ask it.
+/// One node's queues, which hold request keys.
 #[derive(Debug)]
 struct Queues {
-    /// In the order of the moment by which the command has to be sent, and then of arrival.
+    /// Ordered by send deadline, then by arrival.
     keep: BTreeMap<(Time, u64), u64>,
     ask: VecDeque<u64>,
     release: VecDeque<u64>,
-    /// Those whose turn it is.
+    /// The requests selected for the next call.
     next: Vec<u64>,
     arrivals: u64,
     /// Whether releases come next.
     release_next: bool,
     keeping: Window,
     asking: Window,
-    /// What [`needed`](Self::needed) came to last, unless it has to be worked out again.
+    /// The cached result of [`needed`](Self::needed).
     needed: Option<usize>,
     rtt: MinRtt,
     /// The longest timeout of a call to this node so far.
     timeout: Duration,
     /// When the last answer came.
     heard: Time,
-    /// How many calls in a row were not answered, each within the longest time that any may take.
+    /// How many calls in a row went unanswered for the full `timeout`.
     unanswered: u32,
-    /// Whether the last of them made it count as silent.
+    /// Whether the last unanswered call marked the node as silent.
     silent: bool,
 }
 
@@ -85,13 +83,12 @@ impl Queues {
         }
     }
 
-    /// How many commands that keep something have to be under way, so that each of them is sent in time even if every
-    /// answer takes as long as it may. That stays the same when some of them are sent, so it is worked out once for
-    /// all that are.
+    /// How many renewals and keep-alives must be in flight for each to be sent in time, even if every answer takes the
+    /// full timeout. Sending some of them does not change the result, so it is cached.
     fn needed(&mut self, now: Time) -> usize {
         let (under_way, timeout) = (self.keeping.under_way, self.timeout.as_millis().max(1));
         let needed = |(ahead, (by, _)): (usize, &(Time, u64))| {
-            // What is under way now will have been answered, and as much again, until it has to be sent.
+            // One round can go out now, and one more per timeout until this command's send deadline.
             let rounds = 1 + by.since(now).as_millis() / timeout;
             (under_way + ahead + 1).div_ceil(usize::try_from(rounds).unwrap_or(usize::MAX))
         };
@@ -137,7 +134,7 @@ impl SendQueues {
         Self { queues: (0..quorum.nodes()).map(|_| Queues::new()).collect(), quorum }
     }
 
-    /// A request wants to ask a node, and comes last among its like.
+    /// Queues a request for a node, behind others of the same urgency.
     pub(crate) fn push(&mut self, node: NodeIndex, urgency: Urgency, key: u64) {
         let Some(queues) = self.queues.get_mut(node) else {
             return;
@@ -153,7 +150,7 @@ impl SendQueues {
         }
     }
 
-    /// A node that may be sent something at `now`, and the requests whose turn it is: as many as go into one call.
+    /// Returns a node with room in its window, and the next requests to send to it, at most one call's worth.
     pub(crate) fn next(
         &mut self,
         now: Time,
@@ -172,7 +169,7 @@ impl SendQueues {
         }
     }
 
-    /// A call to a node has ended, with what that tells of the node's capacity.
+    /// Records the end of a call, and adjusts the node's window from `sample`.
     pub(crate) fn over(
         &mut self,
         node: NodeIndex,
@@ -194,8 +191,7 @@ impl SendQueues {
             }
         }
         queues.needed = None;
-        // A waiter with a short ttl gives its keep-alives less time than others have. That these go unanswered tells
-        // nothing of the node (L6).
+        // A waiter with a short ttl uses a shorter timeout. Missing that one says nothing about the node (L6).
         let longest = queues.timeout;
         let sample = sample.filter(|it| it.answer.is_some() || it.timeout >= longest);
         let rtt = queues.rtt.get();
@@ -211,14 +207,14 @@ impl SendQueues {
         }
     }
 
-    /// Whether a quorum of the other nodes has answered `since` then.
+    /// Whether a quorum of the other nodes has answered since the given time.
     fn others_answer(&self, node: NodeIndex, since: Time) -> bool {
         let others = self.queues.iter().enumerate();
         let others = others.filter(|(other, queues)| *other != node && queues.heard >= since);
         others.count() >= self.quorum.size()
     }
 
-    /// Takes out all that waits for its turn at a node that has just fallen silent.
+    /// Drains a node's queues if it has just become silent.
     pub(crate) fn take_if_silent(&mut self, node: NodeIndex) -> Vec<u64> {
         let Some(queues) = self.queues.get_mut(node) else {
             return Vec::new();
@@ -252,7 +248,7 @@ mod tests {
         Some((index, keys.to_vec()))
     }
 
-    /// A call of so many commands to node 0 was sent, and has come to this by `now`.
+    /// Simulates a call of `size` commands to node 0 that ends at `now`.
     fn took(
         send_queues: &mut SendQueues,
         lane: Lane,
@@ -361,7 +357,7 @@ mod tests {
         for turn in 0..100 {
             took(&mut send_queues, Lane::Keeping, 64, Some(OF * 19 / 20), at(turn));
         }
-        // A second of time, and so eleven rounds.
+        // One second allows eleven rounds.
         (0..1000).for_each(|key| send_queues.push(0, keep(1000), key));
         let (_, _, keys) = send_queues.next(at(0), |_| usize::MAX).expect("some");
         assert_eq!(keys.len(), 91);
@@ -385,7 +381,7 @@ mod tests {
         let order: Vec<_> = std::iter::from_fn(|| next(&mut send_queues)).collect();
         let keys: Vec<_> = order.into_iter().flat_map(|(_, keys)| keys).collect();
         assert_eq!(keys, [19, 20, 21, 22, 0, 1, 10, 11, 2, 3, 12, 13]);
-        // However much of the one is under way.
+        // A full window does not block the other one.
         send_queues.sent(0, Lane::Asking, MOST);
         send_queues.push(0, keep(1), 21);
         assert_eq!(next(&mut send_queues), Some((0, vec![21])));

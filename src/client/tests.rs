@@ -1,6 +1,6 @@
-//! Commands that go astray: connections break, and stand again at once, while something is under way.
+//! Tests for stray commands: connections break and immediately reconnect while a command is in flight.
 
-// They measure the time that the code under test must not read.
+// These tests read the clock directly, which the code under test must not do.
 #![allow(clippy::disallowed_methods)]
 
 use std::future::IntoFuture;
@@ -17,7 +17,7 @@ const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// How long what was asked may yet be carried out: a `node_timeout`, by a clock that is known to within one.
+/// How long a sent command may still run: one `node_timeout`, plus another for clock uncertainty.
 const QUIET: Duration = Duration::from_secs(1);
 
 async fn held(cluster: &MemoryCluster) -> LockGuard {
@@ -25,7 +25,7 @@ async fn held(cluster: &MemoryCluster) -> LockGuard {
     redlock.unwrap().lock("r", TTL).await.unwrap()
 }
 
-/// What hung on the old connection is carried out.
+/// Runs the commands that were stuck on the old connection.
 fn carry_out(cluster: &MemoryCluster) {
     cluster.node(0).pause();
     cluster.node(0).resume();
@@ -36,7 +36,7 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     let cluster = MemoryCluster::new(3);
     let guard = held(&cluster).await;
     sleep(TTL / 10).await;
-    // The others take their time to say that the lease stands: the repair waits for that.
+    // Slow down the other nodes, because the repair waits for them to confirm the lease.
     (1..3).for_each(|node| cluster.node(node).set_latency(QUIET / 10));
     cluster.node(0).delete("r");
     let check = guard.is_valid();
@@ -60,13 +60,13 @@ async fn c3_a_node_that_may_yet_give_the_vote_has_not_confirmed() {
     let cluster = MemoryCluster::new(3);
     cluster.node(0).pause();
     let guard = held(&cluster).await;
-    // The first request is under way on the old connection.
+    // The first enqueue is still in flight on the old connection.
     cluster.node(0).reconnect();
     cluster.node(2).stop();
     let release = tokio::spawn(guard.release());
     sleep(QUIET / 4).await;
     assert_eq!(cluster.node(0).get("r"), None);
-    // It is carried out, now that the lock is free there.
+    // The stray enqueue runs now that the lock is free on that node.
     carry_out(&cluster);
     assert!(cluster.node(0).get("r").is_some());
     release.await.unwrap().unwrap();
@@ -112,7 +112,7 @@ async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
     assert_eq!(away.get("r"), None);
 }
 
-/// A grant that nobody took is released; before that arrives all connections are replaced, and the future is polled.
+/// An unused grant is released. Before the release arrives, all connections are replaced and the future is polled.
 #[tokio::test(start_paused = true)]
 async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
     let ttl = millis(6000);
@@ -159,8 +159,8 @@ async fn c4_whoever_comes_back_is_served_although_its_release_went_astray() {
     }
 }
 
-/// One node is down, and the votes of the others are split between two waiters. The one that comes second gives its
-/// vote back, `after` so many milliseconds, when the connections break. Tells how long nobody has the lock.
+/// One node is down, and two waiters split the other votes. A connection breaks after `after` ms, around the time the
+/// second waiter gives its vote back. Returns how long the lock then stays without a holder.
 async fn split(node_timeout: u64, after: u64) -> Duration {
     let cluster = MemoryCluster::new(3);
     cluster.node(2).stop();
@@ -201,7 +201,7 @@ async fn l3_a_split_vote_is_resolved_soon_although_a_give_back_went_astray() {
     }
 }
 
-/// What a node has of a request makes no difference to whether a quorum has confirmed that it is gone.
+/// A node's confirmation counts towards the quorum whether it had a vote, a ticket or nothing.
 #[tokio::test(start_paused = true)]
 async fn l4_to_leave_and_to_release_cost_nothing_beside_a_hung_node() {
     let cluster = MemoryCluster::new(3);

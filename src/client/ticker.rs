@@ -1,10 +1,9 @@
-//! The ticker: sends everything that a client asks of its nodes, and hears everything that comes back.
+//! The ticker sends the commands of a client's requests, and receives all answers and pushes.
 //!
-//! There is one task per client, whatever the number of requests. It asks the table which requests are due, sends
-//! their commands in batches per node, each decided on at the moment of sending, and tells the requests what the
-//! nodes answered and pushed. So nothing on a node depends on whether a caller polls its future (C4, L6), commands
-//! are sent in the order in which they were decided on (C3), and a burst is paced (`send_queues`). The ticker never
-//! waits for one node before it serves another. If it ends while it is needed, its client says so at every call.
+//! Each client has one such task. It takes due requests from the table, builds each command just before sending,
+//! batches commands per node, and delivers the answers. The state on the nodes thus does not depend on whether a caller
+//! polls its future (C4, L6). Commands go out in the order they were built (C3), and bursts are paced (`send_queues`).
+//! A slow node never delays another. If the ticker stops early, every call to the client fails.
 
 use std::{
     collections::BTreeSet,
@@ -37,7 +36,7 @@ use crate::{
     time::Time,
 };
 
-/// The farthest moment that the ticker sleeps to when nothing is due.
+/// How long the ticker sleeps when nothing is due.
 const NEVER: Duration = Duration::from_secs(86_400);
 
 /// How many times a call is sent again after [`NodeError::Late`]: its deadline had passed by the node's clock, or the
@@ -48,33 +47,33 @@ const MOST_LATE: u8 = 3;
 const EVENTS_AT_ONCE: usize = 256;
 const ANSWERS_AT_ONCE: usize = 256;
 
-/// How many turns of its loop the ticker takes before it yields to other tasks.
+/// How many loop iterations the ticker runs before yielding.
 const TURNS_AT_ONCE: u64 = 16;
 
-/// How long the ticker goes on at most before other tasks have their turn. The tasks of the connections are among
-/// them: without a turn they read no answer, and the servers would seem to be silent.
+/// The longest the ticker runs without yielding. Starved connection tasks would read no answers, and the servers would
+/// seem silent.
 const LONGEST_AT_ONCE: Duration = Duration::from_millis(1);
 
 /// A deadline that is noticed later than this was missed because this process stalled, not because the node was slow.
 const STOOD_STILL: Duration = Duration::from_millis(3);
 
-/// How long the process then has to read the answers that have come meanwhile.
+/// The minimum extra time for reading answers that arrived during a stall.
 const TO_READ: Duration = Duration::from_millis(10);
 
-/// How long it has in all if it goes on stalling: thousands of tasks may have their turn before those of the
-/// connections. A node that is silent is waited for longer by that much at most, and by the stalls themselves.
+/// The total extra time allowed for repeated stalls, since thousands of tasks may run before the connection tasks.
+/// Detecting a silent node is delayed by at most this much, plus the stalls themselves.
 const MOST_TO_READ: Duration = Duration::from_millis(200);
 
-/// What the nodes tell of their own accord.
+/// Receives pushes and connection events from the nodes.
 pub(crate) type EventReceiver = mpsc::Receiver<(NodeIndex, NodeEvent)>;
 
 /// Serves the table until it is closed and empty.
 pub(crate) fn run(requests: Arc<Requests>, events: EventReceiver) -> impl Future<Output = ()> {
-    // However this ends: also if its runtime does, before the first poll or after, or if it panics.
+    // Created outside the future, so that it fires even if the runtime drops the task before its first poll.
     let stop = StopOnDrop(requests.clone());
     async move {
-        // With a budget that runs out half-way, calls would be sent in another order than they were made in, and a
-        // release could overtake what it takes back (C3).
+        // If tokio's coop budget ran out midway, calls could be sent out of order, and a release could overtake the
+        // command it undoes (C3).
         let served = unconstrained(Ticker::new(requests.clone()).serve(events));
         let served = AssertUnwindSafe(served).catch_unwind().await;
         if let Err(panic) = served {
@@ -85,7 +84,7 @@ pub(crate) fn run(requests: Arc<Requests>, events: EventReceiver) -> impl Future
     }
 }
 
-/// Tells the table that it is no longer served.
+/// Marks the ticker as stopped, however its task ends.
 struct StopOnDrop(Arc<Requests>);
 
 impl Drop for StopOnDrop {
@@ -101,11 +100,11 @@ struct Ticker {
     calls: FuturesUnordered<OpenCall>,
     /// No open call has a deadline before this.
     first_deadline: Time,
-    /// How much longer overdue calls were waited for, because this process stalled.
+    /// The extra time given to overdue calls because this process stalled.
     given: Duration,
-    /// The last connection to each node that the requests were told of.
+    /// The last connection epoch of each node that was reported to the requests.
     epochs: Vec<u64>,
-    /// The nodes that have told of another copy of this process.
+    /// The nodes that have reported another copy of this process.
     copied_on: BTreeSet<NodeIndex>,
 }
 
@@ -142,7 +141,7 @@ impl Ticker {
             };
             tokio::select! {
                 biased;
-                // Events come before answers, which may never run out: events are few, and each may be a handoff.
+                // Events go first: they are few and may be handoffs, and a steady stream of answers would starve them.
                 _ = events.recv_many(&mut heard, EVENTS_AT_ONCE), if !events.is_closed() => {
                     self.note_reconnects();
                     heard.drain(..).for_each(|(node, event)| self.on_event(node, event));
@@ -161,7 +160,7 @@ impl Ticker {
             }
             self.fail_unsent();
             if turn.is_multiple_of(TURNS_AT_ONCE) || busy >= LONGEST_AT_ONCE {
-                // Not between what follows and the next turn, which sends it: its deadlines run.
+                // Yield before building calls: their deadlines start at once, but only the next iteration sends them.
                 yield_now().await;
                 (woken, busy) = (clock.now(), Duration::ZERO);
             }
@@ -187,7 +186,7 @@ impl Ticker {
         for call in self.calls.iter() {
             let again = if call.deadline() <= now {
                 call.wake();
-                // One that was not polled yet is judged the next time.
+                // A call that has not been polled yet has no waker, so check it again later.
                 now.plus(TO_READ)
             } else {
                 call.deadline()
@@ -202,15 +201,15 @@ impl Ticker {
         while requests.take_due(|key, node, urgency| send_queues.push(node, urgency, key)) {}
     }
 
-    /// Sends what has its turn.
+    /// Sends as many queued commands as the windows allow.
     fn send_queued(&mut self) {
         let clock = self.nodes.clock;
         let nodes = self.nodes.clone();
         let limit = |node: NodeIndex| nodes.list.get(node).map_or(1, |node| node.batch_limit());
         let mut terms = None;
         while let Some((node, lane, keys)) = self.send_queues.next(clock.now(), limit) {
-            // Read before `next_commands`, which reads the clock again: so the deadline of a command is never after the
-            // one that its request has noted.
+            // Read the clock before `next_commands` does, so that a command's deadline is never later than the one its
+            // request records.
             let sent = clock.now();
             for batch in batch::of(node, lane, self.requests.next_commands(keys, node), sent) {
                 let terms = terms.get_or_insert_with(|| nodes.terms(sent));
@@ -228,10 +227,10 @@ impl Ticker {
         self.calls.push(batch.send(&**node, terms));
     }
 
-    /// Tells the requests the outcome of a batch. If the node did not run the batch, because the client misjudged its
-    /// clock or it had lost the scripts, the batch is sent again. If the node refused the batch, one bad key may be the
-    /// cause, so the commands are sent again one by one: that key must not cost the others their leases. Commands that
-    /// are no longer wanted are left out, since their release may have been carried out already (C3).
+    /// Delivers a batch's outcome to its requests. The batch is resent if it did not run because of a misjudged clock
+    /// or a missing script. If one bad key may have failed the batch, its commands are resent individually, so that the
+    /// other leases survive. Commands that are no longer wanted are skipped, because their release may already have run
+    /// (C3).
     fn on_answered(&mut self, Answered { batch, outcome }: Answered) {
         let now = self.nodes.clock.now();
         let took = now.since(batch.sent);
@@ -249,7 +248,7 @@ impl Ticker {
         }
     }
 
-    /// Sends the commands of a batch again that are still wanted, so many at a time.
+    /// Resends the commands that are still wanted, in batches of `at_a_time`.
     fn resend(&mut self, batch: Batch, error: &NodeError, at_a_time: usize, now: Time) {
         let timeout = batch.timeout();
         let mut wanted = Vec::with_capacity(batch.commands.len());
@@ -314,8 +313,7 @@ impl Ticker {
         });
     }
 
-    /// Tells every request which nodes have reconnected. Which connection a node has is looked up, since events may
-    /// be lost.
+    /// Notifies every request of reconnected nodes. Compares epochs, because events may be lost.
     fn note_reconnects(&mut self) {
         for (index, (known, node)) in self.epochs.iter_mut().zip(&self.nodes.list).enumerate() {
             let Ok(incarnation) = node.incarnation() else {
@@ -328,8 +326,8 @@ impl Ticker {
         }
     }
 
-    /// A node tells of another copy of this process. A minority may lie or be sick, so it takes more nodes to give up,
-    /// once, all that both copies have.
+    /// Records that a node reported another copy of this process. A minority may be faulty, so the client abandons its
+    /// requests only when the remaining nodes cannot form a quorum, and only once.
     fn note_copy(&mut self, node: NodeIndex) {
         let quorum = self.nodes.quorum;
         let was_alone = quorum.possible_without(self.copied_on.len());
@@ -358,7 +356,7 @@ impl Ticker {
                 }
             }
             NodeEvent::Copied => self.note_copy(node),
-            // What follows for the requests is seen by `note_reconnects`.
+            // `note_reconnects` notifies the requests.
             NodeEvent::Up => requests.see_servers(),
         }
     }

@@ -1,36 +1,35 @@
-//! How many commands may be under way to one node: congestion control by delay, as TCP has it.
+//! TCP-style, delay-based congestion control, which limits the commands in flight to one node.
 
 use std::time::Duration;
 
 use crate::{error::NodeError, time::Time};
 
-/// How many commands may be under way to one node in each window, a batch more or less: enough to keep a server busy
-/// that is 50 ms away, few enough for it to answer well within a `node_timeout`.
+/// The maximum window size, give or take a batch. It is large enough to keep a server 50 ms away busy, and small enough
+/// for that server to answer well within a `node_timeout`.
 pub(super) const MOST: usize = 3_200;
 
-/// How many at first, and how many at least. Both are few, so that a slow node can answer in time.
+/// The initial and minimum window sizes. Both are small, so that a slow node can answer in time.
 pub(super) const AT_FIRST: usize = 16;
 pub(super) const LEAST: usize = 8;
 
-/// Over how long the shortest answer is taken for the round trip to the node. All answers take longer during a burst.
+/// The period over which the minimum round trip is measured. It must outlast a burst, which slows all answers.
 const LATELY: Duration = Duration::from_secs(10);
 
 /// Which of a node's windows a call belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Commands that keep something.
+    /// Renewals and keep-alives.
     Keeping,
-    /// Commands that ask for something, or give something up.
+    /// New requests and releases.
     #[default]
     Asking,
 }
 
-/// What a call tells about how much its node can do.
+/// The latency measured by one call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     /// How long the answer took; `None` if none came in time.
     pub(super) answer: Option<Duration>,
-    /// How long it might have taken.
     pub(super) timeout: Duration,
     pub(super) at: Time,
 }
@@ -52,14 +51,14 @@ impl Sample {
     }
 }
 
-/// A congestion window. It grows while it holds others back and answers come soon enough, and shrinks when they do not.
+/// A congestion window. It grows while commands are held back and answers are fast, and shrinks when they are slow.
 #[derive(Debug)]
 pub(super) struct Window {
     lane: Lane,
     pub(super) size: usize,
     pub(super) under_way: usize,
-    /// How many of the commands that were under way when the window shrank last are still to end. They tell the same
-    /// once more.
+    /// How many commands from before the last shrink are still in flight. They reflect the same congestion, so they
+    /// must not shrink the window again.
     before_shrink: usize,
 }
 
@@ -68,16 +67,16 @@ impl Window {
         Self { lane, size: AT_FIRST, under_way: 0, before_shrink: 0 }
     }
 
-    /// How many more commands may be sent, if at least `least` may be under way, and `others` of the other window are.
-    /// Commands of both are in each other's way at the node.
+    /// How many more commands may be sent, given a minimum window size of `least`. The `others` in flight in the other
+    /// window count too, because both windows compete for the node.
     pub(super) fn room(&self, least: usize, others: usize) -> usize {
         let size = self.size.saturating_sub(others).max(least.clamp(LEAST, MOST));
         size.saturating_sub(self.under_way)
     }
 
-    /// Notes that `size` commands have ended, and learns from `sample` about a node whose shortest round trip is
-    /// `rtt`. That a node does a few soon does not tell that it can do many at once, so the window grows only if it
-    /// `holds_back` others (RFC 7661).
+    /// Records that `size` commands have ended, and resizes the window from `sample` and the minimum round trip `rtt`.
+    /// Fast answers under light load say nothing about capacity, so the window grows only while it `holds_back`
+    /// commands (RFC 7661).
     pub(super) fn end(
         &mut self,
         size: usize,
@@ -93,7 +92,7 @@ impl Window {
         };
         let timeout = sample.timeout;
         let Some(answer) = sample.answer else {
-            // No node so far away could have answered within a shorter time.
+            // A timeout shorter than the round trip is not a sign of congestion.
             if timeout > rtt {
                 self.shrink(before_shrink);
             }
@@ -103,13 +102,13 @@ impl Window {
         let soon = answer <= (timeout / 2).max(rtt.saturating_add(timeout / 8));
         match self.lane {
             Lane::Asking if late => self.shrink(before_shrink),
-            // Half as much again in each round trip.
+            // Grow by 50% per round trip.
             _ if soon && holds_back => self.size = (self.size + size.div_ceil(2)).min(MOST),
             _ => {}
         }
     }
 
-    /// Halves the window, once for everything that was under way at the time.
+    /// Halves the window, at most once per round trip.
     fn shrink(&mut self, before_shrink: bool) {
         if !before_shrink {
             self.before_shrink = self.under_way;
@@ -118,7 +117,7 @@ impl Window {
     }
 }
 
-/// The shortest round trip to a node, within the present span of [`LATELY`] and the one before.
+/// The shortest round trip to a node in the current and previous [`LATELY`] periods.
 #[derive(Debug)]
 pub(super) struct MinRtt {
     since: Time,
@@ -131,7 +130,6 @@ impl MinRtt {
         Self { since: Time::ORIGIN, shortest: None, before: None }
     }
 
-    /// An answer came at `now`, after `took`.
     pub(super) fn learn(&mut self, took: Duration, now: Time) {
         if now.since(self.since) >= LATELY {
             self.since = now;
@@ -140,7 +138,7 @@ impl MinRtt {
         self.shortest = Some(self.shortest.map_or(took, |shortest| shortest.min(took)));
     }
 
-    /// The shortest round trip as far as is known; zero if nothing is.
+    /// The shortest recent round trip; zero if there are no samples.
     pub(super) fn get(&self) -> Duration {
         let known = self.shortest.into_iter().chain(self.before).min();
         known.unwrap_or(Duration::ZERO)

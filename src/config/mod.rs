@@ -42,17 +42,17 @@ pub(crate) struct Config {
     pub(crate) refuse_other_nodes: bool,
     pub(crate) auto_extend: bool,
     pub(crate) max_hold: Option<Duration>,
-    /// Guards that are held for longer are warned of; `None`: none.
+    /// Holding a guard for longer logs a warning. `None` disables the warning.
     pub(crate) long_hold: Option<Duration>,
     /// `None`: host name and process id.
     pub(crate) client_name: Option<String>,
-    /// User name and password, in the place of those in the URLs.
+    /// Overrides the user name and password in the URLs.
     pub(crate) credentials: Option<Secret<(String, String)>>,
     #[cfg(feature = "tls")]
     pub(crate) tls: TlsSettings,
 }
 
-/// Which authorities to trust and which certificate to show, in PEM form. Read when a node needs it.
+/// The trusted authorities and the client certificate, in PEM form. They are parsed only if a node uses TLS.
 #[cfg(feature = "tls")]
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
@@ -62,7 +62,7 @@ pub(crate) struct TlsSettings {
     pub(crate) client: Option<Secret<(Vec<u8>, Vec<u8>)>>,
 }
 
-/// Tells whether they are set, and nothing of their content.
+/// Shows which fields are set, but never their contents.
 #[cfg(feature = "tls")]
 impl std::fmt::Debug for TlsSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -161,16 +161,16 @@ impl Config {
         }
     }
 
-    /// How far apart the nodes' clocks may be for fencing tokens to rise after a loss of memory (S2). A new counter
-    /// gets half of the grace on top; a second less covers how far a start is ahead of the clock, and uptimes in whole
-    /// seconds. `None` if that leaves nothing: no two clocks show the very same time.
+    /// How far the nodes' clocks may differ for fencing tokens to keep rising after a data loss (S2). A new counter
+    /// starts half a grace ahead. One second is subtracted for the start value's lead over the clock, and for uptimes
+    /// in whole seconds. Returns `None` if nothing remains, since clocks never agree exactly.
     pub(crate) fn most_apart(&self) -> Option<Duration> {
         let span = (self.restart_grace / 2).saturating_sub(Duration::from_secs(1));
         (!span.is_zero()).then_some(span)
     }
 
-    /// How often a lease of `ttl` is renewed if the user asks for `every`: often enough for one renewal to be answered
-    /// in time, and no more often than is of use.
+    /// Validates the renewal interval `every` for a lease of `ttl`. Rejects an interval that leaves no time for an
+    /// answer, and raises one that is needlessly short.
     pub(crate) fn interval(&self, every: Duration, ttl: Ttl) -> Result<Duration, ArgumentError> {
         if every.is_zero() {
             return Err(ArgumentError::ZeroInterval);
@@ -182,13 +182,13 @@ impl Config {
         Ok(every.max(MIN_TTL.min(most)))
     }
 
-    /// How long a waiter waits without moving forward: in Python a poll takes `retry_delay` and
-    /// `fifo_retry_delay`. `None`: for ever.
+    /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll takes `retry_delay`
+    /// plus `fifo_retry_delay`.
     pub(crate) fn patience(&self) -> Option<Duration> {
         self.fifo_retry_count.map(|polls| self.poll().saturating_mul(polls))
     }
 
-    /// For how long a lease of `ttl` can be trusted from the send of its request.
+    /// How long a lease of `ttl` can be trusted after its command was sent.
     pub(crate) fn validity(&self, ttl: Duration) -> Duration {
         validity::of(ttl, self.clock_drift_factor)
     }
@@ -198,12 +198,12 @@ impl Config {
         undrifted(validity, self.clock_drift_factor)
     }
 
-    /// How long `span` is at most by a clock that is slower than ours.
+    /// The longest that `span` can last on a clock that is slower than ours.
     pub(crate) fn by_a_slow_clock(&self, span: Duration) -> Duration {
         span.saturating_add(drift(span, self.clock_drift_factor))
     }
 
-    /// For how long the vote of a restarted node does not count: the leases that it may have forgotten last longer by a
+    /// How long a restarted node's vote is ignored. This includes drift, because a forgotten lease lasts longer on a
     /// clock that is slower than ours.
     pub(crate) fn grace(&self) -> Duration {
         if self.restart_grace.is_zero() {
@@ -212,23 +212,22 @@ impl Config {
         self.by_a_slow_clock(self.restart_grace)
     }
 
-    /// How long a request of a lease of `ttl` may take: short enough to try thrice within its validity.
+    /// The command timeout for a lease of `ttl`, short enough for three attempts within the validity.
     pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
         self.node_timeout.min(self.validity(ttl) / 3)
     }
 
-    /// How often the head of the line asks. There is a least, or a client would do nothing else.
+    /// How often the first waiter polls. The lower bound prevents a busy loop.
     pub(crate) fn head_poll(&self) -> Duration {
         self.fifo_retry_delay.max(Duration::from_millis(1))
     }
 
-    /// After how long, at the least, it is tried again whether a node lets the client run every command: a minute by
-    /// default, so that it costs next to nothing.
+    /// The minimum interval between routine checks of the user's permissions. The default of a minute keeps them cheap.
     pub(crate) fn between_probes(&self) -> Duration {
         self.fifo_ephemeral_ttl * 12
     }
 
-    /// How often a waiter refreshes its place: three times while a vote that grows from it can be trusted.
+    /// How often a waiter refreshes its place: three times within the validity of a vote granted to that place.
     pub(crate) fn keep_alive(&self, waiter_ttl: Duration) -> Duration {
         self.validity(waiter_ttl) / 3
     }

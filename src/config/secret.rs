@@ -1,4 +1,4 @@
-//! Secrets that may change while a client lives, so they are asked for at each new connection.
+//! Secrets that may rotate, and are therefore fetched for each new connection.
 
 use std::{
     fmt,
@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-/// User code that tells a secret. The secret appears in no output.
+/// A user callback that returns a secret. The secret never appears in any output.
 pub(crate) struct Secret<T>(Arc<dyn Fn() -> T + Send + Sync>);
 
 impl<T> Secret<T> {
@@ -14,7 +14,7 @@ impl<T> Secret<T> {
         Self(Arc::new(tell))
     }
 
-    /// The secret as it is now; `None` if the user's code panicked.
+    /// Returns the current secret, or `None` if the callback panicked.
     pub(crate) fn tell(&self) -> Option<T> {
         catch_unwind(AssertUnwindSafe(|| (self.0)())).ok()
     }

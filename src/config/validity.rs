@@ -1,15 +1,15 @@
 //! How long a holder may trust a lease: what Redlock calls validity.
 //!
-//! From the Redlock algorithm (redis.io, "Distributed Locks with Redis"): a lease of `ttl` that was
-//! *sent* for at some moment is trusted until that moment plus `ttl` less a drift, which covers clocks
-//! that run at different speeds and the granularity of the servers' expiry.
+//! As in the Redlock algorithm (redis.io, "Distributed Locks with Redis"), a lease is trusted for `ttl` minus a drift
+//! allowance, counted from when its command was *sent*. The allowance covers clocks that run at different speeds, and
+//! the granularity of key expiry.
 
 use std::time::Duration;
 
-/// The servers expire keys by the millisecond; one more for rounding on the way.
+/// One millisecond for the precision of key expiry, and one for rounding.
 const GRANULARITY: Duration = Duration::from_millis(2);
 
-/// What is taken off `ttl`: `factor` of it, plus two milliseconds.
+/// The drift allowance: `ttl * factor` plus two milliseconds.
 pub(crate) fn drift(ttl: Duration, factor: f64) -> Duration {
     // `Duration::mul_f64` is several times slower, and every answer comes through here.
     Duration::from_nanos((ttl.as_secs_f64() * factor * 1e9 + 0.5) as u64)
@@ -21,7 +21,7 @@ pub(crate) fn undrifted(validity: Duration, factor: f64) -> Duration {
     validity.saturating_add(GRANULARITY).div_f64(1.0 - factor)
 }
 
-/// For how long a lease of `ttl` may be trusted, from when it was sent for.
+/// How long a lease of `ttl` can be trusted after its command was sent.
 pub(crate) fn of(ttl: Duration, factor: f64) -> Duration {
     ttl.saturating_sub(drift(ttl, factor))
 }

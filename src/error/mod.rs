@@ -19,9 +19,9 @@ pub enum BuildError {
     /// Two of the URLs lead to one address; a quorum needs independent servers.
     #[error("nodes {first} and {second} have the same address, {address}")]
     SameAddress {
-        /// Index of the one in the list, from 0.
+        /// The zero-based index of the first URL.
         first: usize,
-        /// Index of the other in the list, from 0.
+        /// The zero-based index of the second URL.
         second: usize,
         /// The address, without credentials.
         address: String,
@@ -31,7 +31,7 @@ pub enum BuildError {
     InvalidUrl {
         /// Index in the list, from 0.
         node: usize,
-        /// What is wrong with it.
+        /// What is wrong with the URL.
         reason: &'static str,
     },
     /// Another connected client has a list of nodes that differs so much from this one that both clients could hold a
@@ -49,23 +49,23 @@ pub enum BuildError {
     /// There is no Tokio runtime here that has timers and I/O. Connections to servers need one.
     #[error("there is no Tokio runtime with timers and I/O here (see enable_all)")]
     NoRuntime,
-    /// Memory nodes stand beside real ones; they are timed by different clocks.
+    /// Memory nodes were mixed with real ones. The two kinds use different clocks.
     #[error("memory nodes and real nodes cannot be mixed")]
     MixedNodes,
     /// A setting is out of its range or contradicts another.
     #[error("setting `{setting}` {reason}")]
     InvalidSetting {
-        /// Its name, as in the builder.
+        /// The setting's name in the builder.
         setting: &'static str,
-        /// What is wrong with it.
+        /// What is wrong with the value.
         reason: &'static str,
     },
-    /// A server answered that can never be a node.
+    /// A server answered, but cannot be used as a node.
     #[error("node {node} cannot be used: {problem}")]
     WrongServer {
-        /// Its address, without credentials.
+        /// The server's address, without credentials.
         node: String,
-        /// Why not.
+        /// Why the server cannot be used.
         problem: WrongServer,
     },
     /// Fewer than a quorum of the nodes could be reached.
@@ -93,7 +93,7 @@ pub enum ArgumentError {
         "the name of the resource has a brace but no hash tag; leave the brace out, or close it around some text"
     )]
     ResourceBraces,
-    /// The name, prefix included, is in braces as a whole: its queue would be that of the name without them.
+    /// The whole name, including the prefix, is in braces. `{R}` would share the queue of `R`.
     #[error(
         "the name of the resource is a hash tag only; leave the braces out, or add text outside of them"
     )]
@@ -103,7 +103,7 @@ pub enum ArgumentError {
         "the name of the resource ends in a suffix that the crate reserves, such as `:redlock-fifo:queue`"
     )]
     ResourceReserved,
-    /// The ttl is too short: most leases would end before a node can have extended them.
+    /// The ttl is too short: most leases would expire before they could be extended.
     #[error("a ttl of {} ms is too short; the shortest is {} ms", ttl.as_millis(), least.as_millis())]
     TtlTooShort {
         /// The ttl that was asked for.
@@ -111,7 +111,7 @@ pub enum ArgumentError {
         /// The least that is allowed.
         least: Duration,
     },
-    /// The ttl is more than a server can count.
+    /// The ttl is too long for a server to represent.
     #[error("the ttl is longer than {} days", most.as_secs() / 86_400)]
     TtlTooLong {
         /// The most that is allowed.
@@ -125,13 +125,13 @@ pub enum ArgumentError {
     IntervalTooLong {
         /// The interval that was asked for.
         every: Duration,
-        /// The longest that is allowed: two thirds of what can be trusted of the ttl.
+        /// The longest allowed interval: two thirds of the ttl's validity.
         most: Duration,
     },
     /// A `max_hold` of zero: the lease would be lost at once.
     #[error("max_hold is zero")]
     ZeroMaxHold,
-    /// What was to be taken over is no text of [`LockGuard::hand_over`](crate::LockGuard::hand_over).
+    /// The text passed to `take_over` did not come from [`LockGuard::hand_over`](crate::LockGuard::hand_over).
     #[error("this is not what `hand_over` returned")]
     NotHandedOver,
     /// A semaphore without permits.
@@ -145,19 +145,19 @@ pub enum ArgumentError {
     },
 }
 
-/// Why a lock was not given.
+/// Why a lock was not acquired.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// The time to wait ended before the turn came. The place in line is lost. By default that is 12 s without moving
-    /// forward; see [`wait_timeout`](crate::LockRequest::wait_timeout) and
+    /// The request timed out before its turn, and lost its place in line. By default this happens after 12 s without
+    /// moving forward; see [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
     #[error("timed out {} (waited for {waited:.1?}; see wait_timeout and wait_forever)", waiting(*position, *holder_ttl))]
     TimedOut {
-        /// How many waiters were still ahead, as last heard.
+        /// How many waiters were still ahead, as last reported by the nodes.
         position: u64,
-        /// What was left of the holder's lease, as last heard; `None` if no node has told of a holder. For a reader
-        /// that a waiting writer kept from joining others, this is at most what was left of that writer's place.
+        /// The time left on the holder's lease, as last reported; `None` if no node reported a holder. For a reader
+        /// blocked by a waiting writer, this is at most the time left on that writer's place.
         holder_ttl: Option<Duration>,
         /// How long ago the request was made.
         waited: Duration,
@@ -168,21 +168,20 @@ pub enum LockError {
         /// How many waiters were in line when a node was asked last.
         waiting: u64,
     },
-    /// Too few nodes answered to tell.
+    /// Too few nodes answered to decide the outcome.
     #[error("no quorum: {0}")]
     NoQuorum(NoQuorum),
-    /// The lease ended while the work was under way, or another copy of this process is running
+    /// The lease ended while the work was running, or another copy of this process is running
     /// ([`Copied`](LeaseLost::Copied)).
     #[error("the lease was lost: {0}")]
     LeaseLost(LeaseLost),
-    /// The ticket has served its purpose: it gave a guard, timed out or left the line; or the request was polled
-    /// before.
+    /// The ticket has already returned a guard, timed out or left the line, or the request was already polled.
     #[error("the ticket is spent")]
     TicketSpent,
     /// [`FifoRedlock::shutdown`](crate::FifoRedlock::shutdown) or [`drain`](crate::FifoRedlock::drain) was called.
     #[error("the client is shut down")]
     ShutDown,
-    /// The client's background task has ended, so nothing is sent or heard any more.
+    /// The client's background task has ended, so the client can no longer reach the nodes.
     #[error("the client can no longer be used: {0}")]
     Stopped(ClientStopped),
     /// An argument was refused.
@@ -197,13 +196,13 @@ pub enum ExtendError {
     /// The lease had ended. It does not come back.
     #[error("the lease was lost: {0}")]
     Lost(LeaseLost),
-    /// Too few nodes answered to tell; the lease lives on for what is left of its validity.
+    /// Too few nodes answered to decide the outcome. The lease keeps its remaining validity.
     #[error("no quorum: {0}")]
     NoQuorum(NoQuorum),
-    /// The client's background task has ended; the lease lives on for what is left of its validity.
+    /// The client's background task has ended. The lease keeps its remaining validity.
     #[error("the client can no longer be used: {0}")]
     Stopped(ClientStopped),
-    /// The guard extends itself already.
+    /// The guard is already being extended in the background.
     #[error("auto-extension is already running")]
     AutoExtendRunning,
     /// An argument was refused.
@@ -215,13 +214,13 @@ pub enum ExtendError {
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReleaseError {
-    /// The lease had ended before: the work may have overlapped another holder's.
+    /// The lease had already ended, so the work may have overlapped another holder's.
     #[error("the lease was lost before the release: {0}")]
     Lost(LeaseLost),
     /// No quorum confirmed. The clean-up goes on in the background.
     #[error("the release is not confirmed: {0}")]
     Unconfirmed(NoQuorum),
-    /// The client's background task has ended: nothing is released, and everything runs out by itself.
+    /// The client's background task has ended. Nothing is released; leases and places expire on their own.
     #[error("the client can no longer be used: {0}")]
     Stopped(ClientStopped),
 }
@@ -237,7 +236,7 @@ pub enum ClientStopped {
     /// The client was made outside of any runtime and is used outside of one, so its background task cannot run.
     #[error("there is no Tokio runtime")]
     NoRuntime,
-    /// Its background task has panicked.
+    /// The client's background task has panicked.
     #[error("its background task has panicked")]
     Panicked,
 }
@@ -246,28 +245,27 @@ pub enum ClientStopped {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseLost {
-    /// Its validity ran out before it was extended.
+    /// The lease's validity ran out before it was extended.
     #[error("its validity ran out")]
     Expired,
-    /// Too few nodes still have it to make a quorum: keys were deleted, or servers lost their memory.
+    /// Fewer than a quorum of the nodes still have the lease: keys were deleted, or servers lost their data.
     #[error("a quorum of the nodes no longer has it")]
     QuorumLost,
-    /// It was held for `max_hold`.
+    /// The lease was held for `max_hold`.
     #[error("it was held for as long as max_hold allows")]
     MaxHold,
-    /// This process runs twice, as when the snapshot of a virtual machine was started again, and the other copy has the
-    /// same lease.
+    /// Another copy of this process has the same lease, for example because a virtual machine snapshot was restored.
     #[error("another copy of this process has it, too")]
     Copied,
-    /// It was still held when the limit of [`drain`](crate::FifoRedlock::drain) ended.
+    /// The lease was still held when [`drain`](crate::FifoRedlock::drain) reached its limit.
     #[error("it was still held when drain ran out of time")]
     Drained,
-    /// Its guard was released or dropped, or handed the lock over.
+    /// The guard was released or dropped, or handed the lock over.
     #[error("its guard was released")]
     Released,
 }
 
-/// Where a request stood, and what the holder's lease had left.
+/// Describes a request's position and the time left on the holder's lease.
 fn waiting(position: u64, holder_ttl: Option<Duration>) -> String {
     let place = match position {
         0 => "as the next in line".to_owned(),

@@ -1,64 +1,64 @@
-//! What goes wrong with nodes.
+//! Node errors.
 
 use std::{fmt, time::Duration};
 
-/// What a server answers that refuses every command, or every write, for the time being.
+/// The error codes of a server that temporarily refuses all commands or all writes.
 const REFUSES_ALL: [&str; 5] = ["BUSY", "LOADING", "MASTERDOWN", "MISCONF", "NOREPLICAS"];
 
 /// Why a server cannot be a node with its present setup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WrongServer {
-    /// It does not speak the Redis protocol.
+    /// The server does not speak the Redis protocol.
     #[error("this is not a Redis server")]
     NotRedis,
-    /// Its version is below 6.2.
+    /// The server's version is below 6.2.
     #[error("the server is too old: {version} (6.2 is needed)")]
     TooOld {
-        /// The version it gave, or `unknown`.
+        /// The reported version, or `unknown`.
         version: String,
     },
-    /// The user lacks the right to a command.
+    /// The user lacks permission to run a command.
     #[error("the user lacks the right to `{right}`")]
     MissingRights {
         /// The command that was refused.
         right: String,
     },
-    /// A command that is needed does not exist there: it was renamed, or a proxy does not pass it on.
+    /// A required command is missing: it was renamed, or a proxy does not forward it.
     #[error("the server, or a proxy before it, does not know `{command}`")]
     MissingCommand {
         /// The command that was refused.
         command: String,
     },
-    /// It runs no Lua scripts: a Valkey without its module for them, or a proxy.
+    /// The server cannot run Lua scripts. It may be a proxy, or Valkey without its Lua module.
     #[error("the server runs no Lua scripts")]
     NoScripts,
-    /// It forgot a script at once: a proxy or balancer sends the commands of one connection to several servers.
+    /// A script was missing right after loading: a proxy or balancer spreads one connection over several servers.
     #[error("the address leads to several servers")]
     SeveralServers,
-    /// It needs a password, or a different one.
+    /// The password is missing or wrong.
     #[error("authentication is needed or failed")]
     NeedsAuthentication,
-    /// The TLS handshake failed: the server's certificate is not of a trusted authority, not for this host or out of
-    /// date, or the server refused the handshake. Only with the feature `tls`.
+    /// The TLS handshake failed: the server refused it, or its certificate is untrusted, expired or for another host.
+    /// This occurs only with the feature `tls`.
     #[error("the TLS handshake failed: {reason}")]
     Tls {
         /// What is wrong, in the words of rustls.
         reason: String,
     },
-    /// It has no database of the number that the URL names.
+    /// The database in the URL does not exist.
     #[error("the server has no such database")]
     NoDatabase,
-    /// It is a replica; a lock needs masters.
+    /// The server is a replica; a lock needs masters.
     #[error("the server is a read-only replica")]
     Replica,
-    /// It is one node of a cluster; hand a cluster connection to the builder instead.
+    /// The server is part of a cluster; pass a cluster connection to the builder instead.
     #[error("the server is a node of a cluster")]
     ClusterNode,
-    /// It is the same server as another node.
+    /// Another node already uses this server.
     #[error("the server is the same as node {other}, behind another address")]
     SameServer {
-        /// The address of the other.
+        /// The other node's address.
         other: String,
     },
 }
@@ -73,14 +73,14 @@ pub enum NodeError {
     /// No answer within `node_timeout`.
     #[error("no answer in time")]
     TimedOut,
-    /// The connection broke while the request was under way; it may have been carried out.
+    /// The connection broke with the request in flight. The request may have run.
     #[error("the connection broke")]
     Broken,
     /// The server answered with an error.
     #[error("the server refused with {0}")]
     Refused(String),
-    /// A key under that name is no lock: it has no end or is of another type, so somebody else uses it.
-    /// [`key_prefix`](crate::FifoRedlockBuilder::key_prefix) keeps the names apart.
+    /// A key with this name has no expiry or the wrong type, so it belongs to another application. Use
+    /// [`key_prefix`](crate::FifoRedlockBuilder::key_prefix) to keep the names apart.
     #[error(
         "the name, or a key of this lock ({{name}}:redlock-fifo:…), is used by somebody else (set key_prefix)"
     )]
@@ -95,8 +95,8 @@ pub enum NodeError {
     /// The answer is not one that the crate's scripts give.
     #[error("the answer was not understood")]
     Garbled,
-    /// The server sent an answer of more than 1 MiB, which is more than any of our scripts gives. It was not read to
-    /// its end, and the connection is closed; the request may have been carried out.
+    /// The server's answer exceeded 1 MiB, which is more than any of our scripts returns. The client stopped reading
+    /// and closed the connection. The request may have run.
     #[error("an answer was too long")]
     TooLong,
     /// The request reached the node after its deadline and was not carried out.
@@ -105,7 +105,7 @@ pub enum NodeError {
     /// The node restarted less than `restart_grace` ago, so its vote does not count yet.
     #[error("started recently, votes again in {} ms", left.as_millis())]
     RestartGrace {
-        /// How long it stays without a vote.
+        /// The time until the node's vote counts again.
         left: Duration,
     },
     /// The server can never be a node.
@@ -114,7 +114,7 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Whether a server may answer so because of one key of several.
+    /// Whether a single key in a batch could have caused this error.
     pub(crate) fn may_be_of_one_key(&self) -> bool {
         match self {
             Self::NotALock | Self::Garbled => true,
@@ -147,8 +147,8 @@ impl NoQuorum {
         self.answered
     }
 
-    /// The nodes that have failed so far, each with its cause. The other nodes were no longer waited for, since they
-    /// could not have made a quorum.
+    /// The nodes that have failed so far, each with its cause. The client did not wait for the remaining nodes, since
+    /// they could not have made a quorum.
     pub fn failures(&self) -> &[NodeFailure] {
         &self.failures
     }
@@ -176,7 +176,7 @@ impl NodeFailure {
         Self { node: node.into(), error }
     }
 
-    /// Its address, without credentials.
+    /// The node's address, without credentials.
     pub fn node(&self) -> &str {
         &self.node
     }

@@ -20,12 +20,11 @@ impl LockGuard {
     /// that time is over, or when the lock's own ttl is over if that is later. Keep `within` at or below
     /// `restart_grace` (30 s), like any ttl.
     ///
-    /// The guard is over then, and reports [`LeaseLost::Released`]. If its lease is shared, so is the next holder's.
+    /// Afterwards, this guard reports [`LeaseLost::Released`]. If its lease is shared, so is the next holder's.
     ///
-    /// This waits until all nodes have the lock for that long, but once a quorum has it, for `node_timeout` at most. A
-    /// node that cannot be reached meanwhile keeps the old lease for as long as that lasts there, unless the next
-    /// holder takes it over. Beside a node that hangs, a shared lease may wait for one more `node_timeout`. These waits
-    /// count towards `within`.
+    /// This call waits until a quorum has extended the lease, then up to `node_timeout` for the other nodes. An
+    /// unreachable node keeps the old lease until it expires or the next holder takes it over. If a node hangs, a
+    /// shared lease may wait for one more `node_timeout`. These waits count towards `within`.
     ///
     /// The text contains the names of the resource and of this client, but no password. Anyone who has the text can
     /// take the lock.
@@ -37,8 +36,8 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// Those of [`extend`](Self::extend). After an error, the guard still has its lease as far as that stands. Some
-    /// nodes may keep it for `within` all the same.
+    /// Those of [`extend`](Self::extend). After an error, the guard keeps its lease unless the lease was lost. Some
+    /// nodes may still have extended it to `within`.
     ///
     /// # Examples
     ///
@@ -66,7 +65,7 @@ impl LockGuard {
         if !self.verdict(asked, true).await? {
             return Err(ExtendError::Lost(LeaseLost::QuorumLost));
         }
-        // Nobody looks after the lease from then on, so it has to stand on all nodes that answer.
+        // Nothing repairs the lease after the hand-over, so wait until every responsive node has extended it.
         let nodes = &self.client.nodes;
         let limit = nodes.clock.now().plus(nodes.config.node_timeout);
         let whole = |request: &mut Request, cx: Cx<'_>| {
@@ -92,8 +91,8 @@ impl LockGuard {
     }
 }
 
-/// Withdraws the extension of a hand-over that has failed or was dropped. Otherwise nodes that answer later would keep
-/// the lease for that long, even if the holder dies (L2).
+/// Withdraws the extension of a hand-over that failed or was dropped. Otherwise nodes that answer later would keep the
+/// lease for all of `within`, even if the holder dies (L2).
 struct Withdraws<'a> {
     entry: &'a Entry,
     extension: Extension,

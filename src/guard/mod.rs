@@ -1,10 +1,10 @@
-//! The guard: a lease in hand.
+//! The guard, which is the holder's handle on a lease.
 //!
 //! A guard owns the lease from the moment it was granted. Dropping it ends the request and leaves the release to the
 //! ticker: no waiting, no spawning, no panic (C3). While the guard lives, the ticker renews the lease. When renewals
 //! fail until the validity is over, or a quorum of the nodes says that it no longer has the lease, the lease is lost
-//! and stays lost. An extension or a check by hand is carried out by the ticker, too; the future that waits for it
-//! has a timer of its own (S3).
+//! and stays lost. The ticker also runs manual extensions and checks; the future that waits for them has its own timer
+//! (S3).
 
 mod hand_over;
 mod multi;
@@ -99,7 +99,7 @@ impl LockGuard {
         self.token
     }
 
-    /// For how long the lease can still be trusted if nothing extends it; zero once it is lost.
+    /// How much longer the lease can be trusted if nothing extends it; zero once it is lost.
     ///
     /// Read from the clock, without the network.
     pub fn validity(&self) -> Duration {
@@ -110,8 +110,8 @@ impl LockGuard {
 
     /// Whether the lease can still be trusted.
     ///
-    /// Read from the clock, without the network: it turns false before any node may give the lock away. It does not
-    /// see what happened to the nodes' memory since the last extension; [`is_valid`](Self::is_valid) does.
+    /// This reads only the local clock, and turns false before any node may give the lock away. It does not detect data
+    /// that the nodes lost since the last extension; [`is_valid`](Self::is_valid) does.
     pub fn is_held(&self) -> bool {
         self.entry.look(|request, cx| request.is_held(cx.now))
     }
@@ -127,8 +127,7 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`ExtendError::NoQuorum`] if too few nodes answered to tell; [`ExtendError::Stopped`] if the client's
-    /// runtime has ended.
+    /// [`ExtendError::NoQuorum`] if too few nodes answered; [`ExtendError::Stopped`] if the client's runtime has ended.
     pub async fn is_valid(&self) -> Result<bool, ExtendError> {
         let Ok(asked) = self.change(|request, _| request.ask_to_check()) else {
             return Ok(false);
@@ -168,7 +167,7 @@ impl LockGuard {
         Err(ExtendError::Lost(LeaseLost::QuorumLost))
     }
 
-    /// Extends the lease to `ttl`, now and every `every` from now on, in the background.
+    /// Extends the lease to `ttl` in the background, now and then at intervals of `every`.
     ///
     /// This is for a guard that was locked without [`auto_extend`](crate::LockRequest::auto_extend), or whose extension
     /// was stopped. If the interval is above a third of `ttl`, there is time for fewer than two tries. The shortest
@@ -178,8 +177,8 @@ impl LockGuard {
     ///
     /// [`ExtendError::AutoExtendRunning`] if the guard is being extended already, as in Python.
     /// [`ExtendError::Lost`] if the lease had ended. [`ExtendError::Stopped`] if the client's runtime has ended.
-    /// [`ExtendError::Argument`] if `ttl` is not valid, or if `every` is zero or above two thirds of what can be
-    /// trusted of `ttl`, as a renewal might not be answered in time.
+    /// [`ExtendError::Argument`] if `ttl` is not valid, or if `every` is zero or above two thirds of the validity of
+    /// `ttl`, as a renewal might not be answered in time.
     pub fn start_auto_extend(&self, every: Duration, ttl: Duration) -> Result<(), ExtendError> {
         let ttl = Ttl::new(ttl)?;
         let every = self.client.nodes.config.interval(every, ttl)?;
@@ -204,7 +203,7 @@ impl LockGuard {
         self.entry.update(|request, _| request.stop_renewing());
     }
 
-    /// Completes when the lease is lost, and tells why.
+    /// Completes with the reason when the lease is lost.
     ///
     /// The future owns what it needs: it can be moved into a child task, or kept in a struct beside the guard. It uses
     /// a timer of the runtime that polls it, so it completes in time even if the client's own runtime is blocked or has
@@ -248,12 +247,12 @@ impl LockGuard {
         self.client.confirmed(tally)
     }
 
-    /// Has the lease, which was asked for with a shorter ttl, last for `ttl` from now on.
+    /// Raises the ttl of a lease that was requested with a shorter one.
     pub(crate) fn lengthen(&self, ttl: Ttl) {
         self.entry.update(|request, cx| request.lengthen(ttl, cx.now));
     }
 
-    /// Changes the request if its lease stands.
+    /// Applies `change` to the request, unless the lease is lost.
     fn change<T>(&self, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Result<T, ExtendError> {
         let changed = self.entry.update(|request, cx| match request.check(cx.now) {
             Some(why) => Some(Err(why)),
@@ -297,7 +296,7 @@ impl fmt::Debug for LockGuard {
 #[must_use = "futures do nothing unless polled"]
 pub struct Lost {
     future: Pin<Box<dyn Future<Output = LeaseLost> + Send + Sync>>,
-    /// What it came to.
+    /// The result, cached for later polls.
     why: Option<LeaseLost>,
 }
 

@@ -35,7 +35,7 @@ use crate::{
 #[derive(Debug)]
 #[must_use = "the locks are released when the guard is dropped"]
 pub struct MultiGuard {
-    /// By name.
+    /// Sorted by name.
     guards: Vec<LockGuard>,
 }
 
@@ -61,7 +61,7 @@ impl MultiGuard {
         Some(guard.fencing_token())
     }
 
-    /// For how long all leases can still be trusted if nothing extends them; zero once one is lost or handed over.
+    /// How much longer all leases can be trusted if nothing extends them; zero once one is lost or handed over.
     pub fn validity(&self) -> Duration {
         self.guards.iter().map(LockGuard::validity).min().unwrap_or(Duration::MAX)
     }
@@ -80,13 +80,13 @@ impl MultiGuard {
     ///
     /// # Errors
     ///
-    /// Those of [`LockGuard::extend`], if one of the locks has it.
+    /// Those of [`LockGuard::extend`], if extending any of the locks fails.
     pub async fn extend(&self, ttl: Duration) -> Result<(), ExtendError> {
         join_all(self.guards.iter().map(|guard| guard.extend(ttl))).await.into_iter().collect()
     }
 
-    /// Completes when one of the locks is lost, and tells why; see [`LockGuard::lost`]. A lock that was
-    /// [handed over](LockGuard::hand_over) is not lost.
+    /// Completes with the reason when any of the locks is lost; see [`LockGuard::lost`]. A lock that was [handed
+    /// over](LockGuard::hand_over) is not lost.
     ///
     /// # Cancel safety
     ///
@@ -121,7 +121,7 @@ impl MultiGuard {
     pub async fn release(self) -> Result<(), ReleaseError> {
         let released = join_all(self.guards.into_iter().map(LockGuard::release)).await;
         let failed = released.into_iter().filter_map(Result::err);
-        // That a lease was lost matters most, and that one was handed over least.
+        // Report a lost lease first, and a hand-over last.
         let weight = |error: &ReleaseError| match error {
             ReleaseError::Lost(LeaseLost::Released) => 2,
             ReleaseError::Lost(_) => 0,

@@ -46,7 +46,7 @@ impl Permit {
         self.guard.fencing_token()
     }
 
-    /// For how long the permit can still be trusted if nothing extends it; see [`LockGuard::validity`].
+    /// How much longer the permit can be trusted if nothing extends it; see [`LockGuard::validity`].
     pub fn validity(&self) -> Duration {
         self.guard.validity()
     }
@@ -69,7 +69,7 @@ impl Permit {
         self.guard.extend(ttl).await
     }
 
-    /// Completes when the permit is lost, and tells why; see [`LockGuard::lost`].
+    /// Completes with the reason when the permit is lost; see [`LockGuard::lost`].
     ///
     /// # Cancel safety
     ///

@@ -17,10 +17,10 @@ use tokio::sync::{Mutex, oneshot};
 use super::tls::{self, Tls};
 use crate::{error::BuildError, telemetry};
 
-/// How many addresses of a host a warning names.
+/// The maximum number of a host's addresses listed in a warning.
 const MOST_ADDRESSES: usize = 8;
 
-/// The addresses of a host, once they are found.
+/// Receives the result of a DNS look-up.
 pub(super) type LookUp = oneshot::Receiver<io::Result<Vec<SocketAddr>>>;
 
 /// The address of one server and how to log in there.
@@ -30,7 +30,7 @@ pub(crate) struct Address {
     name: String,
     server: String,
     look_up: Arc<Mutex<Option<LookUp>>>,
-    /// Whether it was warned of several addresses.
+    /// Set once the warning about several addresses has been logged.
     warned: Arc<AtomicBool>,
     #[cfg(feature = "tls")]
     encrypted: bool,
@@ -39,7 +39,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    /// Reads the URL of the node `index`.
+    /// Parses the URL of node `index`.
     pub(crate) fn parse(index: usize, url: &str) -> Result<Self, BuildError> {
         let refuse = |reason| BuildError::InvalidUrl { node: index, reason };
         let mut url = parse_redis_url(url).ok_or_else(|| {
@@ -55,7 +55,7 @@ impl Address {
         })?;
         let encrypted = matches!(url.scheme(), "rediss" | "valkeys");
         if encrypted {
-            // The driver reads such a URL only with a TLS of its own, which is not used.
+            // The driver parses TLS URLs only with its own TLS support, which we do not use.
             url.set_scheme("redis").map_err(|()| refuse("its scheme could not be read"))?;
             match url.fragment() {
                 None => {}
@@ -110,36 +110,33 @@ impl Address {
         })
     }
 
-    /// Whether it is to be reached by TLS.
+    /// Whether the URL asks for TLS.
     #[cfg(feature = "tls")]
     pub(crate) fn is_encrypted(&self) -> bool {
         self.encrypted
     }
 
-    /// Sets how to make a TLS connection.
     #[cfg(feature = "tls")]
     pub(crate) fn set_tls(&mut self, tls: Option<Tls>) {
         self.tls = tls;
     }
 
-    /// How to make a TLS connection.
     #[cfg(feature = "tls")]
     pub(super) fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
 
-    /// The address for people: scheme, host, port and database.
+    /// The display name: scheme, host, port and database.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// What two addresses of one server have in common. The databases of a server fail together, so they make no
-    /// difference.
+    /// Identifies the server. The database is left out, because all databases of a server fail together.
     pub(crate) fn server(&self) -> &str {
         &self.server
     }
 
-    /// The look-up of the host's name that is under way.
+    /// The pending DNS look-up, if any.
     pub(super) fn look_up(&self) -> &Mutex<Option<LookUp>> {
         &self.look_up
     }
@@ -155,7 +152,6 @@ impl Address {
         }
     }
 
-    /// How to connect.
     pub(super) fn info(&self) -> &ConnectionInfo {
         &self.info
     }
@@ -167,7 +163,7 @@ impl fmt::Debug for Address {
     }
 }
 
-/// Host and port, in the one spelling that all spellings share.
+/// The host and port in canonical form.
 fn authority(addr: &ConnectionAddr) -> String {
     let (host, port) = match addr {
         ConnectionAddr::Tcp(host, port) => (host, *port),

@@ -1,5 +1,5 @@
 //! Checks for changes that an open connection does not show: the address leads to another server, new connections are
-//! refused, or the user has lost a right. They run beside a session, and end with it.
+//! refused, or the user has lost a permission. The checks run for as long as the session does.
 
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
@@ -13,18 +13,17 @@ use super::{
 };
 use crate::{error::NodeError, runtime::rng::Rng, telemetry};
 
-/// The pause between two look-ups of a host's name, and between two checks of the rights: `fifo_ephemeral_ttl`, within
-/// these bounds.
+/// Bounds on the pause between DNS look-ups and between permission checks, which is otherwise `fifo_ephemeral_ttl`.
 const SHORTEST: Duration = Duration::from_millis(100);
 const LONGEST: Duration = Duration::from_secs(5);
 
 /// A trial connection is made after this many pauses, and at most twice as many.
 const PAUSES: u32 = 12;
 
-/// After this many failed trials in a row, the failure counts as lasting.
+/// After this many failed trials in a row, the failure counts as persistent.
 const FAILURES: u32 = 3;
 
-/// The end of a session whose server is still running.
+/// The cause given for ending a session although its server is still running.
 pub(super) const MOVED: &str = "its address leads to another server";
 
 /// The checks of one session.
@@ -46,12 +45,12 @@ impl Checks<'_> {
         MOVED
     }
 
-    /// Completes when a new connection reaches another usable server than the session's. Clients that start now ask
-    /// that server, so staying with the old one would give the node two votes (S1).
+    /// Completes when a new connection reaches a different usable server. New clients use that server, so staying with
+    /// the old one would give the node two votes (S1).
     async fn moved(&self) {
         let (mut peer, mut failures, mut warned) = (self.session.peer(), 0, false);
         loop {
-            // A name that leads to nothing usable is not tried after every look-up.
+            // After repeated failures, a changed DNS answer no longer triggers an early trial.
             self.until_trial_is_due(peer.filter(|_| failures < FAILURES)).await;
             let trial = timeout(self.source.patience(self.context), self.trial()).await;
             match trial.unwrap_or(Err(NodeError::TimedOut)) {
@@ -73,7 +72,7 @@ impl Checks<'_> {
         self.session.found().run_id.as_ref().is_some_and(|own| own != run_id)
     }
 
-    /// A look-up costs the server nothing, so it is made often. Only a connection sees behind a balancer.
+    /// Polls DNS while waiting, which costs the server nothing. Only a trial detects a change behind a load balancer.
     async fn until_trial_is_due(&self, peer: Option<SocketAddr>) {
         for _ in 0..PAUSES + Rng.below(PAUSES) {
             sleep(self.pause()).await;
@@ -87,7 +86,7 @@ impl Checks<'_> {
 
     /// Whether a new connection reaches another usable server, and which IP address it reaches.
     async fn trial(&self) -> Result<(bool, Option<SocketAddr>), NodeError> {
-        // It logs in as the session did: a server may accept one way and refuse the other.
+        // Use the session's protocol, because a server may accept one version and refuse the other.
         let dialled = self.source.dial(self.context, self.session.incarnation().pushes).await?;
         let Dialled { connection, health, peer, .. } = dialled.ok_or(NodeError::Broken)?;
         let found = run_id(&connection).await.map_err(|error| health.explain(error))?;
@@ -98,7 +97,7 @@ impl Checks<'_> {
         Ok((is_another, peer))
     }
 
-    /// Tries whether the user may still run every command: now and then, and when a vote came without a push.
+    /// Checks that the user may still run every command, periodically and whenever a vote arrives without a push.
     async fn watch_rights(&self) -> Infallible {
         let between = self.context.config.between_probes();
         let mut withdrawn = false;

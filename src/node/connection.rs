@@ -1,4 +1,4 @@
-//! A connection, the crate's own or one that the user handed over.
+//! A connection, either opened by the crate or supplied by the user.
 
 use futures::{FutureExt, future::BoxFuture};
 use redis::{
@@ -20,7 +20,7 @@ use crate::runtime::task::Owned;
 pub(super) enum Connection {
     /// Made and watched by this crate.
     Own(Own),
-    /// A connection of the user's, which may reconnect by itself, and lead to a cluster.
+    /// Supplied by the user. It may reconnect by itself, and may lead to a cluster.
     Handed(Arc<dyn Handed>),
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Own {
     _task: Arc<Owned>,
 }
 
-/// Any connection of the driver, behind one type.
+/// A type-erased driver connection.
 pub(super) trait Handed: Send + Sync {
     fn request<'a>(&'a self, cmd: &'a Cmd) -> BoxFuture<'a, RedisResult<Value>>;
 }
@@ -42,14 +42,14 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> Handed for C {
             let mut connection = self.clone();
             connection.req_packed_command(cmd).await
         };
-        // This is user code, and the task that carries everybody's calls must not go down with it.
+        // A panic in this user code must not kill the task that runs all calls.
         let request = AssertUnwindSafe(Guarded(Some(request.boxed()))).catch_unwind();
         let panicked = |_| Err((ErrorKind::Io, "the connection panicked").into());
         request.map(move |reply| reply.unwrap_or_else(panicked)).boxed()
     }
 }
 
-/// A future of the user's, which may also panic when it is dropped.
+/// Wraps a user's future, and catches a panic when that future is dropped.
 struct Guarded<'a, T>(Option<BoxFuture<'a, T>>);
 
 impl<T> Future for Guarded<'_, T> {
@@ -80,14 +80,13 @@ impl Own {
         self.connection.clone().subscribe(channel).await
     }
 
-    /// Ends a subscription.
     pub(super) async fn unsubscribe(&self, channel: &str) -> RedisResult<()> {
         self.connection.clone().unsubscribe(channel).await
     }
 }
 
 impl Connection {
-    /// Whether it is the user's.
+    /// Whether the user supplied this connection.
     pub(super) fn is_handed(&self) -> bool {
         matches!(self, Self::Handed(_))
     }
@@ -129,7 +128,7 @@ impl Connection {
     }
 }
 
-/// The driver gives an error reply as a value.
+/// Converts an error reply, which the driver returns as a value, into an `Err`.
 fn refused(value: Value) -> RedisResult<Value> {
     match value {
         Value::ServerError(error) => Err(error.into()),

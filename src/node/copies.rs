@@ -1,7 +1,7 @@
-//! Notices that this process runs twice, as when the snapshot of a virtual machine is started again.
+//! Detects a second copy of this process, such as a restored virtual machine snapshot.
 //!
-//! Both copies have the same client id, and so the same channel. With every handshake a client greets itself on that
-//! channel. A client that hears a greeting which it has not sent is not alone.
+//! Both copies have the same client id, and so the same channel. Each handshake publishes a random greeting on that
+//! channel. A greeting that this client did not send must come from a copy.
 
 use std::{
     collections::VecDeque,
@@ -10,18 +10,18 @@ use std::{
 
 use crate::runtime::rng::Rng;
 
-/// What a greeting starts with.
+/// The prefix of every greeting.
 pub(super) const GREETING: &str = "greeting ";
 
 /// How many greetings are remembered. A server delivers them within moments.
 const MOST: usize = 1000;
 
-/// What a client has sent to itself lately.
+/// The greetings that this client sent recently.
 #[derive(Debug, Default)]
 pub(crate) struct Copies(Mutex<VecDeque<String>>);
 
 impl Copies {
-    /// The next greeting. It is drawn now, since a copy knows whatever was drawn before.
+    /// Generates and records a greeting. It must be fresh, since a copy knows every value generated earlier.
     pub(super) fn greeting(&self) -> String {
         let greeting = format!("{GREETING}{}", Rng.uuid());
         let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -30,7 +30,7 @@ impl Copies {
         greeting
     }
 
-    /// Whether a greeting that was heard is another copy's.
+    /// Whether a received greeting came from another copy.
     pub(super) fn betrays(&self, greeting: &str) -> bool {
         let sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         !sent.iter().any(|own| own == greeting)

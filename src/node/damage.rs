@@ -17,7 +17,7 @@ pub(super) fn may_explain(error: &NodeError) -> bool {
     }
 }
 
-/// The first damaged key of `resource`, if the server tells of one.
+/// Returns the first damaged key of `resource`, if the server reports one.
 pub(super) async fn find<'a>(connection: &Connection, resource: &'a Resource) -> Option<&'a str> {
     let (script, keys) = (include_str!("../scripts/damage.lua"), resource.keys());
     let sha = connection.request(cmd("SCRIPT").arg("LOAD").arg(script)).await.ok()?;

@@ -1,6 +1,6 @@
 //! Opening a connection.
 //!
-//! The crate opens the socket itself, to bound how much a server can make it keep ([`bounded`]).
+//! The crate opens the socket itself, to limit how much data a server can make it buffer ([`bounded`]).
 
 mod bounded;
 mod frames;
@@ -27,7 +27,7 @@ use push::listener;
 /// More than the driver's 50 slots: concurrent calls that wait for a slot lose their order.
 const SLOTS: usize = 8192;
 
-/// The least time that an attempt to connect is given.
+/// The minimum timeout for a connection attempt.
 pub(super) const CONNECT: Duration = Duration::from_secs(1);
 
 /// Where connections come from.
@@ -39,23 +39,23 @@ pub(super) enum Source {
 /// A fresh connection.
 pub(super) struct Dialled {
     pub(super) connection: Connection,
-    /// Hears of its end.
+    /// Records when the connection ends.
     pub(super) health: Arc<Health>,
-    /// Whether it can carry pushes.
+    /// Whether the connection can carry pushes.
     pub(super) listens: bool,
     /// The database, if it is known.
     pub(super) db: Option<i64>,
-    /// The other end, if this is a TCP connection of the crate's own.
+    /// The peer address, if the crate opened this connection over TCP.
     pub(super) peer: Option<SocketAddr>,
 }
 
 impl Source {
-    /// How long an attempt to connect may take: each round trip as long as any other answer (L6).
+    /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
     pub(super) fn patience(&self, context: &Context) -> Duration {
         context.config.node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
     }
 
-    /// Whether the host's name is known to resolve to other addresses than `peer` now.
+    /// Whether the host name is known to no longer resolve to `peer`.
     pub(super) async fn has_left(&self, peer: SocketAddr) -> bool {
         match self {
             Self::Address(address) => socket::has_left(address, peer).await,
@@ -63,22 +63,22 @@ impl Source {
         }
     }
 
-    /// How many round trips it takes, one after the other, until a connection stands.
+    /// The number of sequential round trips needed to establish a connection.
     fn round_trips(&self) -> u32 {
-        // That of the socket, `HELLO`, `INFO` and the subscription.
+        // One each for the socket, `HELLO`, `INFO` and the subscription.
         let plain = 4;
         match self {
-            // TLS 1.2 takes two of its own.
+            // TLS 1.2 adds two.
             #[cfg(feature = "tls")]
             Self::Address(address) if address.is_encrypted() => plain + 2,
-            // Its commands go one by one: four questions, each script, and the probe.
+            // A user's connection sends commands one by one: four queries, each script, and the probe.
             Self::Handed(_) => 5 + SCRIPTS as u32,
             _ => plain,
         }
     }
 
-    /// Opens a connection, one that can carry pushes if the client is to `listen`. `None` if the server, or a proxy
-    /// before it, refuses `HELLO`, which that takes.
+    /// Opens a connection, with support for pushes if `listen` is set. Returns `None` if the server or a proxy refuses
+    /// `HELLO`, which pushes require.
     pub(super) async fn dial(
         &self,
         context: &Context,
@@ -114,7 +114,7 @@ impl Source {
             let refused = health.explain(fault::no_connection(&error));
             match refused {
                 _ if !listens || health.cause() == Some(FULL) => return Err(refused),
-                // A proxy may say so although the password is right.
+                // A proxy may answer `HELLO` with `NOAUTH` even if the password is right.
                 NodeError::WrongServer(_) if error.code() != Some("NOAUTH") => return Err(refused),
                 NodeError::TooLong => return Err(refused),
                 // Some servers answer `HELLO` by closing the connection. So does a server that shuts down, so this is
@@ -147,7 +147,7 @@ async fn open(
         .set_protocol(protocol)
         .set_lib_name(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
 
-    // Every call has a deadline of its own, and so has the handshake as a whole.
+    // No driver timeout is needed: every call has its own deadline, and so does the handshake.
     let config =
         AsyncConnectionConfig::new().set_response_timeout(None).set_pipeline_buffer_size(SLOTS);
     let config = if protocol.supports_resp3() {

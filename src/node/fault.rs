@@ -1,7 +1,7 @@
 //! What a failed command means.
 //!
-//! Of a server's error only the code is kept: old servers and proxies repeat the arguments of a command that they
-//! refuse, and those may be passwords.
+//! Only the code of a server's error is kept. Old servers and proxies echo the arguments of a refused command, which
+//! may include passwords.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use crate::error::{NodeError, WrongServer};
 /// The longest error code that is passed on.
 const MAX_CODE: usize = 32;
 
-/// Why a call failed. On `handed` connections redirections are expected: they may lead to a cluster.
+/// Classifies a failed call. Redirections are expected on `handed` connections, which may lead to a cluster.
 pub(super) fn failure(error: &RedisError, handed: bool) -> NodeError {
     if let Some(code) = error.code() {
         return refusal(code, error.detail().unwrap_or_default(), handed);
@@ -45,8 +45,8 @@ pub(super) fn no_socket(error: &io::Error) -> NodeError {
     NodeError::Down(error.to_string())
 }
 
-/// Why `command` failed in a handshake. Servers and proxies say in many ways that they do not have it. All of these
-/// have the code `ERR`, and a passing trouble has a code of its own.
+/// Classifies a failure of `command` in a handshake. Servers and proxies word "unknown command" in many ways, but
+/// always use the code `ERR`. Transient failures have their own codes.
 pub(super) fn missing(error: &RedisError, command: &str, handed: bool) -> NodeError {
     match error.code() {
         Some("NOPERM") => return lacking(command),
@@ -59,7 +59,7 @@ pub(super) fn missing(error: &RedisError, command: &str, handed: bool) -> NodeEr
     }
 }
 
-/// The finding that there is no `command`.
+/// The error for a server that lacks `command`.
 pub(super) fn unknown(command: &str) -> NodeError {
     match command {
         "script|load" | "evalsha" => WrongServer::NoScripts.into(),
@@ -67,12 +67,12 @@ pub(super) fn unknown(command: &str) -> NodeError {
     }
 }
 
-/// Whether the user may not run the command at all; a key or channel out of reach is another matter.
+/// Whether the user is denied the command itself, rather than a key or channel.
 pub(super) fn is_forbidden(error: &RedisError) -> bool {
     error.code() == Some("NOPERM") && error.detail().is_some_and(forbids_command)
 }
 
-/// The finding that the user lacks the right to `right`.
+/// The error for a user without permission to run the command `right`.
 pub(super) fn lacking(right: &str) -> NodeError {
     NodeError::WrongServer(WrongServer::MissingRights { right: right.to_owned() })
 }
@@ -84,7 +84,7 @@ fn refusal(code: &str, detail: &str, handed: bool) -> NodeError {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
         "READONLY" => WrongServer::Replica.into(),
-        // It has just learnt the script.
+        // The script was just loaded, so a different server must have answered.
         "NOSCRIPT" if !handed => WrongServer::SeveralServers.into(),
         "ERR" if detail.starts_with("DB index is out of range") => WrongServer::NoDatabase.into(),
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
@@ -94,8 +94,8 @@ fn refusal(code: &str, detail: &str, handed: bool) -> NodeError {
     }
 }
 
-/// The code of what went wrong within a script, which Redis 6 wraps: `ERR Error running script (call to
-/// f_…): @user_script:1: @user_script: 1: -OOM command not allowed …`.
+/// Extracts the code of an error inside a script, which Redis 6 wraps: `ERR Error running script (call to f_…):
+/// @user_script:1: @user_script: 1: -OOM command not allowed …`.
 fn within_script<'a>(code: &str, detail: &'a str) -> Option<&'a str> {
     if code != "ERR" || !detail.starts_with("Error running script") {
         return None;

@@ -1,4 +1,4 @@
-//! Values that other Redlock clients wrote. Some write bytes that are no text, which are shown escaped.
+//! Values written by other Redlock clients. Values that are not UTF-8 are shown escaped.
 
 use std::ascii;
 
@@ -6,7 +6,7 @@ use redis::Value;
 
 use super::reply;
 
-/// The value as a text.
+/// Returns the value as text, escaped if necessary.
 pub(super) fn shown(value: &Value) -> Option<String> {
     match value {
         Value::BulkString(bytes) if reply::text(value).is_none() => {
@@ -16,10 +16,10 @@ pub(super) fn shown(value: &Value) -> Option<String> {
     }
 }
 
-/// The value that is shown in this way.
+/// The inverse of `shown`: recovers the stored bytes.
 pub(super) fn stored(shown: &str) -> Vec<u8> {
     let (mut stored, mut rest) = (Vec::with_capacity(shown.len()), shown.as_bytes());
-    // Bytes that are no text have at least one of these.
+    // An escaped value contains at least one `\x`.
     while !rest.is_empty() && shown.contains("\\x") {
         let escapes = |byte: &u8| {
             ascii::escape_default(*byte)

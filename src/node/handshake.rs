@@ -26,27 +26,27 @@ use crate::{
 pub(super) use eviction::Eviction;
 use identity::Identity;
 
-/// How long a subscription may take at the least.
+/// The minimum timeout for subscribing.
 const LEAST_PATIENCE: Duration = Duration::from_millis(250);
 
 /// What a handshake found.
 #[derive(Debug)]
 pub(super) struct ServerInfo {
-    /// Names this run of the server; `None` if the connection may lead to several.
+    /// Identifies this run of the server; `None` if the connection may lead to several servers.
     pub(super) run_id: Option<String>,
     pub(super) up_since: Time,
     pub(super) up_before: Time,
     pub(super) shas: Shas,
     /// Shared with the roster, which compares the nodes' clocks.
     pub(super) node_clock: Arc<NodeClock>,
-    /// How the server may drop keys; `None` if it does not, or does not say.
+    /// The server's eviction settings; `None` if it evicts nothing or does not report them.
     pub(super) eviction: Option<Eviction>,
-    /// Whether it lets the client listen, if that was asked for.
+    /// Whether the client is subscribed to its channel.
     pub(super) listens: bool,
 }
 
-/// Shakes hands, in two round trips; over a connection of the user's in one for each command. With `listen` it
-/// subscribes to the client's channel.
+/// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips, or
+/// one per command on a user-supplied connection.
 pub(super) async fn shake(
     connection: &Connection,
     context: &Context,
@@ -97,7 +97,7 @@ pub(super) async fn shake(
     })
 }
 
-/// The run id of the server behind a connection of the crate's own. It costs far less than a handshake.
+/// Fetches the server's run id over a connection that the crate opened. This is far cheaper than a handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
     let replies = connection.requests(vec![info("server"), info("replication")]).await;
     let replies = replies.map_err(|error| refused(&error, false))?;
@@ -117,13 +117,13 @@ pub(super) async fn probe(
     run.arg(&*context.channel).arg(context.copies.greeting());
     let mut reply = connection.request(&run).await;
     if matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {
-        // Somebody may have flushed the scripts since they were loaded. Nothing comes between these two.
+        // The scripts may have been flushed. Pipeline the load and the call, so that no flush comes between them.
         let again = connection.requests(vec![Script::Handshake.load(), run]).await;
         reply = again.and_then(|mut replies| replies.pop().unwrap_or(Ok(Value::Nil)));
     }
     let reply = match reply {
         Ok(reply) => reply,
-        // The user may not touch the probe's keys. The names that will be locked may be allowed.
+        // The user has no access to the probe's keys, but may still have access to the real lock keys.
         Err(error) if error.code() == Some("NOPERM") && !fault::is_forbidden(&error) => {
             return Ok(());
         }
@@ -140,8 +140,8 @@ pub(super) async fn probe(
     }
 }
 
-/// Subscribes to the client's one channel, and tells whether the server has confirmed that. The driver must not
-/// resubscribe by itself: its automatic resubscription shifts replies, so that commands get each other's answers.
+/// Subscribes to the client's channel, and returns whether the server confirmed. The driver must not resubscribe
+/// automatically: that shifts replies, so that commands get each other's answers.
 async fn subscribe(connection: &Connection, context: &Context) -> bool {
     let Connection::Own(own) = connection else {
         return false;

@@ -1,4 +1,4 @@
-//! Whether a connection still serves.
+//! Tracks whether a connection is still usable.
 
 use std::sync::{
     Mutex, OnceLock, PoisonError,
@@ -9,17 +9,17 @@ use tokio::sync::Notify;
 
 use crate::{error::NodeError, time::Time};
 
-/// How many timeouts in a row it takes for the connection to count as dead. One timeout may be chance; and commands
-/// that pile up on a hung server all run later.
+/// After this many timeouts in a row, the connection counts as dead. One timeout may be a fluke, but waiting longer
+/// piles up commands that a hung server would run later.
 const MAX_TIMEOUTS: u32 = 3;
 
-/// The end of a session by an answer that was not read to its end.
+/// The cause recorded when an answer exceeds the size limit.
 pub(crate) const TOO_LONG: &str = "an answer was too long";
 
-/// The end of a connection that the server had no room for.
+/// The cause recorded when a full server rejects the connection.
 pub(crate) const FULL: &str = "the server has too many clients (see maxclients)";
 
-/// The end of a session and the signs of it. Shared with the closure that hears pushes.
+/// Tracks a session's liveness and why it ended. Shared with the push handler.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     lost: OnceLock<&'static str>,
@@ -34,19 +34,19 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Ends the session, for the first cause given.
+    /// Ends the session. Only the first cause is kept.
     pub(crate) fn lose(&self, cause: &'static str) {
         if self.lost.set(cause).is_ok() {
             self.notify.notify_one();
         }
     }
 
-    /// The client knows of the session: what the server tells unasked is news from here on.
+    /// Starts accepting pushes, now that the client knows of the session.
     pub(crate) fn open(&self) {
         self.open.store(true, Ordering::Release);
     }
 
-    /// Ends the session for the client. The server may live on, and its pushes must not pass for the next one's (S5).
+    /// Ends the session and ignores further pushes, which could be mistaken for the next session's (S5).
     pub(crate) fn close(&self, cause: &'static str) {
         self.lose(cause);
         self.open.store(false, Ordering::Release);
@@ -57,7 +57,7 @@ impl Health {
         self.pushed.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that a waiter has found its vote by asking.
+    /// Notes that a waiter found its vote by polling.
     pub(crate) fn vote_polled(&self) {
         if !self.pushed.swap(false, Ordering::Relaxed) {
             self.unpushed.notify_one();
@@ -78,7 +78,7 @@ impl Health {
         self.lost.get().copied()
     }
 
-    /// The real cause of a failure: all that the driver knows is that the connection broke.
+    /// Replaces `failure` with the real cause, if known. The driver only sees a broken connection.
     pub(crate) fn explain(&self, failure: NodeError) -> NodeError {
         match failure {
             NodeError::Broken | NodeError::Down(_) if self.cause() == Some(TOO_LONG) => {
@@ -89,7 +89,7 @@ impl Health {
         }
     }
 
-    /// Waits for the end. For one waiter, the supervisor.
+    /// Waits until the session ends. Only one task, the supervisor, may wait.
     pub(crate) async fn lost(&self) -> &'static str {
         loop {
             if let Some(cause) = self.cause() {
@@ -99,7 +99,7 @@ impl Health {
         }
     }
 
-    /// When the server was last heard.
+    /// When the server last answered.
     pub(crate) fn last(&self) -> Time {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -111,8 +111,8 @@ impl Health {
         *last = now.max(*last);
     }
 
-    /// Notes a call that was sent at `sent` and not answered in time. Where other answers have come since, the
-    /// server is slow and not gone: a new connection would put all leases in doubt, and make it slower yet.
+    /// Records a timeout of a call sent at `sent`. If the server has answered other calls since, it is merely slow.
+    /// Reconnecting would then put all leases in doubt, and slow the server further.
     pub(crate) fn unanswered(&self, sent: Time) {
         if self.last() > sent {
             return;

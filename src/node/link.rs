@@ -1,9 +1,8 @@
-//! The supervisor of one node: connects, shakes hands, watches, and starts over.
+//! The supervisor of one node, which connects, performs the handshake, monitors the session and reconnects.
 //!
-//! Each node has one such task. Its state is a session, or the reason why there is none. A call takes the session of
-//! the moment and never waits for a connection. The driver's own reconnecting manager keeps a hung connection for ever
-//! and lets its commands run late, so it is not used. Dropping the link ends the task; the connection closes with the
-//! last call on it.
+//! Each node has one such task. Its state is a session, or the reason why there is none. A call uses the current
+//! session and never waits for a connection. We avoid the driver's reconnecting manager, which keeps a hung connection
+//! forever and lets its commands run late. Dropping the link ends the task; the connection closes after its last call.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -25,16 +24,16 @@ use crate::{
     time::Time,
 };
 
-/// A server is asked for a sign of life no more often than this.
+/// The minimum interval between heartbeats.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// How far apart the earliest and the latest start are that an uptime leaves open.
+/// The uncertainty of a start time derived from an uptime.
 const UPTIME_DOUBT: Duration = Duration::from_secs(3);
 
-/// The pauses between attempts grow from this
+/// The initial pause between connection attempts.
 const SHORTEST: Duration = Duration::from_millis(10);
 
-/// to this.
+/// The maximum pause between connection attempts.
 const LONGEST: Duration = Duration::from_millis(250);
 
 /// How many causes of one outage are reported at most.
@@ -43,15 +42,15 @@ const MOST_CAUSES: usize = 8;
 /// How many earlier runs of a server are remembered.
 const MOST_LEFT: usize = 8;
 
-/// The pause when somebody has to change the setup first.
+/// The pause after a failure that needs a configuration change.
 const WRONG: Duration = Duration::from_secs(1);
 
-/// Connections that end sooner than this, one after the other, are made again less and less often,
+/// A connection that ends sooner is short-lived. Several of those in a row cause a growing backoff.
 const STEADY: Duration = Duration::from_secs(5);
-/// down to this.
+/// The maximum backoff after short-lived connections.
 const RARELY: Duration = Duration::from_secs(2);
 
-/// A connection over which something was heard for longer than this was of use.
+/// A connection that delivered answers for longer than this is reopened without backoff.
 const USEFUL: Duration = Duration::from_millis(100);
 
 /// A handle on the supervisor.
@@ -62,7 +61,7 @@ pub(super) struct Link {
 
 #[derive(Clone)]
 enum State {
-    /// The first attempt is under way.
+    /// The first connection attempt is in progress.
     Starting,
     Up(Arc<Session>),
     Down(NodeError),
@@ -96,12 +95,12 @@ impl Link {
         Self { state, _task }
     }
 
-    /// The present session, or why there is none.
+    /// Returns the current session, or the reason why there is none.
     pub(super) fn session(&self) -> Result<Arc<Session>, NodeError> {
         self.look(Arc::clone)
     }
 
-    /// Runs `look` on the present session; tells why there is none.
+    /// Runs `look` on the current session, or returns the reason why there is none.
     pub(super) fn look<T>(&self, look: impl FnOnce(&Arc<Session>) -> T) -> Result<T, NodeError> {
         match &*self.state.borrow() {
             State::Starting => Err(NodeError::Down("connecting".to_owned())),
@@ -113,10 +112,10 @@ impl Link {
         }
     }
 
-    /// Waits until the first attempt to connect has ended, and tells how the node stands then.
+    /// Waits until the first connection attempt has ended. Returns an error if the node is down.
     pub(super) async fn greeted(&self) -> Result<(), NodeError> {
         let mut state = self.state.clone();
-        // What it returns locks the state, which must be free for the look below.
+        // Drop the read guard that `wait_for` returns, because `session` locks the state again.
         let greeted = state.wait_for(|state| !matches!(state, State::Starting)).await.map(drop);
         if greeted.is_err() {
             return Err(NodeError::Down("shut down".to_owned()));
@@ -125,20 +124,20 @@ impl Link {
     }
 }
 
-/// The run of a server that was connected last.
+/// The server process that the previous session was connected to.
 struct Former {
     run_id: String,
     heard: Time,
-    /// When its last connection ended: it may have served others until then.
+    /// When the last connection ended. The server may have served other clients until then.
     ended: Time,
-    /// Since when it has been told everything that its node was told.
+    /// Since when this server has received every command sent to the node.
     up_since: Time,
     /// Whether another server answered at its address while it was still connected.
     moved: bool,
 }
 
 impl Former {
-    /// Whether a server that started after `up_before` was surely up while this one still lived.
+    /// Whether a server whose earliest start is `up_before` certainly ran at the same time as this one.
     fn was_beside(&self, up_before: Time) -> bool {
         self.moved || up_before.plus(UPTIME_DOUBT) <= self.heard
     }
@@ -155,13 +154,13 @@ struct Supervisor {
     /// How many connections in a row ended before they were steady.
     short: u32,
     former: Option<Former>,
-    /// Earlier runs, the latest first.
+    /// The ids of earlier runs, latest first.
     left: VecDeque<String>,
     /// The causes that were reported in this outage.
     reported: Vec<NodeError>,
-    /// Whether it was reported that the server does not let the client listen.
+    /// Set once the warning that this node must be polled has been logged.
     is_polled: bool,
-    /// When it began.
+    /// When the current outage began.
     down_since: Option<Time>,
 }
 
@@ -184,7 +183,7 @@ impl Supervisor {
         }
     }
 
-    /// Connects so that the server can push, or so that it is polled if it does not let the client listen.
+    /// Connects with pushes, or falls back to polling if the server does not let the client subscribe.
     async fn connect(&mut self) -> Result<Session, NodeError> {
         if let Some(session) = self.attempt(true).await? {
             return Ok(session);
@@ -201,7 +200,7 @@ impl Supervisor {
         outcome.unwrap_or(Err(NodeError::TimedOut))
     }
 
-    /// A session; `None` if the server does not let the client listen.
+    /// Opens a session. Returns `None` if the server does not let the client subscribe.
     async fn greet(&self, listen: bool) -> Result<Option<Session>, NodeError> {
         let Some(dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
@@ -215,8 +214,8 @@ impl Supervisor {
         if let Some(run_id) = &found.run_id {
             let claim = self.roster.claim(self.context.events.node, &self.name, run_id);
             claim.map_err(|other| WrongServer::SameServer { other })?;
-            // A server that took the place of another has missed what that one was told, however long it is up (S5). If
-            // it was up beside the other, that one may have served until now, whatever became of the connection to it.
+            // A replacement server has missed its predecessor's commands, whatever its uptime (S5). If both ran at the
+            // same time, the predecessor may have served other clients until now.
             found.up_since = match &self.former {
                 Some(former) if former.run_id == *run_id => found.up_since.max(former.up_since),
                 Some(former) if former.was_beside(found.up_before) => self.context.clock.now(),
@@ -234,7 +233,7 @@ impl Supervisor {
         let session = Arc::new(session);
         self.epoch += 1;
         let away = self.down_since.take().map(|down| since.since(down));
-        // Of connections that end again and again, fewer and fewer are told of.
+        // Log a flapping connection less and less often.
         let is_news = |short: u32| short < 4 || short.is_power_of_two();
         let server = self.recognize(&session);
         let news = is_news(self.short);
@@ -272,16 +271,16 @@ impl Supervisor {
         self.pause = SHORTEST;
         self.short = if now.since(since) < STEADY { self.short.saturating_add(1) } else { 0 };
         telemetry::node_lost(&self.name, cause, self.short, is_news(self.short));
-        // Usually this was a restart, and there is no need to wait. Nor is there time to lose where the connection was
-        // of use, however short it was: leases may depend on the next one (L6).
+        // A single disconnect is usually a restart, so reconnect at once. Do the same after a short but useful
+        // connection, because leases may depend on the next one (L6).
         if self.short > 1 && heard <= since.plus(USEFUL) {
             let half = SHORTEST.saturating_mul(1 << self.short.min(10)).min(RARELY) / 2;
             tokio::time::sleep(half + Rng.up_to(half)).await;
         }
     }
 
-    /// What the server is to the one that was connected before. One that comes back after another was there all the
-    /// time, so the address leads to several servers.
+    /// Classifies the server relative to the previous one. If an earlier run id reappears, that server never stopped,
+    /// so the address leads to several servers.
     fn recognize(&mut self, session: &Session) -> &'static str {
         let (Some(run_id), Some(former)) = (&session.found().run_id, &self.former) else {
             return "unknown";
@@ -299,7 +298,7 @@ impl Supervisor {
         if former.was_beside(session.found().up_before) { "another" } else { "restarted" }
     }
 
-    /// Warns of what does no harm until a fault comes on top: keys that may be evicted, clocks that are far apart.
+    /// Warns about risks that only matter after another fault: key eviction and clock skew.
     fn look_over(&self, session: &Session) {
         let found = session.found();
         if let Some(eviction) = &found.eviction {
@@ -316,9 +315,9 @@ impl Supervisor {
         }
     }
 
-    /// Why the session ended. Asks for signs of life where the server is silent.
+    /// Sends heartbeats until the session ends, and returns the cause.
     async fn watch(&self, session: &Session) -> &'static str {
-        // The user's own may lead to a cluster, where any master may answer: their clocks would be mixed up.
+        // A user's connection may lead to a cluster, where heartbeats would mix up the masters' clocks.
         if session.is_handed() && session.found().run_id.is_none() {
             return session.health().lost().await;
         }
@@ -357,7 +356,7 @@ impl Supervisor {
         }
     }
 
-    /// Warns once for each cause in an outage. What a restart brings with it is over before the next cause is told.
+    /// Warns once per cause in an outage. Further transient causes are logged only if they outlast a quick restart.
     fn report(&mut self, error: &NodeError) {
         let now = self.context.clock.now();
         let lasts = now.since(*self.down_since.get_or_insert(now)) >= CONNECT;
@@ -373,7 +372,7 @@ impl Supervisor {
         }
     }
 
-    /// A random pause, so that clients do not return in step.
+    /// Sleeps for a random time, so that clients do not reconnect in lockstep.
     async fn rest(&mut self) {
         let pause = SHORTEST + Rng.up_to(self.pause.saturating_sub(SHORTEST));
         self.pause = (self.pause * 2).min(LONGEST);

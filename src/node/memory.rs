@@ -1,8 +1,8 @@
 //! Memory nodes: servers that live in this process.
 //!
-//! This is the second, equal implementation of a node, for tests, examples and programs that want the lock within one
-//! process. It has the semantics of the scripts (`table`), and can be made to fail as real servers do: a node can be
-//! stopped, restarted empty, paused, slowed, flushed or made deaf, and its clock can be stepped.
+//! A memory node is a full implementation of a node, for tests, examples and single-process programs. It has the
+//! semantics of the scripts (`table`), and can fail like a real server. It can be stopped, restarted empty, paused,
+//! slowed, flushed or made to lose pushes, and its clock can be stepped.
 
 mod link;
 mod server;
@@ -16,8 +16,8 @@ use server::{Condition, Server, State};
 
 /// A set of servers in this process, which several clients can share.
 ///
-/// The nodes are independent of one another, as a quorum asks for, and follow tokio's clock, so that a
-/// test under `tokio::time::pause` runs in no time at all. Clones are handles on the same nodes.
+/// The nodes are independent, as a quorum requires. They follow tokio's clock, so a test under `tokio::time::pause`
+/// runs instantly. Clones are handles on the same nodes.
 ///
 /// # Examples
 ///
@@ -82,7 +82,7 @@ impl MemoryCluster {
         self.clock
     }
 
-    /// Whether these are the very nodes of `other`.
+    /// Whether `other` is a handle on the same nodes.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.servers, &other.servers)
     }
@@ -118,7 +118,7 @@ impl MemoryCluster {
 pub struct MemoryNode(Arc<Server>);
 
 impl MemoryNode {
-    /// What errors call the node.
+    /// The node's name in errors.
     pub(crate) fn name(&self) -> &str {
         &self.0.name
     }
@@ -129,12 +129,11 @@ impl MemoryNode {
         state.condition = Condition::Stopped;
         let held_back = std::mem::take(&mut state.held_back);
         drop(state);
-        // This wakes the callers that wait for these, and their wakers are user code.
+        // Drop the calls outside the lock, because that runs their callers' wakers, which are user code.
         drop(held_back);
     }
 
-    /// Starts the node again, empty, whether it was stopped or not: a process that was killed and
-    /// restarted without persistence.
+    /// Restarts the node with no data, like a server without persistence. The node need not be stopped first.
     pub fn restart(&self) {
         let mut state = self.0.state();
         let held_back = std::mem::take(&mut state.held_back);
@@ -146,7 +145,7 @@ impl MemoryNode {
         drop(held_back);
     }
 
-    /// Answers on new connections, while what it was asked on the old ones hangs.
+    /// Makes the node answer on new connections, while calls on the old ones keep hanging.
     #[cfg(test)]
     pub(crate) fn reconnect(&self) {
         self.0.state().connect();
@@ -160,7 +159,7 @@ impl MemoryNode {
         }
     }
 
-    /// Ends a [`pause`](Self::pause): what was kept is carried out now, in order.
+    /// Ends a [`pause`](Self::pause), and runs the pending requests in order.
     pub fn resume(&self) {
         let mut state = self.0.state();
         if state.condition == Condition::Paused {
@@ -182,7 +181,7 @@ impl MemoryNode {
         self.0.state().latency = latency;
     }
 
-    /// Whether the node loses the messages that tell waiters of their turn. Defaults to false.
+    /// Whether the node loses the messages that notify waiters of their turn. Defaults to false.
     pub fn lose_pushes(&self, lose: bool) {
         self.0.state().deaf = lose;
     }
@@ -208,7 +207,7 @@ impl MemoryNode {
         report.holder.map(|(id, _)| id)
     }
 
-    /// What is left until the key `resource` expires; `None` if there is no such key.
+    /// The time until the key `resource` expires; `None` if there is no such key.
     pub fn ttl(&self, resource: &str) -> Option<Duration> {
         let mut state = self.0.state();
         let header = state.header(self.0.clock, None, Duration::ZERO);
@@ -228,7 +227,7 @@ impl MemoryNode {
         state.table.residue(micros)
     }
 
-    /// How many calls this node has carried out, late refusals included.
+    /// How many calls this node has handled, including those rejected as late.
     pub fn calls(&self) -> u64 {
         self.0.state().calls
     }

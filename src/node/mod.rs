@@ -1,9 +1,8 @@
 //! A node: one independent server that has one vote.
 //!
-//! Scripts carry its commands out, commands of one kind in one call. Two kinds of node implement the trait with the
-//! same semantics: a Redis server ([`redis`]) and a table in this process ([`memory`]). The conformance tests run on
-//! both. Commands go in batches, so that everything which one client keeps alive on a node costs a few calls per
-//! interval.
+//! Each call runs one script on a batch of commands of one kind. Batching lets a client keep all its leases and places
+//! alive with a few calls per interval. Two kinds of node implement the trait with the same semantics: a Redis server
+//! ([`redis`]) and a table in this process ([`memory`]). The conformance tests run on both.
 
 pub(crate) mod address;
 mod checks;
@@ -54,28 +53,28 @@ use crate::{
     time::Time,
 };
 
-/// A call under way. Once dropped it sends nothing more; what it has sent may still be carried out.
+/// A call in flight. A dropped call sends nothing more, but commands already sent may still run.
 ///
 /// A call has no timer: it notices that its deadline has passed only when it is polled. [`punctual`] polls it then.
 pub(crate) type Call<T> = BoxFuture<'static, Result<Answer<T>, NodeError>>;
 
 /// One independent server.
 pub(crate) trait Node: fmt::Debug + Send + Sync {
-    /// Its address, without credentials.
+    /// The node's address, without credentials.
     fn name(&self) -> &str;
 
     /// Carries out commands of one kind, with the script of that name: `scripts/enqueue.lua`, `extend.lua` or
     /// `release.lua`.
     fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Vec<Reply>>;
 
-    /// Who holds and who waits; see `scripts/inspect.lua`.
+    /// Reports the holder and the waiters; see `scripts/inspect.lua`.
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report>;
 
-    /// Some of the lock keys that begin with `prefix` and are in use; see `scripts/resources.lua`. It starts at `from`
-    /// 0, and goes on from where the last answer says.
+    /// Returns one page of the lock keys in use under `prefix`; see `scripts/resources.lua`. `from` is 0 for the first
+    /// page, and then the cursor from the previous answer.
     fn resources(&self, prefix: &str, from: u64, deadline: Time) -> Call<Used>;
 
-    /// Takes the vote away from the holder with that id, and tells whether it was there; see `scripts/take_away.lua`.
+    /// Takes the vote away from holder `id`, and returns whether that holder had it; see `scripts/take_away.lua`.
     fn take_away(
         &self,
         resource: &Arc<Resource>,
@@ -87,7 +86,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// Notes how many permits a semaphore has, and returns the number noted before; see `scripts/permits.lua`.
     fn note_permits(&self, resource: &Arc<Resource>, permits: u32, deadline: Time) -> Call<u64>;
 
-    /// The connection as it stands, or why there is none.
+    /// Returns the current connection, or the reason why there is none.
     fn incarnation(&self) -> Result<Incarnation, NodeError>;
 
     /// How many commands one call may carry.
@@ -98,10 +97,10 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 /// between.
 pub(crate) const BATCH: usize = 128;
 
-/// What a node tells of its own accord.
+/// An unsolicited notification from a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeEvent {
-    /// There is a new connection. It is looked up, as the event may be lost; the event only wakes the client.
+    /// The node has a new connection. Events can be lost, so this only wakes the client, which then checks the node.
     Up,
     /// Another copy of this process uses the same holder ids.
     Copied,
@@ -109,13 +108,13 @@ pub(crate) enum NodeEvent {
     Voted {
         /// The holder id as the node stores it.
         id: String,
-        /// The end of the waiter ttl that the vote has grown from.
+        /// When the waiter ttl ends for the place that received the vote.
         waiter_end: u64,
         seq: u64,
     },
 }
 
-/// Where a node's events go. The channel is bounded, and an event is lost when it is full: state decides, not messages.
+/// Sends a node's events to the client. A full channel drops events, which is safe because the nodes' state decides.
 #[derive(Clone, Debug)]
 pub(crate) struct EventSender {
     node: usize,
@@ -123,15 +122,14 @@ pub(crate) struct EventSender {
 }
 
 impl EventSender {
-    /// The sender of the node `node`.
     pub(crate) fn new(node: usize, sender: mpsc::Sender<(usize, NodeEvent)>) -> Self {
         Self { node, sender }
     }
 
     /// Sends `event`, or drops it if the client does not keep up.
     pub(crate) fn tell(&self, event: NodeEvent) {
-        // A full channel means that thousands of handoffs wait to be looked at; the next poll finds
-        // this one. Waiting instead would block the connection that the polls need.
+        // A full channel means that thousands of handoffs are pending; the next poll will find this one. Waiting
+        // instead would block the connection that the polls need.
         let _ = self.sender.try_send((self.node, event));
     }
 }
@@ -141,14 +139,14 @@ impl EventSender {
 pub(crate) struct Context {
     pub(crate) clock: Clock,
     pub(crate) config: Arc<Config>,
-    /// The channel on which the client hears of votes.
+    /// The channel on which the client is notified of votes.
     pub(crate) channel: Arc<str>,
     pub(crate) events: EventSender,
     pub(crate) copies: Arc<Copies>,
 }
 
-/// The outcome of `call`, or a timeout if it has not come when this is polled after `deadline`. The first poll only
-/// sends: if this process stood still before, the deadline has passed, and the node says so at once.
+/// Awaits `call`, and times out if it is still pending when polled after `deadline`. The first poll never times out: if
+/// this process stalled past the deadline, the command is still sent, and the node promptly rejects it as late.
 pub(crate) fn unless_overdue<T>(
     clock: Clock,
     deadline: Time,
@@ -166,7 +164,7 @@ pub(crate) fn unless_overdue<T>(
     })
 }
 
-/// The outcome of `call`, which is polled once more when its `deadline` has come.
+/// Awaits `call`, and polls it at `deadline` so that it can time out.
 pub(crate) async fn punctual<T>(
     clock: Clock,
     deadline: Time,

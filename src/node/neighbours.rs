@@ -1,4 +1,4 @@
-//! Finds clients whose list of nodes does not go together with this client's.
+//! Finds clients whose node lists conflict with this client's.
 
 use std::{
     collections::BTreeSet,
@@ -12,16 +12,16 @@ use tokio::{sync::watch, time::sleep};
 use super::{node_list::NodeList, session::Session};
 use crate::{quorum::Quorum, runtime::rng::Rng, telemetry};
 
-/// A client that loses or gets a connection says so within a moment. What is still told after this time is meant.
+/// Clients announce connection changes promptly, so a conflict that lasts this long is real.
 pub(crate) const SETTLED: Duration = Duration::from_secs(2);
 
-/// A server that restarts has all its clients look, but not at once.
+/// Spreads out the checks that all clients make after a server restarts.
 const SPREAD: Duration = Duration::from_secs(8);
 
-/// How many clients with one list look on a server, about: it searches the channels of all its clients each time.
+/// Roughly how many clients with the same list check a server. Each check scans all of the server's channels.
 const LOOKING: u32 = 50;
 
-/// How many lists one client warns of.
+/// The maximum number of lists that one client warns about.
 const MOST: usize = 8;
 
 /// This client's list of nodes, and the conflicting lists of other clients that it has warned about.
@@ -37,21 +37,19 @@ impl Neighbours {
         Self { list: watch::Sender::new(list), warned_of: Mutex::default() }
     }
 
-    /// The client is connected to a server.
     pub(super) fn connected(&self, server: &str, name: &str) {
         self.list.send_modify(|list| list.insert(server.to_owned(), name));
     }
 
-    /// The client is no longer connected to a server.
     pub(super) fn disconnected(&self, server: &str) {
         self.list.send_modify(|list| list.remove(server));
     }
 
-    /// Tells this client's list on the server, and warns of lists that collide with it. Never ends.
+    /// Announces this client's list on the server, and warns about conflicting lists. Never returns.
     pub(super) async fn watch(&self, session: &Session) -> Infallible {
         let mut lists = self.list.subscribe();
         let mut told: Option<String> = None;
-        // With fewer servers than before it collides with nobody new.
+        // Losing a server cannot create a conflict, so it needs no new check.
         let (mut connected, mut unchecked) = (0, false);
         loop {
             let (channel, now) = {
@@ -72,7 +70,7 @@ impl Neighbours {
                 _ = lists.changed() => continue,
                 () = sleep(SETTLED + Rng.up_to(SPREAD)) => {}
             }
-            // Of many with the same list, a few look for all. Whoever has another list is among few.
+            // If many clients share a list, only a sample of them checks. A client with a rare list always does.
             let alike = match &told {
                 Some(own) => session.subscribers(own).await,
                 None => 1,
@@ -94,18 +92,18 @@ impl Neighbours {
                     .filter(|other| still.contains(other))
                     .for_each(|other| self.warn(other));
             }
-            // Clients that come later look for themselves.
+            // Clients that connect later run their own check.
             unchecked = false;
             let _ = lists.changed().await;
         }
     }
 
-    /// This client's list, for people.
+    /// This client's list, formatted for display.
     pub(super) fn own(&self) -> String {
         self.list.borrow().to_string()
     }
 
-    /// The lists of other clients on the server with which this client could hold a lock at the same time as they.
+    /// Returns the lists of other clients on this server that could hold a lock at the same time as this client.
     pub(super) async fn collisions(&self, session: &Session) -> Vec<NodeList> {
         let Some(server) = session.server() else {
             return Vec::new();

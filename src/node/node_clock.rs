@@ -1,8 +1,8 @@
-//! What is known of a server's clock.
+//! The client's estimate of a server's clock.
 //!
-//! The shorter the round trip of a reading, the better the reading. So a reading with a longer round trip does not
-//! replace a better one, or the deadlines that follow from it (S4) would shift with every delay. There are two
-//! exceptions: a reading that is too old, as clocks drift, and one that contradicts the new one, as the clock was set.
+//! A shorter round trip gives a more precise reading. A less precise reading does not replace the current one, or
+//! deadlines (S4) would shift with every delay. There are two exceptions: the current reading is old, so the clocks may
+//! have drifted, or the readings contradict each other, so the clock was set.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -11,11 +11,10 @@ use std::{
 
 use crate::{message::Incarnation, time::Time};
 
-/// The most that the two clocks are taken to have drifted apart, in microseconds.
+/// The maximum assumed drift between the client's and the server's clock, in microseconds.
 const MOST_DRIFT: i64 = 50_000;
 
-/// How old a reading may become before the server is asked for another: the clocks drift apart by less than
-/// `MOST_DRIFT` meanwhile.
+/// The age at which a reading is refreshed. The clocks drift apart by at most `MOST_DRIFT` in this time.
 pub(crate) const READ_EVERY: Duration = Duration::from_secs(5);
 
 /// A server's clock, as read so far.
@@ -26,13 +25,13 @@ pub(crate) struct NodeClock(Mutex<Reading>);
 struct Reading {
     /// Microseconds, as in [`Incarnation`].
     offset: i64,
-    /// How far off that may be, in microseconds.
+    /// The uncertainty of `offset`, in microseconds.
     doubt: i64,
     at: Time,
 }
 
 impl NodeClock {
-    /// The clock read `millis` between two moments.
+    /// Starts from a reading of `millis`, taken between `sent` and `received`.
     pub(crate) fn read(millis: u64, sent: Time, received: Time) -> Self {
         Self(Mutex::new(Reading::of(millis, sent, received)))
     }
@@ -48,8 +47,8 @@ impl NodeClock {
         Self(Mutex::new(guess))
     }
 
-    /// The server's clock, in microseconds, at the origin of the client's, and how far off that may be until the
-    /// clock is read again.
+    /// Returns the server's time in microseconds at the origin of the client's clock, and a bound on its error until
+    /// the next reading.
     pub(crate) fn known(&self) -> (i64, Duration) {
         let known = *self.reading();
         let doubt = known.doubt.saturating_add(MOST_DRIFT);
@@ -61,16 +60,16 @@ impl NodeClock {
         self.reading().at
     }
 
-    /// How far this clock is ahead of `other`, and how far off that may be, in microseconds.
+    /// Returns how far this clock is ahead of `other`, and the uncertainty, both in microseconds.
     pub(crate) fn ahead_of(&self, other: &Self, now: Time) -> (i64, i64) {
         let (own, other) = (*self.reading(), *other.reading());
         let doubt = own.doubt_at(now).saturating_add(other.doubt_at(now));
         (own.offset.saturating_sub(other.offset), doubt)
     }
 
-    /// `deadline` in milliseconds of the server's clock, and no later than `margin` after it however uncertain the
-    /// reading is: a command that is refused too early is sent again, one that runs too late does harm, and a release
-    /// that has to come after it waits for as long. Never zero, which stands for no deadline.
+    /// Converts `deadline` to milliseconds of the server's clock, at most `margin` late however uncertain the reading.
+    /// A command refused too early is just resent, but one that runs late does harm and delays the release that must
+    /// follow it. Never returns zero, which means no deadline.
     pub(crate) fn deadline(&self, deadline: Time, margin: Duration, now: Time) -> u64 {
         let known = *self.reading();
         let since = micros(deadline.since(Time::default()));
@@ -80,7 +79,7 @@ impl NodeClock {
         u64::try_from(at).unwrap_or_default().max(1)
     }
 
-    /// The server refused a deadline that had not passed: the reading that came with the refusal is the better one.
+    /// Replaces the reading after the server rejected a call as late, since the old reading may have caused that.
     pub(crate) fn correct(&self, millis: u64, sent: Time, received: Time) {
         *self.reading() = Reading::of(millis, sent, received);
     }
@@ -104,13 +103,13 @@ impl NodeClock {
 
 impl Reading {
     fn of(millis: u64, sent: Time, received: Time) -> Self {
-        // Half the way there and back, and the millisecond that the reading is rounded down to.
+        // Half the round trip, plus one millisecond because the reading is rounded down.
         let doubt = micros(received.since(sent) / 2).saturating_add(1000);
         Self { offset: Incarnation::offset(millis, sent, received), doubt, at: received }
     }
 
-    /// Clocks drift apart, by no more than a hundredth (S1). However long nothing was heard, a deadline keeps
-    /// most of its time: what is left of the doubt is covered by the pause before a release is repeated.
+    /// The uncertainty at `now`, given a drift of at most 1 % (S1). The drift is capped, so that a long silence cannot
+    /// use up a deadline. The pause before a repeated release covers the rest.
     fn doubt_at(&self, now: Time) -> i64 {
         let drift = micros(now.since(self.at) / 100).min(MOST_DRIFT);
         self.doubt.saturating_add(drift)
@@ -129,7 +128,7 @@ mod tests {
         Time::default().plus(Duration::from_millis(millis))
     }
 
-    /// Milliseconds that the server is ahead, by a clock that knows of the given readings.
+    /// How many milliseconds the server is ahead, according to `clock`.
     fn ahead(clock: &NodeClock) -> i64 {
         clock.known().0 / 1000
     }
@@ -137,7 +136,7 @@ mod tests {
     #[test]
     fn s4_a_reading_that_is_too_old_gives_way_to_a_worse_one() {
         let clock = NodeClock::read(1_000, at(0), at(0));
-        // The way has become longer, and the clock has lost 3 ms.
+        // The round trip has become longer, and the clock has lost 3 ms.
         clock.learn(5_097, at(4_000), at(4_200));
         assert_eq!(ahead(&clock), 1_000);
         clock.learn(7_097, at(6_000), at(6_200));
@@ -174,7 +173,7 @@ mod tests {
     #[test]
     fn l6_a_deadline_that_was_refused_corrects_the_clock() {
         let clock = NodeClock::read(1_000, at(0), at(0));
-        // It has run ahead by less than what could be seen in a reading.
+        // The server's clock has gained less than a reading can detect.
         clock.learn(2_015, at(995), at(1_025));
         assert_eq!(ahead(&clock), 1_000);
         clock.correct(2_015, at(995), at(1_025));

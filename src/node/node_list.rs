@@ -1,19 +1,19 @@
-//! The lists of nodes that clients use, as they tell each other by way of the servers.
+//! Node lists, which clients announce to each other through the servers.
 //!
 //! Two clients whose lists have too little in common can both get a majority, and hold a lock at the same time (S1). So
-//! each client subscribes to a channel whose name is its list. Nothing is published there: a client that asks the
-//! server for its channels reads the names. They are gone with the connection, so nobody has to tidy up.
+//! each client subscribes to a channel whose name encodes its list. Nothing is published there; other clients just list
+//! the server's channels. A subscription ends with its connection, so no clean-up is needed.
 
 use std::{collections::BTreeMap, fmt};
 
-/// What the names of these channels begin with.
+/// The prefix of the channel names.
 pub(super) const CHANNELS: &str = "redlock-fifo:nodes:";
 
-/// Most lists are far shorter; a longer one is not told.
+/// Longer lists are not announced. Most lists are far shorter.
 const MAX_NODES: usize = 64;
 const MAX_NAME: usize = 64;
 
-/// How much of a run id is told.
+/// How many characters of a run id are announced.
 const ID: usize = 16;
 
 /// The nodes of one client. Servers that it has no connection to are counted, but not named.
@@ -39,19 +39,18 @@ impl NodeList {
         Self { quorum, nodes, key_prefix, servers: BTreeMap::new() }
     }
 
-    /// The client is connected to a server.
+    /// Adds a server that the client has connected to.
     pub(super) fn insert(&mut self, id: String, name: &str) {
         let name = name.chars().take(MAX_NAME);
         let plain = |char: char| if char.is_ascii_graphic() { char } else { '_' };
         self.servers.insert(id, name.map(plain).collect());
     }
 
-    /// The client is no longer connected to a server.
     pub(super) fn remove(&mut self, id: &str) {
         self.servers.remove(id);
     }
 
-    /// The name of the channel that tells this list.
+    /// The name of the channel that announces this list.
     pub(super) fn channel(&self) -> Option<String> {
         let Self { quorum, nodes, key_prefix, servers } = self;
         let servers: Vec<_> = servers.iter().map(|(id, name)| format!("{id}={name}")).collect();
@@ -92,9 +91,9 @@ impl NodeList {
         self.servers.len()
     }
 
-    /// Whether both clients can get a quorum at the same time. `server` is where they met. A server that one of them
-    /// has no connection to may be any that the other one has, so it proves nothing. One with the same name and another
-    /// id has been restarted, and the other client does not know that yet, or is gone itself.
+    /// Whether both clients can get a quorum at the same time. `other` was found on `server`. A client's disconnected
+    /// node could be any of the other client's servers, so it proves nothing. Equal names with different ids count as
+    /// one restarted server: the other client has not noticed the restart yet, or is gone.
     pub(super) fn collides(&self, other: &Self, server: &str) -> bool {
         let share = |list: &Self| list.servers.contains_key(server);
         if self.key_prefix != other.key_prefix || !share(self) || !share(other) {
@@ -104,7 +103,7 @@ impl NodeList {
             let mut others = other.servers.iter();
             others.any(|(other, its_name)| other == *id || its_name == *name)
         };
-        // Several may have one name, as far as it is told.
+        // Names are truncated, so several servers may share one.
         let common = self.servers.iter().filter(known).count().min(other.servers.len());
         let [own, others] = [self, other].map(|list| (list.servers.len() - common, list.unnamed()));
         let (mine, theirs) = (own.0.min(others.1), others.0.min(own.1));
@@ -134,7 +133,7 @@ mod tests {
     use super::*;
     use crate::quorum::Quorum;
 
-    /// A letter is a server, and a dot one without a connection.
+    /// Each letter is a connected server, and each dot a disconnected one.
     fn list(letters: &str) -> NodeList {
         of(Quorum::of(letters.len()), letters)
     }
@@ -185,7 +184,7 @@ mod tests {
             ("abcde", "abcdf", true),
             ("abcde", "abcfg", true),
             ("a", "ab", false),
-            // The one may reach under another name what the other has lost.
+            // One client's disconnected node may be a server that the other reaches under another name.
             ("abc", "ab.", false),
             ("ab.", "ab.", false),
             ("ab.", "acd", true),

@@ -35,8 +35,8 @@ impl RedisNode {
         Self::start(name, Source::Address(address), BATCH, context, roster)
     }
 
-    /// Uses a connection of the user's, which reconnects by itself or not at all. It is polled instead of
-    /// pushed, and a restart shows only when it surfaces as an error (S5 is weaker there). Needs a runtime.
+    /// Uses a user-supplied connection, which must reconnect by itself. The node is polled, and a restart is noticed
+    /// only if it causes an error, which weakens S5. Needs a runtime.
     pub(crate) fn over<C>(
         name: &str,
         connection: C,
@@ -46,16 +46,16 @@ impl RedisNode {
     where
         C: ConnectionLike + Clone + Send + Sync + 'static,
     {
-        // It may lead to a cluster, where the keys of two resources are in different slots.
+        // No batching: the connection may lead to a cluster, where resources are in different slots.
         Self::start(name.into(), Source::Handed(Arc::new(connection)), 1, context, roster)
     }
 
-    /// Waits until the first handshake has succeeded or failed, and tells how the node stands then. While
-    /// that is under way it is pending, at most for a second or `node_timeout`, whichever is longer.
+    /// Waits until the first connection attempt has succeeded, failed or timed out (see `Source::patience`). Returns an
+    /// error if the node is down.
     ///
     /// # Cancel safety
     ///
-    /// It only watches.
+    /// This method is cancel safe: it only observes the supervisor.
     pub(crate) async fn greeted(&self) -> Result<(), NodeError> {
         self.link.greeted().await
     }
@@ -71,7 +71,7 @@ impl RedisNode {
         Arc::new(Self { name, batch_limit, link })
     }
 
-    /// Sends one command that no batch and no deadline on the node is for.
+    /// Sends a single command, without batching or a server-side deadline.
     fn ask<T: Send + 'static>(
         &self,
         about: Option<Arc<Resource>>,
@@ -93,7 +93,7 @@ impl RedisNode {
         future::ready(Err(error)).boxed()
     }
 
-    /// This client's list of nodes, and one of another client on this server that collides with it.
+    /// If another client on this server has a conflicting node list, returns our list and that client's.
     pub(crate) async fn other_nodes(&self, roster: &Roster) -> Option<(String, String)> {
         let session = self.link.session().ok()?;
         let found = roster.neighbours.collisions(&session).await;

@@ -1,8 +1,8 @@
-//! Answers, read strictly.
+//! Strict parsing of answers.
 //!
-//! An answer is either exactly what our scripts give, with every number in its range, or it is not understood,
-//! whatever a server, a proxy or somebody else's keys make of it. The driver's own conversions will not do: they take
-//! -1 for 18446744073709551615.
+//! An answer must have exactly the shape that our scripts return, with every number in range. Anything else is
+//! rejected, whether a server, a proxy or a foreign key caused it. The driver's conversions are too lenient: they read
+//! -1 as 18446744073709551615.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) fn granted_uncontended(seq: u64, ttl: Duration) -> Option<Vec<Reply>>
     (seq >= LEAST_COUNTER).then(|| vec![Reply::Enqueued(granted)])
 }
 
-/// Whether this is the bare number of a counter, however high somebody has set it.
+/// Whether `reply` is a bare counter value, even one that is too high to use.
 pub(super) fn is_counter(reply: &Value) -> bool {
     matches!(reply, Value::Int(seq) if u64::try_from(*seq).is_ok_and(|seq| seq >= LEAST_COUNTER))
 }
@@ -33,7 +33,7 @@ pub(super) fn released_uncontended(had: u64, _: Duration) -> Option<Vec<Reply>> 
     (had == 2).then(|| vec![Reply::Released(Released::Vote)])
 }
 
-/// The server's clock, in milliseconds, and what follows it.
+/// Splits a reply into the server's clock, in milliseconds, and the remaining values.
 pub(super) fn envelope(reply: &Value) -> Option<(u64, &[Value])> {
     let (clock, rest) = array(reply)?.split_first()?;
     Some((number(clock)?, rest))
@@ -66,7 +66,7 @@ pub(super) fn released(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
     all(answers, |answer| one(answer).map(Reply::Released))
 }
 
-/// Each of `answers`, if all are understood. Most calls have one: `collect` would make room for four.
+/// Parses all `answers`, or returns `None`. Most calls have one answer, and `collect` would allocate for four.
 fn all<T>(answers: &[Value], one: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
     let mut read = Vec::with_capacity(answers.len());
     for answer in answers {
@@ -121,13 +121,13 @@ fn readers(listed: &[Value]) -> Option<Vec<(String, Duration)>> {
     readers.iter().map(reader).collect()
 }
 
-/// The answer of `resources.lua`; nothing in it if the user may not look for names.
+/// The answer of `resources.lua`. Returns `Some(None)` if the user may not run `SCAN`.
 pub(super) fn used(_clock: u64, answers: &[Value]) -> Option<Option<Used>> {
     let Some((next, locks)) = answers.split_first() else {
         return Some(None);
     };
     let next = Some(digits(text(next)?)?).filter(|next| *next > 0);
-    // What is no text is no name of ours.
+    // A key that is not UTF-8 cannot be one of ours.
     let locks = locks.iter().filter_map(text).map(str::to_owned).collect();
     Some(Some(Used { locks, next }))
 }
@@ -150,7 +150,6 @@ pub(super) fn time(reply: &Value) -> Option<u64> {
     (millis < EXACT).then_some(millis)
 }
 
-/// A string.
 pub(super) fn text(value: &Value) -> Option<&str> {
     match value {
         Value::BulkString(bytes) => std::str::from_utf8(bytes).ok(),
@@ -194,7 +193,7 @@ pub(super) fn number(value: &Value) -> Option<u64> {
     }
 }
 
-/// What `PTTL` answers: -1 stands for no end, -2 for no such key.
+/// Parses a `PTTL` result, where -1 means no expiry and -2 means no such key.
 fn ttl(value: &Value) -> Option<Option<Duration>> {
     match value {
         Value::Int(-1) => Some(None),
@@ -203,7 +202,7 @@ fn ttl(value: &Value) -> Option<Option<Duration>> {
     }
 }
 
-/// A number in digits; `str::parse` would take a sign.
+/// Parses digits only; `str::parse` would also accept a sign.
 pub(super) fn digits(text: &str) -> Option<u64> {
     let all = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|value| all && *value < EXACT)
@@ -330,7 +329,7 @@ mod tests {
 
         assert_eq!(report(8, &head[..3]), None);
         assert_eq!(report(8, &[head.as_slice(), &waiter[..2]].concat()), None);
-        // Anybody may hold the lock under any value, or put anything in line.
+        // Other clients may write arbitrary values to the lock key or the queue.
         let binary = Value::BulkString(vec![0xff]);
         let held = [binary.clone(), number(1), number(0), number(0)];
         let listed = report(8, &held).expect("a report");

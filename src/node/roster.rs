@@ -1,9 +1,8 @@
-//! What the nodes of one client know of each other: which server each turned out to be, and its clock.
+//! State shared by a client's nodes: the identity and clock of each node's server.
 //!
 //! Two addresses can lead to one server, and then one failure takes two votes. A run id names a run of a server. Each
 //! node claims the run id of its server, and a second node that finds the same run id is refused. When a node connects,
-//! its clock is compared with the clocks of the nodes that are connected; the clock of a node that is away may have
-//! been set meanwhile.
+//! its clock is compared with those of the connected nodes only. A disconnected node's clock may have been set since.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +13,7 @@ use std::{
 use super::{neighbours::Neighbours, node_clock::NodeClock};
 use crate::{quorum::Quorum, time::Time};
 
-/// The run ids that the nodes of one client have claimed, their clocks, and the clients that they share.
+/// The run ids and clocks of one client's nodes, and the other clients on those servers.
 #[derive(Debug)]
 pub(crate) struct Roster {
     claims: Mutex<BTreeMap<usize, Claim>>,
@@ -31,18 +30,17 @@ struct Claim {
 #[derive(Debug)]
 struct Known {
     name: Arc<str>,
-    /// Ends with the connection.
+    /// Dropped with the connection.
     clock: Weak<NodeClock>,
 }
 
 impl Roster {
-    /// For the nodes of a client that takes a lock with `quorum`.
     pub(crate) fn new(quorum: Quorum, key_prefix: &str) -> Self {
         let neighbours = Neighbours::new(quorum, key_prefix);
         Self { claims: Mutex::default(), clocks: Mutex::default(), neighbours }
     }
 
-    /// Claims `run_id` for the node `index`, or names the node that has it.
+    /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's name.
     pub(super) fn claim(&self, index: usize, name: &str, run_id: &str) -> Result<(), String> {
         let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
         // The former claim ends even if the new one fails: otherwise two nodes that swapped their addresses would shut

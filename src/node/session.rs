@@ -2,7 +2,7 @@
 //!
 //! A session ends for good at its first sign of trouble: the connection broke, an answer made no sense, or several
 //! calls in a row were not answered. From then on every call fails at once, and the supervisor
-//! ([`link`](super::link)) opens another session. Calls that are under way run into their deadlines.
+//! ([`link`](super::link)) opens another session. Calls in flight run until their deadlines.
 
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
@@ -40,13 +40,13 @@ use crate::{
     time::Time,
 };
 
-/// How long a server may be silent before it is asked for a sign of life.
+/// How long a server may be silent before the client sends a heartbeat.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// How much later than its time a call is given up by a process that is not too busy.
+/// How late a timeout may fire in a process that is not overloaded.
 const LATE: Duration = Duration::from_millis(25);
 
-/// A connection that shook hands.
+/// A connection that has completed its handshake.
 pub(super) struct Session {
     connection: Connection,
     peer: Option<SocketAddr>,
@@ -64,7 +64,6 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// A new session, after what the handshake `found`.
     pub(super) fn new(dialled: Dialled, found: ServerInfo, epoch: u64, context: &Context) -> Self {
         Self {
             connection: dialled.connection,
@@ -81,17 +80,16 @@ impl Session {
         }
     }
 
-    /// Whether the connection is the user's.
+    /// Whether the user supplied the connection.
     pub(super) fn is_handed(&self) -> bool {
         self.connection.is_handed()
     }
 
-    /// The other end, if this is a TCP connection of the crate's own.
+    /// The peer address, if the crate opened this connection over TCP.
     pub(super) fn peer(&self) -> Option<SocketAddr> {
         self.peer
     }
 
-    /// Whether the session still serves.
     pub(super) fn health(&self) -> &Health {
         &self.health
     }
@@ -106,7 +104,7 @@ impl Session {
         self.server.as_deref()
     }
 
-    /// Tells another list of nodes than before, if the server lets the client listen.
+    /// Replaces the announced node list, if the server lets the client subscribe.
     pub(super) async fn replace_channel(&self, former: Option<&str>, next: Option<&str>) {
         let Connection::Own(own) = &self.connection else {
             return;
@@ -114,7 +112,7 @@ impl Session {
         let Some(end) = former.or(next).filter(|_| self.pushes) else {
             return;
         };
-        // A user who cannot take a list back tells none. Others do not hear of this client then, which costs a warning.
+        // Announce a list only if it can be withdrawn again. At worst, other clients miss a warning.
         if own.unsubscribe(end).await.is_ok()
             && let Some(next) = next
         {
@@ -147,7 +145,6 @@ impl Session {
         }
     }
 
-    /// The names of the scripts on this server.
     pub(super) fn shas(&self) -> &Shas {
         &self.found.shas
     }
@@ -166,7 +163,7 @@ impl Session {
         }
     }
 
-    /// What a call of these terms starts with.
+    /// Builds the header for a call with these terms.
     pub(super) fn header(&self, terms: &CallTerms) -> Header {
         Header {
             deadline: self.deadline(terms.deadline),
@@ -178,9 +175,9 @@ impl Session {
         }
     }
 
-    /// Sends a call. If the server no longer knows the script, or the deadline was wrong by its clock, nothing is
-    /// carried out, and the answer is that the call came too late: the caller may send it again. A dropped call sends
-    /// nothing more. If a call fails that is `about` one resource, the keys of that resource are examined.
+    /// Sends a call. If the server has forgotten the script or sees the deadline as passed, nothing runs and the call
+    /// fails with `Late`; the caller may resend it. A dropped call sends nothing more. If a call `about` one resource
+    /// fails, that resource's keys are checked for damage.
     pub(super) async fn call<T>(
         self: Arc<Self>,
         request: Encoded<T>,
@@ -209,13 +206,13 @@ impl Session {
         Err(error)
     }
 
-    /// Asks for a sign of life, which also reads the server's clock.
+    /// Sends a heartbeat, which also reads the server's clock.
     pub(super) async fn beat(&self) {
         let sent = self.clock.now();
         let time = cmd("TIME");
         match timeout(self.node_timeout, self.connection.request(&time)).await {
             Err(_) => self.unanswered(sent),
-            // The user's own connection may give up sooner.
+            // A user-supplied connection may time out sooner.
             Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => self.unanswered(sent),
             Ok(Err(_)) => {}
             Ok(Ok(time)) => {
@@ -228,7 +225,7 @@ impl Session {
         }
     }
 
-    /// Tries again whether the user may run every command; `None` if the server does not say.
+    /// Checks again that the user may run every command. Returns `None` if the check is inconclusive.
     pub(super) async fn probe(&self, context: &Context) -> Option<Result<(), NodeError>> {
         let probe = handshake::probe(&self.connection, context, &self.found.shas);
         match timeout(self.node_timeout, probe).await {
@@ -249,12 +246,12 @@ impl Session {
         self.read(sent, request, &reply)
     }
 
-    /// A server that no longer knows a script has carried nothing out. It learns all scripts with the next call.
+    /// Sends the command. After `NOSCRIPT`, nothing has run, and the next call reloads all scripts.
     async fn send<T>(&self, request: &Encoded<T>) -> Result<(Time, Value), NodeError> {
         let sent = self.clock.now();
         let forgotten = self.forgotten.swap(false, Ordering::Relaxed);
         let reply = if forgotten {
-            // Boxed: what hardly ever happens must not make the future of every call larger.
+            // Box this rare path, so that it does not enlarge the future of every call.
             Box::pin(self.reload(&request.cmd)).await?
         } else {
             self.connection.request(&request.cmd).await
@@ -267,14 +264,14 @@ impl Session {
         Ok((sent, self.heard(reply)?))
     }
 
-    /// Runs a command in the same round trip as the server learns all scripts.
+    /// Loads all scripts and runs a command, in one round trip.
     async fn reload(&self, run: &Cmd) -> Result<RedisResult<Value>, NodeError> {
         let mut commands: Vec<Cmd> = Script::ALL.into_iter().map(Script::load).collect();
         commands.push(run.clone());
         let replies = self.connection.requests(commands).await;
         let mut replies = replies.map_err(|error| self.failed(&error))?;
         let reply = replies.pop().ok_or(NodeError::Garbled)?;
-        // A server that refuses the scripts still does not know them.
+        // If a script failed to load, report that error instead of the resulting `NOSCRIPT`.
         let refused = replies.into_iter().find_map(Result::err);
         Ok(match (reply, refused) {
             (Err(_), Some(refused)) => Err(refused),
@@ -296,11 +293,11 @@ impl Session {
             return Ok(Answer { sent, incarnation, value });
         }
         if reply::is_counter(reply) {
-            // Only this resource has a counter that nobody can use.
+            // An unusable counter affects only this resource, so keep the session.
             return Err(NodeError::Garbled);
         }
         let Some((millis, answers)) = envelope(reply) else {
-            // Not even the frame is ours. This may be the answer to another call, and then every later one may be, too.
+            // Even the envelope is wrong. This may be another call's answer, so later answers may be shifted too.
             self.health.lose("an answer was not understood");
             return Err(NodeError::Garbled);
         };
@@ -338,11 +335,11 @@ impl Session {
         match &failure {
             NodeError::Broken => self.health.lose("the connection broke"),
             NodeError::Garbled => self.health.lose("an answer was not understood"),
-            // The next handshake may be lucky, and not find this.
+            // Name the cause now, because the next handshake may miss it by chance.
             NodeError::WrongServer(WrongServer::SeveralServers) => {
                 self.health.lose("the address leads to several servers");
             }
-            // The next handshake says what has become of the server.
+            // The next handshake will report the details.
             NodeError::WrongServer(_) => self.health.lose("the server can no longer be used"),
             _ => {}
         }
@@ -350,9 +347,9 @@ impl Session {
     }
 
     fn unanswered(&self, started: Time) {
-        // A command for a short lease waits for its answer for less than the way may take, and one that is given up
-        // late was so since this process had no time for it: the connection may not have had its turn either. Such a
-        // timeout says nothing about the server.
+        // Ignore timeouts that say nothing about the server. A command for a short lease may time out in less than a
+        // round trip. A timeout that fires late means that this process was busy, so the connection's task may not have
+        // run either.
         let took = self.clock.now().since(started);
         let usual = self.found.node_clock.known().1 * 2;
         let full = self.node_timeout.saturating_sub(LATE);
@@ -367,7 +364,7 @@ impl Session {
     }
 }
 
-/// A number for the run of a server with this id; never 0.
+/// Hashes a run id to a non-zero number.
 fn number_of(run_id: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(run_id) | 1
 }

@@ -1,6 +1,6 @@
 //! TLS to servers, for `rediss://`: which authorities to trust, and which certificate to show.
 //!
-//! All nodes of a client share one configuration, by rustls with ring. Keys and certificates appear in no output.
+//! All nodes of a client share one configuration, using rustls with ring. Keys and certificates appear in no output.
 
 use std::{io, sync::Arc};
 
@@ -28,12 +28,12 @@ const CLIENT: &str = "tls_client_pem";
 #[derive(Clone)]
 pub(crate) struct Tls {
     roots: Arc<RootCertStore>,
-    /// Asked for at each connection, as certificates are replaced.
+    /// Fetched for each connection, because certificates rotate.
     client: Option<Secret<(Vec<u8>, Vec<u8>)>>,
 }
 
 impl Tls {
-    /// What `settings` say, for the `encrypted` nodes that have TLS URLs; `None` if there are none.
+    /// Validates `settings`. `encrypted` is the number of nodes with TLS URLs; returns `None` if there are none.
     pub(crate) fn prepare(
         settings: &TlsSettings,
         encrypted: usize,
@@ -44,7 +44,7 @@ impl Tls {
             tls.config()?;
             return Ok(Some(tls));
         }
-        // A user who sets these believes that the connections are encrypted.
+        // Reject unused TLS settings, because the user would believe that the connections are encrypted.
         let unused = "is of no use, as no node has a rediss:// url";
         match settings {
             TlsSettings { ca: Some(_), .. } => Err(refuse(CA, unused)),
@@ -69,7 +69,7 @@ impl Tls {
         builder.with_client_auth_cert(chain, key).map_err(|error| refuse(CLIENT, unfit(&error)))
     }
 
-    /// Shakes hands with `host`, which must prove its name.
+    /// Performs the TLS handshake, and verifies the certificate for `host`.
     pub(super) async fn over(
         &self,
         host: &str,
@@ -82,7 +82,7 @@ impl Tls {
     }
 }
 
-/// Why rustls does not take a certificate with its key.
+/// Explains why rustls rejected a certificate and key.
 fn unfit(error: &rustls::Error) -> &'static str {
     match error {
         rustls::Error::InconsistentKeys(_) => "holds a key that does not fit the certificate",
@@ -104,7 +104,7 @@ fn roots(pem: Option<&[u8]>) -> Result<RootCertStore, BuildError> {
             }
         }
         None => {
-            // A certificate that cannot be read is no reason to do without the others.
+            // Skip unreadable certificates, and use the rest.
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
                 let none = "is needed, as the platform has no certificate authorities";
@@ -120,7 +120,7 @@ pub(super) fn server_name(host: &str) -> Option<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).ok()
 }
 
-/// A failure of TLS itself is a mistake in the setup; any other may pass.
+/// A TLS error means a configuration problem; any other error may be transient.
 fn why(error: &io::Error) -> NodeError {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     match cause {

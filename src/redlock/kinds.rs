@@ -73,13 +73,13 @@ impl FifoRedlock {
         Semaphore::new(self.client.clone(), name.into(), permits)
     }
 
-    /// Takes over a lock that another process handed over; see [`LockGuard::hand_over`]. `handover` is the text that it
-    /// returned, and `ttl` is as for [`lock`](Self::lock). The guard has the builder's `auto_extend` and `max_hold`.
+    /// Takes over a lock that another process handed over. `handover` is the text from [`LockGuard::hand_over`], and
+    /// `ttl` is as for [`lock`](Self::lock). The guard has the builder's `auto_extend` and `max_hold`.
     ///
     /// Returns `None` if the hand-over has expired, or if somebody else has taken the lock over. If several clients try
     /// at the same moment, at most one succeeds. If none does, the next in line gets the lock.
     ///
-    /// The text is parsed strictly, but not authenticated. Someone who knows a holder's id can forge a text for its lock.
+    /// The text is parsed strictly, but not authenticated. Anyone with a holder's id can forge a text for its lock.
     ///
     /// # Cancel safety
     ///

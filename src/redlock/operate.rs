@@ -1,4 +1,4 @@
-//! What [`FifoRedlock`] offers to operators: who holds what, and taking it away.
+//! The operator methods of [`FifoRedlock`]: listing, inspecting and taking away locks.
 
 use super::FifoRedlock;
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl FifoRedlock {
-    /// Tells who holds `resource` and who waits for it, as each node knows it, and merged.
+    /// Returns the holder and the waiters of `resource`, both per node and merged.
     ///
     /// This changes nothing. It waits for all nodes, and for a hung one at most `node_timeout`.
     ///
@@ -44,11 +44,11 @@ impl FifoRedlock {
         Ok(Inspection::merge(resource, nodes.quorum, views.collect()))
     }
 
-    /// Tells the names that are locked or waited for, on any node that answers.
+    /// Returns the names that are locked or waited for, on any node that answers.
     ///
-    /// Names are given as to [`lock`](Self::lock), and only those under this client's `key_prefix`. Each node looks
-    /// through all its keys (`SCAN`), in steps of about a millisecond, so this is for people and not for a hot path. It
-    /// stops at 10,000 names, or ten million keys, of a node: see [`Resources::is_complete`].
+    /// Only names under this client's `key_prefix` are listed, in the form that [`lock`](Self::lock) takes. Each node
+    /// scans all its keys (`SCAN`) in steps of about a millisecond, so keep this off hot paths. A node's scan stops at
+    /// 10,000 names or ten million keys; see [`Resources::is_complete`].
     ///
     /// A name is found by its counter, which is kept for a minute or two after somebody asked for the lock. So two
     /// kinds of locks may be missing: those of other Redlock clients, and those with a ttl above six minutes. If a
@@ -86,12 +86,11 @@ impl FifoRedlock {
         Ok(Resources::new(names.into_iter().collect(), complete))
     }
 
-    /// Takes the lock on `resource` away from the holder whose id is `holder_id`, as [`inspect`](Self::inspect) told
-    /// it.
+    /// Takes the lock on `resource` away from the holder `holder_id`, as reported by [`inspect`](Self::inspect).
     ///
-    /// Each node compares before it does so: a lease that began meanwhile is left alone. `how` says when the next in
-    /// line may have the lock. The holder learns of it at its next renewal, as
-    /// [`LeaseLost::QuorumLost`](crate::LeaseLost::QuorumLost). A waiter cannot be taken out of the line in this way.
+    /// Each node compares the id first, so a newer lease is left alone. `how` decides when the next in line may have
+    /// the lock. The holder sees [`LeaseLost::QuorumLost`](crate::LeaseLost::QuorumLost) at its next renewal. This
+    /// method cannot remove a waiter from the line.
     ///
     /// # Cancel safety
     ///

@@ -1,4 +1,4 @@
-//! What a request asks, of which node, and what follows from the passing of time.
+//! Schedules a request's commands, records them as sent, and handles its timers.
 
 use std::time::Duration;
 
@@ -12,8 +12,7 @@ use crate::{
 };
 
 impl Request {
-    /// Queues the nodes that are due, each with its urgency. They wait for their turn from here on, until they are
-    /// [sent](Self::next_command).
+    /// Calls `queue` for each node that is due. The node stays queued until its command is [sent](Self::next_command).
     pub(crate) fn take_due(&mut self, cx: Cx<'_>, mut queue: impl FnMut(NodeIndex, Urgency)) {
         self.tick(cx);
         for index in 0..self.nodes.len() {
@@ -38,7 +37,7 @@ impl Request {
                 Urgency::Keep { by }
             }
             Phase::Waiting => {
-                // The node may still have a place from before.
+                // The request may still have an earlier place on this node.
                 let until = kept.unwrap_or_else(|| now.plus(self.waiter_ttl() / 2));
                 let by = until.minus(self.keep_alive_timeout());
                 Urgency::Keep { by }
@@ -48,18 +47,18 @@ impl Request {
         }
     }
 
-    /// Whether its waiter ttl is so short that its keep-alives have less time than others.
+    /// Whether the waiter ttl is so short that keep-alives get less than `node_timeout`.
     pub(super) fn is_hasty(&self) -> bool {
         self.keep_alive_timeout() < self.config.node_timeout
     }
 
-    /// How long a keep-alive may take. Up to two thirds of the waiter ttl may pass, so that a waiter whose ttl is near
-    /// the round trip still hears of its turn.
+    /// The timeout is up to two thirds of the waiter ttl, so that a waiter whose ttl is close to the round trip still
+    /// learns of its turn.
     pub(super) fn keep_alive_timeout(&self) -> Duration {
         self.config.node_timeout.min(self.waiter_ttl() * 2 / 3)
     }
 
-    /// The command to a node whose turn has come, if it still has one.
+    /// Builds the command for a dequeued node, and records it as sent. Returns `None` if the node is no longer due.
     pub(crate) fn next_command(&mut self, index: NodeIndex, cx: Cx<'_>) -> Option<Outgoing> {
         self.nodes.get_mut(index)?.queued = None;
         if !self.is_due(index, cx) {
@@ -78,8 +77,7 @@ impl Request {
         Some(outgoing)
     }
 
-    /// Notes that a command is sent again after `error`. Returns false if its answer is no longer wanted; then it is
-    /// not sent.
+    /// Records that a command is resent after `error`. Returns false if it is no longer wanted and must not be sent.
     pub(crate) fn resend(&mut self, outgoing: &Outgoing, error: &NodeError, cx: Cx<'_>) -> bool {
         let may_have_run_partly = *error != NodeError::Late;
         if let Some(node) = self.nodes.get_mut(outgoing.node) {
@@ -142,7 +140,7 @@ impl Request {
         node.send(outgoing.serial, grants_until, connection, now);
     }
 
-    /// When it wants to be looked at next; `None`: only when something is heard.
+    /// When the ticker must next process this request; `None` if nothing is scheduled.
     pub(crate) fn due(&self, cx: Cx<'_>) -> Option<Time> {
         let now = cx.now;
         let nodes = (0..self.nodes.len()).filter_map(|index| self.node_due(index, cx));
@@ -155,7 +153,7 @@ impl Request {
                 Some(since.plus(self.waiter_ttl()))
             }
             Phase::Fencing { done: false, .. } if self.is_fencing_over(cx) => Some(now),
-            // A command that is under way may still be answered.
+            // A command in flight may still be answered.
             Phase::Fencing { done: false, .. } => self.majority(cx).map(Majority::until),
             Phase::Held(lease) => {
                 let ends = lease.warns.into_iter().chain([self.valid_until(now)]);
@@ -167,7 +165,7 @@ impl Request {
         nodes.into_iter().chain(own).chain(asks_by).min()
     }
 
-    /// What follows from the passing of time alone.
+    /// Applies the transitions that depend only on time.
     fn tick(&mut self, cx: Cx<'_>) {
         let now = cx.now;
         self.check_caller(now);
@@ -209,8 +207,8 @@ impl Request {
         }
     }
 
-    /// When a first round that came to nothing is given up, as no caller asks again: what it has on a minority is in
-    /// everybody's way (C4).
+    /// When a failed first round is withdrawn unless the caller retries. Its votes and places on a minority would block
+    /// other requests (C4).
     fn parks_at(&self) -> Option<Time> {
         let open = self.is_asking() || !self.nodes.iter().any(NodeState::may_know);
         let last = self.nodes.iter().map(|node| node.ended).max()?;

@@ -1,8 +1,8 @@
-//! Releasing what a request has asked for, once it has ended or is parked.
+//! Releases a request's votes and places once it has ended or is parked.
 //!
-//! Each node that may have been reached is released, again and again where that fails, until it has confirmed or
-//! everything has expired by itself (C1, C3). A command that was never answered may still be carried out until its
-//! deadline, so the release is repeated after that (S4).
+//! Every node that may have been reached gets a release, which is retried until the node confirms or everything has
+//! expired (C1, C3). An unanswered command may still run until its deadline, so the release is repeated after that
+//! (S4).
 
 use crate::{
     error::{LeaseLost, NodeError},
@@ -21,7 +21,7 @@ pub(crate) struct Tally {
     votes: usize,
     pub(crate) nothing: usize,
     others: usize,
-    /// How many have not answered, or were never asked for anything.
+    /// How many nodes have no final answer yet, or were never reached.
     pub(crate) open: usize,
     pub(crate) failed: Vec<(NodeIndex, NodeError)>,
 }
@@ -35,20 +35,20 @@ impl Tally {
         }
     }
 
-    /// Whether a quorum confirmed, whatever it was that they gave up.
+    /// Whether a quorum confirmed the release, regardless of what each node removed.
     pub(crate) fn is_quorum(&self, quorum: Quorum) -> bool {
         self.votes + self.nothing + self.others >= quorum.size()
     }
 }
 
 impl Request {
-    /// What the release has come to, once that is certain.
+    /// The outcome of the release, once it is certain.
     pub(crate) fn tally(&self, now: Time) -> Option<Tally> {
         let quorum = self.quorum;
         let (mut tally, mut open, mut shaky) = (Tally::default(), false, false);
         for (index, node) in self.nodes.iter().enumerate() {
             if !node.may_know() {
-                // It has nothing there. Of a node that could not be reached that is no confirmation.
+                // The request has nothing on this node, but an unreachable node does not count as confirming.
                 match node.failure {
                     Some(_) => tally.open += 1,
                     None => tally.count(None),
@@ -58,7 +58,7 @@ impl Request {
             match node.release_outcome() {
                 Outcome::Open => (open, tally.open) = (true, tally.open + 1),
                 Outcome::Shaky => (shaky, tally.open) = (true, tally.open + 1),
-                // The lease did not need what a server forgot by a restart.
+                // A vote forgotten in a restart still counted, so its absence is not a loss.
                 Outcome::Confirmed(Some(Released::Nothing)) if self.counts_forgotten(node, now) => {
                     tally.count(None);
                 }
@@ -75,18 +75,18 @@ impl Request {
         certain.then_some(tally)
     }
 
-    /// Whether nothing is left of it on any node.
+    /// Whether the request has ended and is released on every node.
     pub(crate) fn is_clean(&self) -> bool {
         self.has_ended() && self.nodes.iter().all(|node| node.is_released())
     }
 
-    /// Whether it has ended, and a quorum has nothing of it any more.
+    /// Whether the request has ended and is released on a quorum.
     pub(crate) fn is_free(&self) -> bool {
         let released = self.nodes.iter().filter(|node| node.is_released()).count();
         self.has_ended() && released >= self.quorum.size()
     }
 
-    /// The same, but a node that could not be reached confirms nothing: the next request may not reach it either.
+    /// Like `is_free`, but an unreachable node does not count, since the next request may not reach it either.
     pub(crate) fn is_confirmed(&self) -> bool {
         let confirms =
             |node: &&NodeState| node.is_released() && (node.may_know() || node.failure.is_none());
@@ -94,7 +94,7 @@ impl Request {
             || self.has_ended() && self.nodes.iter().filter(confirms).count() >= self.quorum.size()
     }
 
-    /// When everything of it has expired by itself.
+    /// The time by which all of the request's votes and places have expired.
     pub(crate) fn expires(&self) -> Time {
         self.expires
     }
@@ -104,8 +104,8 @@ impl Request {
         self.has_ended() && now >= self.expires
     }
 
-    /// Whether a shutdown need not wait for it: a quorum has confirmed, and what is left is on nodes that fail again
-    /// and again.
+    /// Whether a shutdown can skip this request: it has not ended, or a quorum has released it and the remaining nodes
+    /// keep failing.
     pub(crate) fn is_clean_enough(&self) -> bool {
         if !self.has_ended() {
             return true;
@@ -114,27 +114,27 @@ impl Request {
         self.is_free() && left.all(NodeState::release_fails)
     }
 
-    /// A caller awaits the release: nodes that have failed are asked again at once.
+    /// Retries failed releases immediately, because a caller is now waiting for them.
     pub(crate) fn release_anew(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.release_anew());
     }
 
-    /// Another copy of this process has all that this request has, under the same id: it is not released, or it would
-    /// be taken from the copy (S1).
+    /// Ends the request without releasing it. Another copy of this process uses the same id, and a release would remove
+    /// that copy's votes (S1).
     pub(crate) fn leave_to_copy(&mut self, now: Time) {
         self.end(End::Lost(LeaseLost::Copied), now);
         self.nodes.fill_with(NodeState::new);
-        // Somebody may await a release that is not made any more.
+        // A caller may be waiting for a release that will now never be sent.
         self.news.wake = true;
     }
 
-    /// Another process is to take the lease over, which stays on the nodes as it is. Where somebody else has the vote,
-    /// this request may wait for it: that place is released, or it would get the vote after the lease has ended.
+    /// Ends the request but leaves its votes for another process to take over. Places where it is queued for a repair
+    /// are released; otherwise they could win a vote after the lease has ended.
     pub(crate) fn hand_over(&mut self, now: Time) {
         self.end_without_release(End::Done, now);
     }
 
-    /// Ends a lease whose work may still be running. A release would break the validity that its guard has told (S3).
+    /// Ends a lease whose work may still be running. A release would cut short the validity its guard reported (S3).
     pub(crate) fn let_expire(&mut self, now: Time) {
         self.check(now);
         if self.lease().is_some() {
@@ -148,7 +148,7 @@ impl Request {
         lease.for_each(|node| *node = NodeState::new());
     }
 
-    /// Ends the request unless it holds the lock.
+    /// Ends the request unless it has a guard.
     pub(crate) fn shut_down(&mut self, now: Time) {
         if self.lease().is_none() || self.is_reserved() {
             self.end(End::ShutDown, now);

@@ -1,4 +1,4 @@
-//! Which command a node is sent, and how long it may take.
+//! Chooses the next command for a node, and its timeout.
 
 use std::time::Duration;
 
@@ -13,20 +13,20 @@ use crate::{
     time::Time,
 };
 
-/// The least time that a release is given, unless `node_timeout` is shorter.
+/// The minimum timeout for a release, unless `node_timeout` is shorter.
 const LEAST_FOR_RELEASE: Duration = Duration::from_millis(500);
 
-/// The time at first, beside that for the way, for what takes back a vote that is asked for again.
+/// The initial timeout, on top of the round trip, for a give-back or the release of a parked request.
 const SOON: Duration = Duration::from_millis(100);
 
 impl Request {
-    /// The command to a node at this moment, and how long it may take.
+    /// The command to send to a node now, and its timeout.
     pub(super) fn command(&self, index: NodeIndex, cx: Cx<'_>) -> Option<(Command, Duration)> {
         let (config, now) = (&self.config, cx.now);
         let (node, connection) = (self.nodes.get(index)?, cx.servers.incarnation(index));
         let resource = self.resource.clone();
         let id = node.id(&self.id, connection.is_none_or(|connection| connection.pushes));
-        // The node is not asked before this is answered, or over.
+        // A give-back blocks further commands to the node until it is answered or expires, so keep its timeout short.
         let soon = match connection {
             Some(connection) if !node.timed_out() => {
                 SOON.saturating_add(2 * connection.clock_doubt)
@@ -54,7 +54,7 @@ impl Request {
                 let extend = Extend { resource, id, ttl: self.ttl, token: *token, repair: false };
                 (Command::Extend(extend), self.extend_timeout(self.ttl, now))
             }
-            // The holder before may still have the vote there.
+            // The previous holder may still have this node's vote.
             Phase::Held(_) if self.takes_over() && matches!(node.has, Belief::Nothing) => {
                 (Command::Enqueue(self.enqueue(id, false)), config.timeout(self.ttl))
             }
@@ -77,7 +77,7 @@ impl Request {
         Enqueue {
             resource: self.resource.clone(),
             id,
-            // A taker has no place in line.
+            // A takeover has no place in line.
             number: self.number.filter(|_| !self.takes_over()),
             ttl: self.ttl,
             room: self.room,
@@ -86,33 +86,33 @@ impl Request {
         }
     }
 
-    /// A release is carried out whenever it arrives, so even a short ttl leaves it time.
+    /// A final release runs whenever it arrives, so its timeout stays generous even for a short ttl.
     fn release_timeout(&self) -> Duration {
         let third = (self.longest / 3).max(LEAST_FOR_RELEASE);
         self.config.node_timeout.min(third)
     }
 
-    /// There is time for an answer while the lease stands, also if less is asked for.
+    /// The timeout grows with the time left on the lease, even if the requested `ttl` is shorter.
     fn extend_timeout(&self, ttl: Duration, now: Time) -> Duration {
         let config = &self.config;
         let third = self.time_left(now) / 3;
         config.timeout(ttl).max(third.min(config.node_timeout))
     }
 
-    /// For how long a node is asked to prolong the lease; zero only asks whether the vote stands. What a node lacks
-    /// it gets for as long as the others have it, also if the user has asked for less since: nothing shortens a
-    /// lease. A lease that is not renewed gets no more than that.
+    /// The ttl to send in an extend; zero only checks the vote. A missing vote is restored for as long as the other
+    /// votes last, even if the user has since asked for less, because a lease is never shortened. Without renewal, it
+    /// is restored for no longer than that.
     fn ttl_to_ask(&self, lease: &Lease, node: &NodeState, now: Time) -> Duration {
         let asked = lease.is_extension_open(node);
         let renews = lease.renews();
-        // A check that is sent anyway must not be in the way of a renewal that falls due meanwhile.
+        // A check in flight would delay a renewal that falls due meanwhile, so renew now instead.
         let answered = now.plus(self.config.timeout(self.ttl));
         let renewed = renews && self.renewal_due(lease, node).is_none_or(|due| due <= answered);
-        // A later, smaller extension does not cancel a larger one that is still open here. Without renewal, a node that
-        // hears late of an extension gets only what is left of it, so that it does not outlast the other nodes.
+        // A later, shorter extension does not cancel a longer one that is still pending here. Without renewal, a node
+        // that receives an extension late gets only the remainder, so that it does not outlast the other nodes.
         let wanted = lease.wanted_until.since(now);
         let least = match (asked, renews) {
-            // A command that prolongs nothing would leave the extension open, and be sent again at once.
+            // A zero ttl would leave the extension pending, and the command would be resent immediately.
             (true, false) if !wanted.is_zero() => wanted,
             (true, true) => self.ttl.max(wanted),
             _ => self.ttl,
@@ -126,8 +126,8 @@ impl Request {
         }
     }
 
-    /// For how long the node has the lease that has it for longest. The quorum may have it for less so far, while the
-    /// answers of the nodes that were asked for all of it are still to come.
+    /// The remaining ttl of the longest vote. The quorum's validity may be shorter while extends to other nodes are
+    /// still in flight.
     fn longest_left(&self, now: Time) -> Duration {
         let votes = self.nodes.iter().filter_map(NodeState::vote);
         let full = votes.filter(|vote| vote.full_ttl && vote.until > now);
@@ -135,9 +135,8 @@ impl Request {
         until.map_or(self.longest, |until| self.config.ttl_of(until.since(now)))
     }
 
-    /// Whether the vote may be taken again on a node that forgot it. That is only as long as the lease stands on a
-    /// quorum without that vote, since a lease whose quorum is gone must not come back. Votes that restarted servers
-    /// forgot still count.
+    /// Whether a missing vote may be restored on this node. The lease must have a quorum without that vote, because a
+    /// lost lease must not be revived. Votes that restarted servers forgot still count.
     pub(super) fn repairable(&self, index: NodeIndex, now: Time) -> bool {
         let here = self.nodes.get(index).is_some_and(|node| node.stands(now));
         let standing = |node: &&NodeState| node.stands(now) || self.counts_forgotten(node, now);
@@ -147,7 +146,7 @@ impl Request {
     }
 }
 
-/// Whether a holder lacks the vote of this node for its full ttl, or is not sure of it.
+/// Whether this node's vote is missing, shorter than the full ttl, or in doubt.
 pub(super) fn lacks(node: &NodeState) -> bool {
     node.vote().is_none_or(|vote| !vote.full_ttl || vote.doubtful)
 }

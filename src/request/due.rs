@@ -1,8 +1,8 @@
-//! When a node is to be asked next.
+//! Computes when a request next contacts each node.
 //!
-//! That is not noted anywhere. It follows from what is believed of the node at that moment, so no stale plan can be
-//! left behind. What a holder lacks is due at once; a renewal is due when a third of what the vote has is over,
-//! counted from the send that the vote counts from (L6).
+//! The due time is derived from the node's current state and not stored with it, so it cannot go stale. A holder's
+//! missing vote is due immediately. A renewal is due after a third of the vote's validity, counted from when its
+//! command was sent (L6).
 
 use std::time::Duration;
 
@@ -16,29 +16,27 @@ use crate::{
     time::Time,
 };
 
-/// Whoever wants any one of more locks than this does not poll for its turn at each: that a push is lost costs little.
+/// A caller waiting for any one of more than this many locks skips fast polling, since a lost push costs it little.
 const FEW: u32 = 4;
 
-/// How many keep-alives in a row may go unanswered over a live connection before a waiter lets its place on that node
-/// lapse between them: a waiter that never hears of its turn must not keep it from the others (L1).
+/// After this many unanswered keep-alives in a row, a waiter with a short ttl lets its place on that node expire
+/// between retries. A waiter that never learns of its turn must not block the others (L1).
 pub(super) const MISSES: u8 = 3;
 
-/// The shortest wait for the end of a holder's lease. A node that always tells of a lease which is about to end would
-/// be asked as fast as it answers.
+/// The minimum wait for a holder's lease to expire. Without it, a node that always reports an imminent expiry would be
+/// polled in a busy loop.
 const SHORTEST_EXPIRY: Duration = Duration::from_millis(10);
 
-/// How long after a handoff its short vote is extended to the full ttl. A lease that is released before that costs no
-/// command for it.
+/// The delay before a handed-off vote is extended to the full ttl. A lease released sooner saves that command.
 const MADE_WHOLE: Duration = Duration::from_millis(5);
 
 /// A lease with less left than this is not worth a repair.
 const SHORTEST_REPAIR: Duration = Duration::from_millis(5);
 
-/// A node that is to be asked at once.
 const AT_ONCE: Option<Time> = Some(Time::ORIGIN);
 
 impl Request {
-    /// When a node is to be asked next; `None` if it is not, or is being asked.
+    /// When to contact a node next; `None` if there is nothing to send, or a command is already queued or in flight.
     pub(super) fn node_due(&self, index: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         let now = cx.now;
         let node = self.nodes.get(index)?;
@@ -52,15 +50,15 @@ impl Request {
             }
             _ if node.is_asked() => return None,
             Phase::Asking => AT_ONCE.filter(|_| node.urgent),
-            // An attempt asks no more often than its verdict needs. Two nodes that refuse it would otherwise be asked
-            // in turn for ever, and there is no verdict while one is being asked.
+            // An attempt does not poll. Otherwise it could alternate forever between two nodes that refuse it, and it
+            // cannot finish while a command is in flight.
             Phase::NoRoom | Phase::Waiting if self.is_attempt() => AT_ONCE.filter(|_| node.urgent),
             Phase::NoRoom | Phase::Waiting => Some(self.waiter_due(index, node, cx)),
             Phase::Fencing { done: false, token, .. } if self.majority(cx).is_some() => {
                 Some(self.fence_due(node, *token))
             }
             Phase::Fencing { done: false, .. } => None,
-            // A caller who takes the grant finds enough left, for as long as its turn lasts (C4).
+            // Refresh the votes, so that the caller can take the grant at any point in its turn (C4).
             Phase::Granted { .. } | Phase::Fencing { done: true, .. } => self.fresh_due(node),
             Phase::Held(lease) => self.holder_due(lease, index, node, now),
         }?;
@@ -87,7 +85,7 @@ impl Request {
         let connection = cx.servers.incarnation(index);
         let is_deaf = connection.is_some_and(|connection| node.is_deaf(connection.pushes));
         let span = match self.phase {
-            // It has no place to keep, however short its ttl is.
+            // The request has no place to keep alive, so its ttl does not matter.
             Phase::NoRoom => self.room_poll(),
             _ if is_head && self.one_of <= FEW
                 || self.followed
@@ -101,7 +99,7 @@ impl Request {
         if node.failure.is_some() {
             let lapse = u32::from(node.misses.saturating_sub(MISSES).min(2));
             return match lapse * u32::from(self.is_hasty()) {
-                // What is left of the place may be less than a whole span.
+                // The place may expire before a full interval has passed.
                 0 => next(node.ended, span).min(node.ended.plus(self.retry(span))),
                 doublings => node.ended.plus(waiter_ttl * (1 << doublings)),
             };
@@ -112,8 +110,8 @@ impl Request {
             return Time::ORIGIN;
         }
         let due = next(self.polled_at(node), span);
-        // When the holder's lease ends, nobody may be there to pass the vote on (L2), and the waiters ahead may be as
-        // dead as the holder (F3).
+        // Poll when the lease expires: a dead holder cannot pass the vote on (L2), and the waiters ahead may be dead
+        // too (F3).
         let expiry = node.place().and_then(|place| place.holder_until);
         expiry.map_or(due, |until| due.min(self.after_expiry(node, until)))
     }
@@ -124,9 +122,9 @@ impl Request {
         until.plus(Duration::from_millis(1)).max(node.ended.plus(shortest))
     }
 
-    /// From when on the time to the next poll of a waiter counts. Outside of the line that is when the last node has
-    /// answered. So all are asked together, and there is a pause in between: a place on one alone is then given back. One
-    /// that has itself asked again and again does not put the others off for ever.
+    /// The start of a waiter's poll interval. Outside the line, this is the latest answer from any node, so that all
+    /// nodes are polled together and minority places can be given back between rounds. The delay is capped, so that a
+    /// node that keeps prompting polls cannot postpone the others forever.
     fn polled_at(&self, node: &NodeState) -> Time {
         if !matches!(self.phase, Phase::NoRoom) {
             return node.sent;
@@ -136,8 +134,8 @@ impl Request {
         last.min(node.ended.plus(self.room_poll()))
     }
 
-    /// How often it asks for room. The interval differs from request to request: with equal ones, requests that are in
-    /// line on different nodes could keep each other out for ever (L1).
+    /// The interval between polls for room. It is jittered per request; otherwise, requests queued on different nodes
+    /// could keep each other out forever (L1).
     fn room_poll(&self) -> Duration {
         let [chance, ..] = *self.id.uuid().as_bytes();
         self.config.head_poll() * (256 + u32::from(chance)) / 512
@@ -196,8 +194,8 @@ impl Request {
         }
     }
 
-    /// When a vote is to be renewed: it follows from what the vote has, counted from the send that it counts from. A
-    /// renewal does not prolong a vote that lasts longer than the present ttl, so the send of the last one counts, too.
+    /// When to renew a vote, based on its validity and when its command was sent. A renewal does not change a vote that
+    /// outlasts the current ttl, so the time of the last renewal is also considered.
     pub(super) fn renewal_due(&self, lease: &Lease, node: &NodeState) -> Option<Time> {
         let vote = node.vote()?;
         let (span, asked) = (vote.span(), self.config.validity(self.ttl));
@@ -205,14 +203,14 @@ impl Request {
         Some(due.max(next(node.extended_sent, lease.interval(asked.min(span)))))
     }
 
-    /// How long after a failure a node is asked again that is asked every `interval`.
+    /// The retry delay for a node that is normally contacted every `interval`.
     fn retry(&self, interval: Duration) -> Duration {
         let retry = self.config.retry_delay.min(interval / 2);
         retry.max(Duration::from_millis(1))
     }
 }
 
-/// `span` after `from`. What is due about the same time goes out together; a short wait is not worth that.
+/// Returns `from + span`, rounded down so that nearby due times share a batch. Short spans are not rounded.
 fn next(from: Time, span: Duration) -> Time {
     let grid = if span > Duration::from_millis(40) { span / 8 } else { Duration::ZERO };
     from.plus(span).aligned(grid).max(from)

@@ -1,4 +1,4 @@
-//! Which nodes have failed a request, for its error.
+//! Collects the node failures to report in a request's error.
 
 use crate::{
     error::NodeError,
@@ -8,8 +8,8 @@ use crate::{
 };
 
 impl Request {
-    /// The nodes that gave no answer that counts, and why. Once there is a verdict, even that there is no quorum, a
-    /// command that is still under way is no failure.
+    /// The nodes that gave no usable answer, and why. Once the first round is decided, even as a failure, commands
+    /// still in flight are not reported.
     pub(crate) fn failures(&self, cx: Cx<'_>) -> Vec<(NodeIndex, NodeError)> {
         let failure = |node: &NodeState| match &node.failure {
             Some(error) => Some((**error).clone()),
@@ -28,8 +28,7 @@ impl Request {
         node.is_asked() && matches!(self.phase, Phase::Asking) && !self.is_cut_off()
     }
 
-    /// How many nodes have given no answer that counts, and are not among the [failures](Self::failures): those that
-    /// have not answered yet, and those that no longer have the lease.
+    /// How many nodes have not answered yet or no longer have the lease, excluding the [failures](Self::failures).
     pub(crate) fn open(&self) -> usize {
         let open = |node: &&NodeState| {
             let silent = node.failure.is_some() || self.is_silent(node);
@@ -38,11 +37,10 @@ impl Request {
         self.nodes.iter().filter(open).count()
     }
 
-    /// Whether too few nodes to make a quorum have answered the first round in the time that their answers usually
-    /// take.
+    /// Whether the first round cannot reach a quorum without nodes that have failed or are slower than usual.
     pub(crate) fn is_unanswered(&self, cx: Cx<'_>) -> bool {
         let is_overdue = |(index, node): &(NodeIndex, &NodeState)| {
-            // Half a round trip, and some more.
+            // `clock_doubt` is a little over half a round trip.
             let doubt = cx.servers.incarnation(*index).map(|connection| connection.clock_doubt);
             let usual = doubt.map_or(self.config.node_timeout, |doubt| doubt.saturating_mul(2));
             let overdue = |sent: Time| cx.now.since(sent) > usual;

@@ -6,19 +6,17 @@ use crate::{
     time::Time,
 };
 
-/// What an attempt to take the lease comes to.
+/// The result of trying to take the lease.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Taken {
-    /// The lease is there.
     Lease(Majority),
-    /// Not yet. A parked request is in line again.
+    /// The lease is not ready. A parked request rejoins the line.
     NotYet,
-    /// There is nothing to take any more.
     Ended(End),
 }
 
 impl Request {
-    /// Draws the conclusion from what is known while no lease is held.
+    /// Advances a request that has no grant yet, based on the answers so far.
     pub(super) fn evaluate(&mut self, cx: Cx<'_>) {
         let now = cx.now;
         if !matches!(self.phase, Phase::Asking | Phase::NoRoom | Phase::Waiting) {
@@ -39,7 +37,7 @@ impl Request {
             return;
         }
         if matches!(self.phase, Phase::Asking) && self.is_asking() && self.waits_for_grace(cx) {
-            // The votes that count may be among those still to come.
+            // The pending answers may still bring votes that count.
             return;
         }
         if self.number.is_none() {
@@ -50,8 +48,8 @@ impl Request {
         self.end_attempt(cx);
     }
 
-    /// Whether a quorum gives its votes, but some end before the others are heard of, and those still to come make no
-    /// quorum without them: the way is too long for so short a ttl.
+    /// Whether the round trip is too long for the ttl: a quorum has voted, but some votes expired before the others
+    /// arrived, and the pending answers cannot make up for them.
     fn hears_too_late(&self, now: Time) -> bool {
         let alive = |node: &NodeState| node.vote().is_some_and(|vote| vote.until > now);
         let brief = |node: &NodeState| node.vote().is_some_and(|vote| vote.brief) && !alive(node);
@@ -61,7 +59,7 @@ impl Request {
         over && voted.count() >= self.quorum.size() && self.majority_of(now, |_| true).is_none()
     }
 
-    /// Takes what was granted, for a guard.
+    /// Turns a grant into a lease with a guard.
     pub(crate) fn take(&mut self, cx: Cx<'_>, hold: HoldOptions) -> Taken {
         let taken = self.begin_lease(cx, hold.renewal);
         if let Taken::Lease(_) = taken {
@@ -70,7 +68,7 @@ impl Request {
         taken
     }
 
-    /// Begins a lease if it was granted. No lease begins that is not valid at `now`.
+    /// Begins the lease if it has been granted and is still valid.
     pub(super) fn begin_lease(&mut self, cx: Cx<'_>, renewal: Renewal) -> Taken {
         let now = cx.now;
         let majority = match self.phase {
@@ -106,8 +104,8 @@ impl Request {
         }
     }
 
-    /// Whether a lease on these votes can be handed out as it is: the counters agree, none is below what an earlier
-    /// run of a server may have given, and there is time for a renewal, or the full ttl where none comes.
+    /// Whether these votes can be handed out without fencing. The counters must agree, and must not be below a token
+    /// from an earlier server run. The votes must leave time for a renewal, or have the full ttl if renewal is off.
     fn is_fit(&self, majority: Majority, renewal: Renewal, cx: Cx<'_>) -> bool {
         let now = cx.now;
         let fit = |node: &&NodeState| {
@@ -130,7 +128,7 @@ impl Request {
         }
     }
 
-    /// Writes the fencing token and the full ttl.
+    /// Starts writing the fencing token and the full ttl to the nodes.
     fn fence(&mut self, majority: Majority, since: Time, cx: Cx<'_>) {
         self.trace(if majority.agreed() {
             "the votes are short or in doubt, extending before the guard is out"
@@ -141,23 +139,23 @@ impl Request {
         let done = false;
         self.phase = Phase::Fencing { since, token, done };
         for node in &mut self.nodes {
-            // That a node did not answer before is no verdict on this round.
+            // Earlier failures do not count against this round.
             node.failure = None;
         }
         self.mark_all_due();
     }
 
-    /// A node has answered while the token is written.
+    /// Handles a node's answer during fencing.
     pub(super) fn on_fenced(&mut self, cx: Cx<'_>) {
         let Phase::Fencing { since, token, done: false } = self.phase else {
             return;
         };
-        // Others may have had the vote meanwhile: then their counter is the one to write.
+        // Another request may have had the vote in the meantime, so the token must rise to that node's counter.
         let fenced = |node: &NodeState| node.vote()?.fenced;
         let highest = self.nodes.iter().filter_map(fenced).max();
         let token = token.max(highest.unwrap_or(0));
         let done = self.fenced_majority(token, cx).is_some();
-        // Its turn begins now: nobody could take it before, however long this took.
+        // The turn starts when fencing is done, because the caller could not take the lease earlier.
         let since = if done { cx.now } else { since };
         self.phase = Phase::Fencing { since, token, done };
         if done {
@@ -166,7 +164,7 @@ impl Request {
         }
     }
 
-    /// What the fencing token has to be at least, by what the nodes that voted may have forgotten (S2).
+    /// The lowest safe fencing token, given what the voting nodes may have forgotten (S2).
     fn least_token(&self, cx: Cx<'_>) -> u64 {
         let voted = |node: &&NodeState| node.vote().is_some() && may_vote(node, cx);
         let voted = self.nodes.iter().filter(voted);
@@ -174,17 +172,16 @@ impl Request {
         least.max().unwrap_or(0)
     }
 
-    /// The majority of those that have the fencing token, too. Votes that came later do not count, or their counters
-    /// would raise the token after it was written (S2).
+    /// The majority among the nodes that have both the vote and the token. Later votes do not count, because their
+    /// counters would raise the token after it was written (S2).
     fn fenced_majority(&self, token: u64, cx: Cx<'_>) -> Option<Majority> {
         self.majority_of(cx.now, |node| {
             node.vote().and_then(|vote| vote.fenced) == Some(token) && may_vote(node, cx)
         })
     }
 
-    /// Whether the fencing token can no longer be written, as the votes have ended, or too many nodes have given
-    /// theirs to others or do not answer, and no answer is awaited. Nothing more is sent then: a way that is too long
-    /// for the ttl would never come to an end.
+    /// Whether fencing has failed: no command is in flight, and the votes have expired or too many nodes have failed or
+    /// lost the vote. Retrying could go on forever if the round trip is too long for the ttl.
     pub(super) fn is_fencing_over(&self, cx: Cx<'_>) -> bool {
         let out = |node: &&NodeState| node.is_gone() || node.failure.is_some();
         let out = self.nodes.iter().filter(out).count();
@@ -192,8 +189,8 @@ impl Request {
         over && !self.nodes.iter().any(NodeState::is_asked)
     }
 
-    /// Makes sure that later requests come later, whatever becomes of this one (F1); tells whether that is so. A
-    /// grant may have come before its number was on a quorum: then its token must be.
+    /// Ensures that later requests queue behind this one (F1), and returns whether the caller can stop waiting. If the
+    /// grant came before a quorum recorded the ticket, a quorum must have the token instead.
     pub(crate) fn secure_place(&mut self, cx: Cx<'_>) -> bool {
         let now = cx.now;
         match self.phase {
@@ -206,17 +203,17 @@ impl Request {
                 None => self.stand_again(now),
             },
             Phase::Fencing { done: false, .. } => {}
-            // Its votes ended too early again and again, or too few nodes answer. That may never change (L1).
+            // The votes keep expiring too early, or too few nodes answer. That may never change, so do not wait (L1).
             Phase::Parked if self.rests_until.is_some() => return true,
-            // Nobody polled in time. It stands in line again before a ticket is returned.
+            // The caller was not polled in time. Rejoin the line before returning a ticket.
             Phase::Parked if self.number.is_some() => self.come_back(now),
             _ => return self.is_enqueue_over(),
         }
         false
     }
 
-    /// The counters of a quorum have reached `token`. Lowers the number to it if that is higher: otherwise later
-    /// arrivals could overtake this request. A lower number stays, since others may have come in between.
+    /// Caps the ticket number at `token`, which a quorum's counters have reached; otherwise later arrivals could
+    /// overtake this request. A lower number is kept, since other requests may have queued in between.
     pub(super) fn stand_by_token(&mut self, token: u64) {
         self.number = Some(self.number.map_or(token, |number| number.min(token)));
     }

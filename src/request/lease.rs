@@ -14,38 +14,37 @@ use crate::{
     time::Time,
 };
 
-/// What only a holder has.
+/// The state that only a holder has.
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     pub(super) token: u64,
     /// When the guard was handed out, or the lease was reserved.
     pub(super) since: Time,
-    /// Whether no guard is out; see [`reserve`](Request::reserve).
+    /// Whether the lease has no guard yet; see [`reserve`](Request::reserve).
     pub(super) reserved: bool,
     /// No repair is sent before this; see [`pause_repairs`](Request::pause_repairs).
     pub(super) repairs_from: Time,
     renewal: Renewal,
-    /// Renewals ask for at least this: the ttl that they began with.
+    /// The minimum ttl for renewals, which is the ttl they started with.
     least_ttl: Duration,
     /// When `max_hold` ends the lease.
     ends: Option<Time>,
-    /// When to warn that the lock is held for long.
+    /// When to emit the `long_hold` warning.
     pub(super) warns: Option<Time>,
-    /// The validity that the last renewal gave; none before a quorum has the full ttl.
+    /// The end of the validity after the last renewal; `None` until a quorum has the full ttl.
     renewed_until: Option<Time>,
-    /// The serial of the last command before the user asked for an extension, and for a check. Only commands with
-    /// later serials answer the user.
+    /// The last serial sent before the user asked for an extension or a check, respectively. Only later commands count
+    /// towards the result.
     extend_asked: Option<u32>,
     check_asked: Option<u32>,
-    /// When the lease is to end, by all extensions that were asked for.
+    /// The latest expiry that any extension has asked for.
     pub(super) wanted_until: Time,
 }
 
-/// How a lease is to be held.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HoldOptions {
     pub(crate) renewal: Renewal,
-    /// How long after its guard is handed out the lease ends, and how long after that moment the log warns.
+    /// This and `long_hold` count from when the guard is handed out.
     pub(crate) max_hold: Option<Duration>,
     pub(crate) long_hold: Option<Duration>,
 }
@@ -54,25 +53,25 @@ pub(crate) struct HoldOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Renewal {
     Off,
-    /// When a third of its validity is over.
+    /// After a third of the validity.
     #[default]
     Third,
-    /// At an interval of the user's.
+    /// At an interval set by the user.
     Every(Duration),
 }
 
-/// What the nodes say to an extension or a check by hand.
+/// The outcome of a manual extension or check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The lease stands on a quorum.
+    /// A quorum has the lease.
     Stands,
-    /// A quorum has it no more.
+    /// The lease has lost its quorum.
     Gone,
     /// Too few nodes have answered.
     Unknown,
 }
 
-/// By how much timers may be late in all between two renewals.
+/// The allowance for late timers between two renewals.
 const TIMERS: Duration = Duration::from_millis(5);
 
 impl Lease {
@@ -97,39 +96,39 @@ impl Lease {
         self.renewal != Renewal::Off
     }
 
-    /// How long after the send that it counts from a vote of `span` is to be renewed.
+    /// The renewal interval for a vote that is valid for `span`.
     pub(super) fn interval(&self, span: Duration) -> Duration {
         match self.renewal {
             Renewal::Off | Renewal::Third => span / 3,
-            // An interval of the user's never takes the lease to its end: an answer may take a third.
+            // Cap the user's interval, because the answer may take a third of the validity.
             Renewal::Every(every) => every.min((span * 2 / 3).saturating_sub(TIMERS)),
         }
     }
 
-    /// Whether a node is still to answer the user's last extension.
+    /// Whether a node has yet to answer the user's last extension.
     pub(super) fn is_extension_open(&self, node: &NodeState) -> bool {
         is_open(self.extend_asked, node.extended_serial)
     }
 
-    /// Whether a node is still to answer the user's last check.
+    /// Whether a node has yet to answer the user's last check.
     pub(super) fn is_check_open(&self, node: &NodeState) -> bool {
         is_open(self.check_asked, node.ended_serial)
     }
 }
 
-/// Whether no command above `asked` has ended, where `done` was the last.
+/// Whether no command after serial `asked` has completed. `done` is the serial of the last completed command.
 fn is_open(asked: Option<u32>, done: u32) -> bool {
     asked.is_some_and(|asked| !is_later(done, asked))
 }
 
 impl Request {
-    /// The lease begins. It has no guard before it is [handed out](Self::hand_out).
+    /// Begins the lease, which has no guard until it is [handed out](Self::hand_out).
     pub(super) fn hold(&mut self, majority: Majority, now: Time) {
         self.phase = Phase::Held(Box::new(Lease::new(majority.token(), self.ttl, now)));
         self.missed_turns = 0;
     }
 
-    /// A guard is out from now on. Returns the fencing token; `None` if there is no lease.
+    /// Records that the caller gets a guard. Returns the fencing token, or `None` if there is no lease.
     pub(crate) fn hand_out(&mut self, hold: HoldOptions, now: Time) -> Option<u64> {
         let lease = self.lease_mut()?;
         lease.since = now;
@@ -152,9 +151,9 @@ impl Request {
         ends.map_or(until, |ends| until.min(ends))
     }
 
-    /// The moment up to which a vote counts towards the lease; `None` if that is over. Votes that servers forgot count
-    /// only while a quorum has forgotten none: where more have restarted, they may all have been started anew, and have
-    /// no grace to others (S5).
+    /// When a node's vote stops counting towards the lease; `None` if it does not count now. A forgotten vote counts
+    /// only while a quorum has not forgotten theirs. Otherwise all nodes may have restarted, and other clients would
+    /// skip the grace (S5).
     fn backed_until(&self, node: &NodeState, now: Time) -> Option<Time> {
         let until = |node: &NodeState| node.vote_until().filter(|until| *until > now);
         let forgotten = |node: &&NodeState| node.is_gone() && until(node).is_some();
@@ -163,7 +162,7 @@ impl Request {
         (!node.is_gone() || self.quorum.possible_without(forgot())).then_some(until)
     }
 
-    /// Whether the node forgot its vote, and that counts all the same.
+    /// Whether the node forgot its vote in a restart, but the vote still counts.
     pub(super) fn counts_forgotten(&self, node: &NodeState, now: Time) -> bool {
         node.is_gone() && self.backed_until(node, now).is_some()
     }
@@ -172,12 +171,12 @@ impl Request {
         self.valid_until(now).since(now)
     }
 
-    /// Whether the lease stands at `now`, by the clock alone.
+    /// Whether the lease is valid at `now`, without contacting any node.
     pub(crate) fn is_held(&self, now: Time) -> bool {
         self.lease().is_some() && self.valid_until(now) > now
     }
 
-    /// Declares the lease lost if it is; returns why.
+    /// Checks for a lost lease. Returns the reason if the request has ended.
     pub(crate) fn check(&mut self, now: Time) -> Option<LeaseLost> {
         self.check_lease(now);
         self.ended()
@@ -207,13 +206,13 @@ impl Request {
         } else if standing >= self.quorum.size() {
             return;
         } else if standing + gone >= self.quorum.size() {
-            // The lease would stand, had these nodes kept it.
+            // The lease would still be valid if these nodes had kept their votes.
             LeaseLost::QuorumLost
         } else {
             LeaseLost::Expired
         };
         if self.is_reserved() {
-            // Nobody works under it yet.
+            // There is no guard yet, so no work depends on the lease.
             self.stand_aside();
         } else {
             self.end(End::Lost(why), now);
@@ -235,7 +234,7 @@ impl Request {
         self.emit(EventKind::LostUnnoticed { token });
     }
 
-    /// Ends the request. What it has on the nodes is released from here on.
+    /// Ends the request. The ticker then releases its votes and places.
     pub(crate) fn end(&mut self, end: End, now: Time) {
         if self.has_ended() {
             return;
@@ -246,7 +245,7 @@ impl Request {
         self.phase = Phase::Ended(end);
     }
 
-    /// What its end is, for the log and the metrics.
+    /// The event that reports the end of the request.
     fn last_event(&self, end: End, now: Time) -> Option<EventKind> {
         let guarded = self.lease().filter(|lease| !lease.reserved);
         let Some(&Lease { token, since, .. }) = guarded else {
@@ -268,14 +267,14 @@ impl Request {
         })
     }
 
-    /// The end of the votes' validity, also if it has passed.
+    /// The end of the votes' validity, even if it has passed.
     fn trusted_until(&self) -> Option<Time> {
         let votes = self.nodes.iter().filter_map(|node| self.backed_until(node, Time::ORIGIN));
         self.quorum.weakest(votes)
     }
 
-    /// Tells of a renewal once a quorum has it. The nodes answer one by one, and each answer moves the validity by a
-    /// little; a move by half an interval in all counts as a renewal.
+    /// Emits `Renewed` once a renewal has reached a quorum. Each node's answer may advance the validity slightly, so
+    /// only a total advance of half an interval counts as a renewal.
     pub(super) fn note_renewal(&mut self, now: Time) {
         let full = self.nodes.iter().filter(|node| node.has_full_ttl());
         if full.count() < self.quorum.size() {
@@ -313,7 +312,7 @@ impl Request {
             && self.nodes.len() > self.quorum.size()
     }
 
-    /// What is wrong with which node; nothing if all have answered and have the vote.
+    /// The nodes that have failed or lost the vote.
     fn faults(&self) -> Vec<Fault> {
         let fault = |(index, node): (NodeIndex, &NodeState)| match &node.failure {
             Some(error) => Some((index, Some((**error).clone()))),

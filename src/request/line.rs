@@ -14,21 +14,21 @@ use crate::{
     time::Time,
 };
 
-/// How many rounds may follow each other at once after a vote came without a quorum.
+/// How many back-to-back rounds a request may run after getting a vote but no quorum.
 const EAGER_ROUNDS: u8 = 3;
 
-/// How many turns in a row may end before they are taken; after that the other waiters come first for a while.
+/// After this many missed turns in a row, a request rests so that other waiters can go first.
 const MISSED_TURNS: u8 = 3;
 
 impl Request {
-    /// A node that had no vote for this request has given one.
+    /// Handles a vote from a node where the request had none.
     pub(super) fn on_first_vote(&mut self) {
         self.eager = EAGER_ROUNDS;
         self.vote_serial = self.serials;
     }
 
-    /// An attempt without waiting ends with its verdict, whether or not a caller is there to hear it: what it has on a
-    /// minority is in everybody's way.
+    /// Ends a failed attempt as soon as the outcome is certain, even if the caller is not polled. Its votes on a
+    /// minority would block other requests.
     pub(super) fn end_attempt(&mut self, cx: Cx<'_>) {
         let now = cx.now;
         let refused = matches!(self.phase, Phase::NoRoom | Phase::Waiting);
@@ -43,7 +43,7 @@ impl Request {
         }
     }
 
-    /// Agrees on the ticket, the maximum over a quorum of the numbers, once that many have come.
+    /// Takes the highest proposed number as the ticket, once a quorum has proposed one.
     pub(super) fn agree(&mut self, now: Time) {
         let numbers = self.nodes.iter().filter_map(|node| node.number);
         let numbered = numbers.clone().count();
@@ -66,7 +66,7 @@ impl Request {
         self.emit(EventKind::InLine { position });
     }
 
-    /// Other requests of this client wait for room in the line. So does this one, unless it never waits.
+    /// Makes the request wait for room behind this client's earlier requests. An attempt ends instead.
     pub(crate) fn find_no_room(&mut self, now: Time) {
         if self.is_attempt() {
             self.end(End::NotFree, now);
@@ -75,7 +75,7 @@ impl Request {
         }
     }
 
-    /// The line has emptied, so what the nodes have said of its length no longer counts.
+    /// Discards earlier reports of a full line, because the line has emptied.
     pub(crate) fn expect_room(&mut self) {
         for node in self.nodes.iter_mut().filter(|node| node.no_room().is_some()) {
             node.has = Belief::Nothing;
@@ -93,7 +93,7 @@ impl Request {
         self.emit(EventKind::KeepsLeaving { times });
     }
 
-    /// Somebody follows its position, so it asks as often as the first in line does.
+    /// Marks the position as watched, so that the request polls as often as the first waiter.
     pub(crate) fn follow(&mut self) {
         self.followed = true;
     }
@@ -109,7 +109,7 @@ impl Request {
         let Some(position) = agreed.map(|Reverse(ahead)| ahead).or(ahead.max()) else {
             return;
         };
-        // Outside of the line, places on single nodes come and go.
+        // Outside the line, places on individual nodes come and go, so they do not count as progress.
         if position < self.position && !self.waits_for_room() {
             self.progress = now;
         }
@@ -117,8 +117,7 @@ impl Request {
         self.position = position;
     }
 
-    /// With some votes and no quorum, the nodes are asked again at once, a few times in a row, to find out who comes
-    /// first.
+    /// After a split vote, polls again immediately, a few times in a row, to find out which waiter is first.
     pub(super) fn hurry(&mut self) {
         let waiting = matches!(self.phase, Phase::Waiting);
         if self.has_votes() && self.eager > 0 && waiting && !self.is_asking() {
@@ -128,8 +127,8 @@ impl Request {
         }
     }
 
-    /// A request that has votes, or places on a minority, and no ticket is in everybody's way. With a vote it asks all
-    /// nodes at once, as one may have room by now, and then gives the vote back.
+    /// Gives back the votes and places of a request that has no ticket, since they block others. A request with a vote
+    /// first polls all nodes again, in case one now has room.
     pub(super) fn give_back_without_room(&mut self) {
         if self.is_in_the_way() {
             self.trace("no place in the line, giving a vote back");
@@ -144,7 +143,7 @@ impl Request {
         }
     }
 
-    /// Whether a node may have given it something that it has to keep or to give back.
+    /// Whether the request may have a vote or place that it must refresh or give back.
     pub(crate) fn binds_a_node(&self) -> bool {
         let binds = |node: &NodeState| {
             node.vote().is_some() || (node.urgent || node.gives_back) && node.may_know()
@@ -152,7 +151,7 @@ impl Request {
         self.nodes.iter().any(binds)
     }
 
-    /// A node says that a request should ask: a waiter ahead may be dead, or a holder want its vote back.
+    /// Handles a node's prompt to poll: a waiter ahead may be dead, or a holder may want its vote back.
     pub(super) fn ask_again(&mut self, index: NodeIndex, now: Time) {
         let over = !self.is_asking();
         let node = self.nodes.get_mut(index);
@@ -162,13 +161,13 @@ impl Request {
         match self.phase {
             // The vote is given back once all nodes have been asked.
             Phase::NoRoom => self.mark_all_due(),
-            // The first round has failed, and its caller may not ask again for long.
+            // The first round has failed, and the caller may not retry for a long time.
             Phase::Asking if over => self.park(),
             _ => {}
         }
     }
 
-    /// Whether it has votes and no place in line, by what all nodes have said since the last vote came.
+    /// Whether the request has votes but no ticket, even after polling every node since its last vote.
     fn is_in_the_way(&self) -> bool {
         let over = |node: &NodeState| is_later(node.ended_serial, self.vote_serial);
         matches!(self.phase, Phase::NoRoom) && self.has_votes() && self.nodes.iter().all(over)
@@ -178,25 +177,25 @@ impl Request {
         self.nodes.iter().any(|node| node.vote().is_some())
     }
 
-    /// Whether it has the vote of a node where another waiter comes first.
+    /// Whether the request has the vote of a node where an earlier waiter is queued.
     pub(super) fn is_outranked(&self) -> bool {
         let mut votes = self.nodes.iter().filter_map(NodeState::vote);
         votes.any(|vote| vote.outranked)
     }
 
-    /// Gives all votes back, and stands in line again with the same ticket.
+    /// Gives back all votes, and rejoins the line with the same ticket.
     pub(super) fn give_back(&mut self) {
         self.emit(EventKind::Split);
         self.forget_all(true);
     }
 
-    /// The votes ended before they were taken, so the request stands in line again. If that happens again and again,
-    /// as the way to the nodes is too long for so short a ttl, it lets the others go first in between (L1).
+    /// Rejoins the line after the votes expired unused. If this keeps happening, the round trip is too long for the
+    /// ttl, and the request rests to let others go first (L1).
     pub(super) fn stand_again(&mut self, now: Time) {
         self.trace("the votes ended before they were taken");
         self.missed_turns = self.missed_turns.saturating_add(1);
         if self.is_attempt() {
-            // It has no place to keep.
+            // An attempt has no place to keep.
             if self.missed_turns < MISSED_TURNS {
                 self.start_over();
             } else {
@@ -216,18 +215,18 @@ impl Request {
         self.rest(now);
     }
 
-    /// Lets the others go first for a while, longer each time.
+    /// Parks the request for a while so that others can go first. More missed turns make the rest longer.
     fn rest(&mut self, now: Time) {
         self.park();
-        // As long as the others take to ask once at the least, or they would not get in between if the line is full.
+        // Rest for at least one poll interval, so that requests outside a full line can get in.
         let rest = self.waiter_ttl().max(self.config.head_poll());
         let doublings = self.missed_turns.saturating_sub(MISSED_TURNS - 1).clamp(1, 4);
         self.rests_until = Some(now.plus(rest * (1 << doublings)));
     }
 
-    /// A keep-alive was not answered. If too few nodes have answered within a waiter ttl, the request is only in the
-    /// way of others (L1): what it has on the nodes that it reaches makes no quorum, and the others may give it votes
-    /// that it never hears of. One whose waiter ttl is near the round trip need not wait for that.
+    /// Records an unanswered keep-alive. The request rests if too few nodes have answered for a whole waiter ttl (L1).
+    /// It would only block others: the reachable nodes are not a quorum, and the rest may grant votes that it never
+    /// sees. A request whose waiter ttl is close to the round trip rests sooner.
     pub(super) fn note_miss(&mut self, outgoing: &Outgoing, now: Time) {
         let is_hasty = self.is_hasty();
         let Some(node) = self.nodes.get_mut(outgoing.node) else {
@@ -255,12 +254,12 @@ impl Request {
         }
     }
 
-    /// Gives up what it has. It keeps its number, if it has one, until it is polled again (C4).
+    /// Releases the request's votes and places, but keeps its number for when it is polled again (C4).
     pub(super) fn park(&mut self) {
         self.phase = Phase::Parked;
     }
 
-    /// A parked request is polled again: by its number it is first in line again. One that rests goes on resting.
+    /// Resumes a parked request when it is polled, unless it is resting. Its number restores its place in line.
     pub(super) fn come_back(&mut self, now: Time) {
         if self.rests_until.is_some() {
             return;
@@ -274,8 +273,8 @@ impl Request {
         self.stand_in_line();
     }
 
-    /// A rest is over, and the request stands in line again, whether or not anybody polls it (F2). It has not moved
-    /// forward by that: its patience goes on.
+    /// Rejoins the line after a rest, even if the caller is not polled (F2). This does not count as progress, so the
+    /// wait timeout keeps running.
     pub(super) fn end_rest(&mut self) {
         self.rests_until = None;
         self.stand_in_line();
@@ -288,27 +287,27 @@ impl Request {
         };
         self.ask_anew();
         if self.number.is_none() {
-            // The first of its client asks for room.
+            // Only this client's first request in the overflow asks for room.
             self.nodes.iter_mut().for_each(|node| node.urgent = false);
         }
     }
 
-    /// What was granted at once had no ticket. From now on its number is the highest counter that a quorum had reached:
-    /// whoever asks later gets a higher one (F1).
+    /// Assigns a number to a request that was granted without a ticket. It is the highest counter that a quorum has
+    /// reached, so later requests get a higher one (F1).
     pub(super) fn keep_number(&mut self) {
         let numbers = self.nodes.iter().filter_map(|node| node.number);
         let reached = self.quorum.weakest(numbers.clone());
         self.number = self.number.or(reached).or(numbers.max());
     }
 
-    /// Makes all nodes due at once; those that are being asked, when they have answered.
+    /// Makes every node due now, or as soon as its command in flight ends.
     pub(crate) fn mark_all_due(&mut self) {
         for node in &mut self.nodes {
             node.urgent = true;
         }
     }
 
-    /// Asks as if nothing had been answered yet.
+    /// Restarts from the first round.
     fn start_over(&mut self) {
         self.phase = Phase::Asking;
         self.number = None;
@@ -317,20 +316,19 @@ impl Request {
 
     fn ask_anew(&mut self) {
         self.forget_all(false);
-        // That a node did not answer before says nothing about its next answer.
+        // An earlier failure says nothing about a node's next answer.
         self.nodes.iter_mut().for_each(|node| node.failure = None);
     }
 
-    /// Another first round follows later. If this one has come to nothing, what it has on a minority would be in the
-    /// way of others until then (L1).
+    /// Withdraws a failed first round, so that its votes and places do not block others until the retry (L1).
     pub(crate) fn end_round(&mut self) {
-        // What a taker gives up goes to the next in line, and cannot be taken over any more.
+        // A takeover keeps its votes: once released, they would pass to the next waiter for good.
         if self.is_hopeless() && !self.takes_over() {
             self.park();
         }
     }
 
-    /// Asks those nodes again that have not answered in the first round.
+    /// Retries the nodes that did not answer the first round.
     pub(crate) fn retry_first_round(&mut self) {
         if matches!(self.phase, Phase::Parked) && self.number.is_none() {
             self.start_over();
@@ -338,14 +336,14 @@ impl Request {
         for node in &mut self.nodes {
             if node.number.is_none() && node.no_room().is_none() {
                 node.urgent = true;
-                // That it failed before is no verdict on this round.
+                // Earlier failures do not count against this round.
                 node.failure = None;
             }
         }
     }
 
-    /// Forgets what it has on the nodes, so that all are asked again. If the request `gives_back`, they take back its
-    /// votes with the same command, and outside of the line its places.
+    /// Forgets the request's votes and places, so that every node is asked again. With `gives_back`, the next commands
+    /// also give back its votes, and its places if it is outside the line.
     pub(super) fn forget_all(&mut self, gives_back: bool) {
         let outside = matches!(self.phase, Phase::NoRoom);
         for node in &mut self.nodes {

@@ -1,10 +1,10 @@
-//! The core: one request for a lock, what each node is believed to have of it, and what follows from that.
+//! The core: the state machine of one lock request, including its view of each node.
 //!
-//! A request sends nothing, locks nothing and reads no clock. Every step is given the time and what is known of
-//! the servers ([`Cx`]). The request is told what each node answered, and says which node to send what to, and
-//! when. The client's ticker carries that out, so nothing on a node depends on whether a caller polls its future.
-//! Events for the log and the metrics are left in the request's [`News`], since subscribers and recorders are user
-//! code and run when nothing is locked.
+//! A request does no I/O, takes no mutex and reads no clock. Each step receives the time and the state of the servers
+//! ([`Cx`]). The request consumes the nodes' answers, and decides what to send to each node and when. The client's
+//! ticker does the sending, so nothing on a node depends on whether a caller polls its future. Events for the log and
+//! the metrics are buffered in the request's [`News`], because subscribers and recorders are user code and must run
+//! with no mutex held.
 //!
 //! ```text
 //! Asking   to Granted (a quorum voted), Waiting (ticket agreed), NoRoom (line full), Parked (too few answers)
@@ -19,11 +19,11 @@
 //! as long as it has no guard (`reserve`). NoRoom and Waiting go to Parked if too few nodes answer. Every phase can go
 //! to Ended.
 //!
-//! Rules. A waiter gives its votes back as soon as it hears that another waiter on one of those nodes comes first;
-//! that waiter then collects them all (L3). No vote counts that may still be given back by a command under way. The
-//! ticket is the maximum over a quorum, and is written to every node that has another number (F1).
+//! A waiter gives its votes back as soon as one of the voting nodes reports an earlier waiter, which then collects them
+//! all (L3). A vote does not count while a command in flight may still give it back. The ticket is the maximum over a
+//! quorum, and is written to every node that has a different number (F1).
 //!
-//! A request that has ended or is parked releases, node by node, whatever it ever asked for (`cleanup`).
+//! An ended or parked request is released on every node it may have reached (`cleanup`).
 
 use std::{mem::Discriminant, sync::Arc, time::Duration};
 
@@ -55,10 +55,10 @@ pub(crate) use lease::{Extension, HoldOptions, Lease, Renewal, Verdict};
 use node_state::NodeState;
 pub(crate) use phase::{Cx, End, News, Outgoing, Phase, Urgency};
 
-/// The room of a request that gets the vote at once or not at all.
+/// The `room` of an *attempt*: a request that gets the lock immediately or not at all.
 pub(crate) const NEVER_WAITS: Option<u64> = Some(0);
 
-/// One request, and what each node is believed to have of it.
+/// One lock request, and its view of each node.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     config: Arc<Config>,
@@ -66,48 +66,48 @@ pub(crate) struct Request {
     resource: Arc<Resource>,
     id: HolderId,
     ttl: Duration,
-    /// The longest ttl that was ever asked for: nothing shortens what a node has.
+    /// The longest ttl ever requested. Nodes never shorten a vote.
     longest: Duration,
-    /// How many may wait in the line that it is to join; `None`: any number; see also [`NEVER_WAITS`].
+    /// The maximum queue length; `None` for no limit. See also [`NEVER_WAITS`].
     room: Option<u64>,
     /// The ticket, once a quorum has agreed on it.
     number: Option<u64>,
     nodes: Box<[NodeState]>,
     phase: Phase,
-    /// How many waiters are ahead, as last heard.
+    /// The last known number of waiters ahead.
     position: u64,
-    /// Whether somebody wants to hear when that changes.
+    /// Whether a caller is watching `position`.
     followed: bool,
     made_at: Time,
     /// When the request last moved forward.
     progress: Time,
-    /// How many more rounds may follow each other at once, since a vote came without a quorum.
+    /// How many back-to-back rounds remain after a split vote.
     eager: u8,
-    /// The number of the last command when the last vote came.
+    /// The value of `serials` when the last vote arrived.
     vote_serial: u32,
-    /// How many turns in a row ended before they could be taken, and when the request stops resting for that.
+    /// How many turns in a row expired before the caller could take them.
     missed_turns: u8,
     rests_until: Option<Time>,
-    /// Numbers the commands, so that an answer finds its own. Short, as ten thousand requests may wait at once.
+    /// The last command's serial, which matches answers to commands. It is small because thousands may be waiting.
     serials: u32,
-    /// The holder whose lease it takes over.
+    /// The holder whose lease this request takes over.
     before: Option<Arc<str>>,
-    /// When it stands aside, unless its caller has asked again by then; see [`reserve`](Self::reserve).
+    /// When the request stands aside unless its caller is polled again; see [`reserve`](Self::reserve).
     asks_by: Option<Time>,
-    /// Of how many locks its caller wants any one; zero: this lock is wanted for itself.
+    /// The number of alternatives if the caller wants any one of several locks; zero otherwise.
     one_of: u32,
     /// Whether the lock is the gate of a semaphore, whose holder is one more waiter for a permit.
     at_gate: bool,
-    /// When everything that was ever asked for has expired by itself.
+    /// The time by which every vote and place ever requested has expired.
     expires: Time,
-    /// Whether an event has told that nodes are in their grace.
+    /// Whether `InGrace` has been emitted.
     told_of_grace: bool,
     interest: Interest,
     news: News,
 }
 
 impl Request {
-    /// A new request. Nothing is sent before its commands are asked for.
+    /// Creates a request without sending anything.
     pub(crate) fn new(
         config: Arc<Config>,
         quorum: Quorum,
@@ -148,12 +148,12 @@ impl Request {
         }
     }
 
-    /// It takes over the lease of the holder `before`.
+    /// Makes the request take over the lease of the holder `before`.
     pub(crate) fn taking_over(self, before: Arc<str>) -> Self {
         Self { before: Some(before), ..self }
     }
 
-    /// It shares the lock with other readers. Only the nodes treat it differently, and they know it by its id.
+    /// Makes the request a reader. The nodes recognise readers by their ids.
     pub(crate) fn shared(self) -> Self {
         Self { id: self.id.shared(), ..self }
     }
@@ -162,7 +162,7 @@ impl Request {
         is_shared(self.id.text())
     }
 
-    /// It stands at the gate of a semaphore.
+    /// Marks the lock as a semaphore's gate.
     pub(crate) fn at_gate(self) -> Self {
         Self { at_gate: true, ..self }
     }
@@ -183,7 +183,7 @@ impl Request {
         &self.phase
     }
 
-    /// The lease, while a guard is out.
+    /// The lease, whether it has a guard or is only reserved.
     pub(crate) fn lease(&self) -> Option<&Lease> {
         match &self.phase {
             Phase::Held(lease) => Some(lease),
@@ -198,7 +198,6 @@ impl Request {
         }
     }
 
-    /// What an event about this request names.
     fn subject(&self) -> Subject {
         Subject {
             resource: self.resource.clone(),
@@ -218,7 +217,7 @@ impl Request {
         self.emit(EventKind::Step(words));
     }
 
-    /// Returns what is to be told of the last change, and notes which events anybody listens to.
+    /// Takes the pending news, and sets which events to record from now on.
     pub(crate) fn take_news(&mut self, interest: Interest) -> News {
         self.interest = interest;
         std::mem::take(&mut self.news)
@@ -229,7 +228,7 @@ impl Request {
         self.room == NEVER_WAITS
     }
 
-    /// Whether it is in line: anywhere between its first answers and its guard.
+    /// Whether the request counts as a waiter: it had to queue, and has no lease yet.
     pub(crate) fn is_in_line(&self) -> bool {
         match self.phase {
             _ if self.is_attempt() => false,
@@ -239,7 +238,7 @@ impl Request {
         }
     }
 
-    /// Whether its turn may still come.
+    /// Whether the request may still get a guard.
     pub(crate) fn waits(&self) -> bool {
         self.is_reserved() || !matches!(self.phase, Phase::Held(_) | Phase::Ended(_))
     }
@@ -248,13 +247,13 @@ impl Request {
         matches!(self.phase, Phase::Ended(_))
     }
 
-    /// How many waiters are ahead, as last heard.
+    /// The last known number of waiters ahead.
     pub(crate) fn position(&self) -> u64 {
         self.position + u64::from(self.at_gate && matches!(self.phase, Phase::Waiting))
     }
 
-    /// When the request last moved forward. That is the present while it has a quorum. While too many nodes are in
-    /// their restart grace for a quorum to vote, nobody in line can move, so the end of that grace counts as well.
+    /// When the request last moved forward, or now if it has a quorum. No waiter can move while restart graces prevent
+    /// a quorum, so the end of that period also counts as progress.
     pub(crate) fn progress(&self, cx: Cx<'_>) -> Time {
         match self.phase {
             Phase::Granted { .. } | Phase::Fencing { .. } => cx.now,
@@ -263,36 +262,35 @@ impl Request {
         }
     }
 
-    /// What is left of the holder's lease, as last heard.
+    /// The time left on the holder's lease, according to the latest answers.
     pub(crate) fn holder_left(&self, now: Time) -> Option<Duration> {
         let until = |node: &NodeState| node.place()?.holder_until;
         let left = self.nodes.iter().filter_map(until);
         left.map(|until| until.since(now)).max()
     }
 
-    /// How many waiters were in line by the nodes that had no room; `None` if none said so.
+    /// The longest queue length among the nodes that reported a full line, if any did.
     pub(crate) fn full_with(&self) -> Option<u64> {
         let waiting = self.nodes.iter().filter_map(NodeState::no_room).max();
         waiting.map(u64::from)
     }
 
-    /// How many may wait in the line that it is to join; `None`: any number.
+    /// The maximum queue length; `None` for no limit.
     pub(crate) fn room(&self) -> Option<u64> {
         self.room
     }
 
-    /// Whether some node is still to be asked, or to answer.
+    /// Whether any node has a command that is urgent, queued or in flight.
     pub(crate) fn is_asking(&self) -> bool {
         let open = |node: &NodeState| node.is_asked() || node.queued.is_some() || node.urgent;
         self.nodes.iter().any(open)
     }
 
-    /// Whether it asks for room in the line until there is some.
     pub(crate) fn waits_for_room(&self) -> bool {
         matches!(self.phase, Phase::NoRoom) && !self.is_attempt()
     }
 
-    /// Whether the first round has come to nothing, as too few nodes answered to make a quorum.
+    /// Whether the first round has failed because fewer than a quorum answered.
     pub(crate) fn is_hopeless(&self) -> bool {
         match self.phase {
             Phase::Asking => !self.is_asking() || self.is_cut_off(),
@@ -301,8 +299,8 @@ impl Request {
         }
     }
 
-    /// Whether it is known what `enqueue` came to: a quorum has recorded the ticket under its agreed number, so that
-    /// later requests come later (F1); or the request is past that; or too many nodes failed.
+    /// Whether the outcome of `enqueue` is known: a quorum has recorded the agreed ticket (F1), the request is not
+    /// `Waiting`, or too many nodes have failed.
     pub(crate) fn is_enqueue_over(&self) -> bool {
         !matches!(self.phase, Phase::Waiting) || self.is_recorded() || self.is_cut_off()
     }
@@ -312,13 +310,13 @@ impl Request {
         self.nodes.iter().filter(recorded).count() >= self.quorum.size()
     }
 
-    /// What those who await the request look for; a change of it is worth a look.
+    /// The state that waiting callers depend on. They are woken when it changes.
     pub(crate) fn outlook(&self) -> (Discriminant<Phase>, bool, bool) {
         let phase = std::mem::discriminant(&self.phase);
         (phase, self.is_hopeless(), self.is_enqueue_over())
     }
 
-    /// Whether too many nodes failed to answer their last command to make a quorum.
+    /// Whether the nodes whose last command failed rule out a quorum.
     pub(crate) fn is_cut_off(&self) -> bool {
         let failed = self.nodes.iter().filter(|node| node.failure.is_some());
         !self.quorum.possible_without(failed.count())
@@ -338,8 +336,8 @@ impl Request {
         self.majority(cx).is_none() && self.majority_of(cx.now, |_| true).is_some()
     }
 
-    /// For how long a node keeps the place of a waiter, or a vote that the place turns into. It is no longer than the
-    /// ttl, which bounds what a restarted node may have forgotten (S5) and how long a dead waiter's vote lasts (L2).
+    /// How long a node keeps a waiter's place, or a vote granted to that place. It never exceeds the ttl, which bounds
+    /// what a restarted node may have forgotten (S5) and how long a dead waiter's vote lasts (L2).
     pub(crate) fn waiter_ttl(&self) -> Duration {
         self.config.fifo_ephemeral_ttl.min(self.ttl)
     }
@@ -367,7 +365,7 @@ fn may_vote(node: &NodeState, cx: Cx<'_>) -> bool {
     cx.servers.grace_left(node.up_since, cx.now).is_zero()
 }
 
-/// Whether the command `serial` came after `than`. There are fewer than two billion in between.
+/// Whether `serial` comes after `than`, allowing for wraparound. They must be less than 2^31 apart.
 fn is_later(serial: u32, than: u32) -> bool {
     let ahead = serial.wrapping_sub(than);
     ahead != 0 && ahead <= u32::MAX / 2

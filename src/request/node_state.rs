@@ -1,7 +1,7 @@
-//! What one request is believed to have on one node, and which commands to it are under way.
+//! A request's view of one node: its vote or place there, and the commands in flight.
 //!
-//! When the node is to be asked again is not noted here. It follows from what is believed (`request::due`): when
-//! the last command was sent and ended, which send the vote or the place counts from, and what is missing.
+//! The next due time is not stored here. `request::due` derives it from the timing of the last command, the age of the
+//! vote or place, and what is missing.
 
 use std::time::Duration;
 
@@ -25,54 +25,54 @@ use pending::Pending;
 pub(crate) use release::Outcome;
 use release::Releasing;
 
-/// How soon a node may have a request ask it again, and how many times more at once.
+/// The rate limit for polls that a node prompts: the sustained interval and the burst size.
 const ASK_EVERY: Duration = Duration::from_millis(10);
 const ASKS_AT_ONCE: u32 = 3;
 
 /// One request on one node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeState {
-    /// What the request is believed to have there.
+    /// What the request is believed to have on this node.
     pub(crate) has: Belief,
     /// The number that the request has in the node's queue.
     pub(crate) number: Option<u64>,
     /// When the server started.
     pub(crate) up_since: Time,
-    /// Whether the request stands there under the id that names no channel, as the node could not push to the client
-    /// when it was asked first. That stays: the node would not know the request by its other id.
+    /// Whether the request uses its id without a channel, because the node could not push at first contact. The choice
+    /// is permanent, since the node would not recognise the other id.
     polled: Option<bool>,
-    /// Whether it is to be asked as soon as no command is under way.
+    /// Whether to contact the node as soon as no command is in flight.
     pub(crate) urgent: bool,
-    /// Whether the next enqueue gives up what it may have there. That stays until one is answered.
+    /// Whether the next enqueue is a give-back. Stays set until an enqueue is answered.
     pub(crate) gives_back: bool,
-    /// How urgently a command to it waits for its turn, if one does.
+    /// The urgency of the request's entry in this node's send queue, if it has one.
     pub(crate) queued: Option<Urgency>,
-    /// A push that came before the answer it belongs to. Boxed, as the failure is: ten thousand requests may
-    /// wait at once, and hardly any has either.
+    /// A push that arrived before its matching answer. Boxed, like `failure`, because both are rare and ten thousand
+    /// requests may be waiting.
     early: Option<Box<Push>>,
-    /// Why the last command was not answered.
+    /// Why the last command failed.
     pub(crate) failure: Option<Box<NodeError>>,
-    /// When it may next have the request ask at once, if it goes on telling it to.
+    /// The state of the rate limiter in `told_to_ask`.
     next_ask: Time,
     /// How many keep-alives in a row were not answered, and when the first of them was sent.
     pub(crate) misses: u8,
     pub(crate) missed_since: Time,
-    /// When the last command that ended was sent, when it ended, and its number.
+    /// The send time, end time and serial of the last command that ended.
     pub(crate) sent: Time,
     pub(crate) ended: Time,
     pub(crate) ended_serial: u32,
-    /// The number of the last answered command about a lease, and of the last that prolonged it.
+    /// The serials of the last answered command that checked the vote, and of the last that extended it.
     pub(crate) checked_serial: u32,
     pub(crate) extended_serial: u32,
     /// When the last command that prolonged the lease was sent.
     pub(crate) extended_sent: Time,
     pending: Pending,
     give_ups: GiveUps,
-    /// How the release stands once the request has ended or is parked.
+    /// The state of the release, once the request has ended or is parked.
     release: Option<Box<Releasing>>,
 }
 
-/// What a push told of a vote.
+/// A vote announced by a push.
 #[derive(Clone, Copy, Debug)]
 struct Push {
     waiter_end: u64,
@@ -84,8 +84,8 @@ impl NodeState {
         Self { urgent: true, pending: Pending::new(), ..Self::default() }
     }
 
-    /// A command is sent over the connection `over`. `takes_until` is the last moment at which it can still take the
-    /// vote or a place; `None` if it cannot.
+    /// Records a command sent on `connection`. `takes_until` is the last time at which the command can take a vote or a
+    /// place; `None` if it never can.
     pub(crate) fn send(
         &mut self,
         serial: u32,
@@ -97,28 +97,28 @@ impl NodeState {
         self.pending.send(serial, takes_until, connection, now);
     }
 
-    /// The id under which the request stands there, or is to stand if the node `pushes` to the client.
+    /// The request's id on this node. Until the first command is sent, it depends on whether the node `pushes`.
     pub(crate) fn id(&self, id: &HolderId, pushes: bool) -> HolderId {
         if self.polled.unwrap_or(!pushes) { id.without_channel() } else { id.clone() }
     }
 
-    /// Whether the node takes the client for dead at the next handoff, as the id names a channel and the client does
-    /// not listen any more.
+    /// Whether the id names a channel that the client no longer listens on. The node would then presume the client dead
+    /// at the next handoff.
     pub(crate) fn is_deaf(&self, pushes: bool) -> bool {
         self.polled == Some(false) && !pushes
     }
 
-    /// A command goes out under that id.
+    /// Fixes the choice of id when the first command is sent.
     pub(crate) fn keep_id(&mut self, pushes: bool) {
         self.polled.get_or_insert(!pushes);
     }
 
-    /// The answer to the command under way is no longer awaited, as its connection has been replaced.
+    /// Stops awaiting the command in flight, because its connection has been replaced.
     pub(crate) fn abandon(&mut self) {
         self.pending.abandon();
     }
 
-    /// The command `serial` has ended; the caller passes its outcome on next. False if its answer is not awaited.
+    /// Ends command `serial`, before its outcome is applied. Returns false if the command was not awaited.
     pub(crate) fn end(&mut self, serial: u32, now: Time, sent: bool) -> bool {
         let Some(awaited) = self.pending.end(serial, sent) else {
             return false;
@@ -136,33 +136,33 @@ impl NodeState {
         true
     }
 
-    /// The command `serial` takes away what the request has there. It is sent to this `run` of the server, which
-    /// carries it out until `until` at the latest.
+    /// Records that command `serial` removes the request's vote or place, and that this `run` of the server may execute
+    /// it as late as `until`.
     pub(crate) fn give_up(&mut self, serial: u32, until: Time, run: u64, now: Time) {
         self.give_ups.sent(serial, until, run, now);
     }
 
-    /// The command `serial` has ended, with this error if it was not answered.
+    /// Records the end of command `serial`, with its error if it failed.
     pub(crate) fn give_up_ended(&mut self, serial: u32, error: Option<&NodeError>) {
         self.give_ups.ended(serial, error.is_some_and(may_have_run));
     }
 
-    /// From when on this `run` of the server may be asked: what it gives before that might be taken away again.
+    /// The earliest time to contact this `run` of the server. A stray give-back could remove a vote granted sooner.
     pub(crate) fn may_be_asked_from(&self, run: u64) -> Time {
         self.give_ups.until(run)
     }
 
-    /// Whether a command is under way.
+    /// Whether a command is in flight.
     pub(crate) fn is_asked(&self) -> bool {
         self.pending.is_awaited()
     }
 
-    /// When the command was sent that is under way.
+    /// When the command in flight was sent.
     pub(crate) fn asked_since(&self) -> Option<Time> {
         self.pending.awaited_since()
     }
 
-    /// Whether the command or the release `serial` is under way.
+    /// Whether the command or release `serial` is in flight.
     pub(crate) fn awaits(&self, serial: u32) -> bool {
         self.pending.awaits(serial) || self.releases(serial)
     }
@@ -178,7 +178,7 @@ impl NodeState {
         self.up_since = answer.incarnation.up_since;
     }
 
-    /// An enqueue was answered. Tells whether a push came before the answer.
+    /// Applies the answer to an enqueue. Returns whether a matching push arrived before the answer.
     pub(crate) fn on_enqueued(
         &mut self,
         now: Time,
@@ -195,7 +195,7 @@ impl NodeState {
             Enqueued::Voted { seq, left, outranked } => {
                 let until = answer.sent.plus(config.validity(left));
                 self.number = asked.number.or(self.number).or(Some(seq));
-                // To one who takes a lease over, this is also the answer whether it stands.
+                // During a takeover, this answer also serves as a check of the lease.
                 self.checked_serial = self.ended_serial;
                 self.has = Belief::Vote(NodeVote {
                     full_ttl: left >= ttl,
@@ -205,7 +205,7 @@ impl NodeState {
             }
             Enqueued::Waiting { number, ahead, waiter_end, holder_left, seq } => {
                 self.number = Some(number);
-                // The node answered before it gave the vote that a push has told of since.
+                // This answer predates a vote that a push has already announced.
                 if self.vote().is_some_and(|vote| vote.seq > seq) {
                     return false;
                 }
@@ -232,7 +232,7 @@ impl NodeState {
         false
     }
 
-    /// An extend was answered. `silent_until` is when anybody may count a vote of this run of the server.
+    /// Applies the answer to an extend. No client counts this server run's votes before `silent_until`.
     pub(crate) fn on_extended(
         &mut self,
         answer: &Answer<Extended>,
@@ -246,8 +246,8 @@ impl NodeState {
         self.on_answer(answer);
         self.has = match answer.value {
             Extended::Stands { seq } => {
-                // Nobody else can have had a vote that has been ours all the time. Its counter may have moved on: with
-                // every waiter that arrives, and the token need not follow that.
+                // If we held the vote throughout, only arriving waiters can have raised the counter. The token need not
+                // follow those increases.
                 let ours = self.vote().filter(|vote| vote.until > answer.sent);
                 let seq = ours.map_or(seq, |vote| vote.seq.max(asked.token));
                 let until = answer.sent.plus(config.validity(ttl));
@@ -278,8 +278,8 @@ impl NodeState {
         }
     }
 
-    /// Up to which moment a vote still counts that this `run` of the server does not have: an earlier run gave it, and
-    /// nobody counts another vote of the server before `silent_until` (S5).
+    /// When a vote that is missing from this `run` of the server stops counting. A vote from an earlier run may count
+    /// up to `silent_until`, because no client counts the server's new votes before then (S5).
     fn counts_until(&self, run: u64, silent_until: Time) -> Time {
         let until = match &self.has {
             Belief::Vote(vote) if vote.run != run && vote.run != 0 => vote.until,
@@ -289,8 +289,8 @@ impl NodeState {
         until.min(silent_until)
     }
 
-    /// A push told of a vote. False if the vote has not grown from the waiter ttl that we know of: then the answer
-    /// that it belongs to is still under way, or the push is stale, and only the node knows.
+    /// Applies a pushed vote. Returns false if the push does not match the known place: either the matching answer is
+    /// still in flight or the push is stale, and only the node knows which.
     pub(crate) fn on_push(
         &mut self,
         waiter_end: u64,
@@ -311,9 +311,9 @@ impl NodeState {
         }
     }
 
-    /// The node tells the request to ask: that is done at once a few times in a row, and no more often than every
-    /// [`ASK_EVERY`] after that. One that lies would otherwise be asked as fast as it tells. What it told of is
-    /// found by the next poll as well.
+    /// Handles a node's prompt to poll, and returns whether it was accepted. After a short burst, only one prompt per
+    /// [`ASK_EVERY`] is accepted, so that a faulty node cannot cause a busy loop. The next regular poll makes up for an
+    /// ignored prompt.
     pub(crate) fn told_to_ask(&mut self, now: Time) -> bool {
         let next = self.next_ask.max(now).plus(ASK_EVERY);
         let may = next.since(now) <= ASK_EVERY * ASKS_AT_ONCE;
@@ -324,17 +324,17 @@ impl NodeState {
         may
     }
 
-    /// The command that ended last was not answered.
+    /// Records that the command that just ended has failed.
     pub(crate) fn fail(&mut self, error: NodeError) {
         self.pending.unanswered(may_have_run(&error));
         if matches!(error, NodeError::WrongServer(WrongServer::SameServer { .. })) {
-            // From now on another node may lead to the server that gave this vote, and count it, too (S1).
+            // Another node may now point to the server that gave this vote, which would count it twice (S1).
             self.has = Belief::Nothing;
         }
         self.failure = Some(Box::new(error));
     }
 
-    /// Nothing is believed of the node any more, so all has to be asked again.
+    /// Forgets the vote or place on this node, and makes the node due.
     pub(crate) fn forget(&mut self) {
         self.pending.abandon();
         self.has = Belief::Nothing;
@@ -342,16 +342,16 @@ impl NodeState {
         self.urgent = true;
     }
 
-    /// The next command takes back what the request has there.
+    /// Makes the next command a give-back.
     pub(crate) fn give_back(&mut self) {
         self.gives_back = true;
         self.number = None;
         self.forget();
     }
 
-    /// A vote that was counted is to be confirmed before it counts for more. It keeps its validity: the lease was
-    /// promised for that long, and a server that forgot the vote does not vote again before that (S5). A place is to
-    /// be asked for again.
+    /// Marks a vote as needing confirmation, or forgets a place so that it is requested again. The vote keeps its
+    /// validity: the lease was promised for that long, and a restarted server's new votes do not count before then
+    /// (S5).
     pub(crate) fn doubt(&mut self) {
         self.early = None;
         match &mut self.has {
@@ -363,7 +363,7 @@ impl NodeState {
     }
 }
 
-/// Whether a command that ended like this may have been carried out, or may still be.
+/// Whether a command that failed with `error` may have run, or may still run.
 fn may_have_run(error: &NodeError) -> bool {
     use NodeError::{Broken, DamagedKey, Garbled, TimedOut, TooLong};
     matches!(error, TimedOut | Broken | Garbled | TooLong | DamagedKey { .. })

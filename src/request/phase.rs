@@ -1,4 +1,4 @@
-//! Where a request stands, and what its steps take and give.
+//! A request's phases, and the inputs and outputs of its steps.
 
 use std::time::Duration;
 
@@ -7,23 +7,22 @@ use crate::{
     servers::Servers, time::Time,
 };
 
-/// What a step is taken with: the time, and what is known of the servers. No step reads a clock or asks a node.
+/// The context of a step: the time and the known state of the servers. No step reads a clock or contacts a node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cx<'a> {
     pub(crate) now: Time,
     pub(crate) servers: &'a Servers,
 }
 
-/// Where a request stands.
 #[derive(Clone, Debug)]
 pub(crate) enum Phase {
-    /// The first round is under way.
+    /// The first round is in progress.
     Asking,
     /// The line was full. The request asks again until there is room.
     NoRoom,
     /// In line, with an agreed ticket.
     Waiting,
-    /// A quorum has voted for it, and nobody has taken the lease yet.
+    /// A quorum has voted for the request, but the caller has not taken the lease yet.
     Granted { since: Time },
     /// The fencing token and the full ttl are being written to a quorum, before a guard is handed out.
     Fencing {
@@ -32,12 +31,12 @@ pub(crate) enum Phase {
         /// Whether a quorum has them.
         done: bool,
     },
-    /// It has nothing on any node for now: nobody took its grant in time, its first round failed, or it lets others go
-    /// first. If it has a number, it keeps that (C4).
+    /// The request has given up its votes and places for now: its grant went unused, its first round failed, or it is
+    /// letting others go first. It keeps its number, if it has one (C4).
     Parked,
-    /// A guard is out, or the lease is reserved for a caller that waits for other locks as well.
+    /// The caller has a guard, or has reserved the lease while it waits for other locks.
     Held(Box<Lease>),
-    /// Nothing more happens.
+    /// Only cleanup remains.
     Ended(End),
 }
 
@@ -45,26 +44,26 @@ pub(crate) enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     Lost(LeaseLost),
-    /// It was released, left, or dropped.
+    /// The request was released, left the line, or was dropped.
     Done,
-    /// An attempt without waiting found the lock held or waited for.
+    /// An attempt found a holder or waiters.
     NotFree,
-    /// An attempt without waiting was not answered, or not soon enough, by enough nodes that may vote.
+    /// An attempt got too few timely answers from nodes whose votes count.
     Unanswered,
     ShutDown,
 }
 
-/// What became of a request since it was last looked at.
+/// The changes to a request since the last `take_news`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct News {
-    /// Whether those who await it should look, although [`Request::outlook`](super::Request::outlook) is as before.
+    /// Whether to wake waiting callers even if [`Request::outlook`](super::Request::outlook) is unchanged.
     pub(crate) wake: bool,
     /// Whether the number of waiters ahead has changed.
     pub(crate) moved: bool,
     pub(crate) events: Vec<Event>,
 }
 
-/// A command to one node, and how long it may take.
+/// A command to one node, with its timeout.
 #[derive(Clone, Debug)]
 pub(crate) struct Outgoing {
     pub(crate) node: NodeIndex,
@@ -74,19 +73,19 @@ pub(crate) struct Outgoing {
     pub(crate) command: Command,
 }
 
-/// In which order commands are sent that wait for their turn.
+/// A command's priority in the send queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// It keeps something that would run out; sent after `by`, it may be answered too late.
+    /// Refreshes a vote or place. If it is sent after `by`, the answer may come too late.
     Keep { by: Time },
-    /// It asks for something.
+    /// Asks for a new vote or place.
     Ask,
-    /// It gives something up.
+    /// Gives up a vote or place.
     Release,
 }
 
 impl Urgency {
-    /// Whether commands of both wait in the same line.
+    /// Whether both urgencies use the same send queue.
     pub(crate) fn is_like(self, other: Self) -> bool {
         std::mem::discriminant(&self) == std::mem::discriminant(&other)
     }

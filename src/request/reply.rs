@@ -1,4 +1,4 @@
-//! What a request is told: answers, pushes, new connections.
+//! Handles a request's answers, pushes and reconnects.
 
 use crate::{
     error::NodeError,
@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Request {
-    /// A command has ended: it was answered, or it failed.
+    /// Handles a command's answer or failure.
     pub(crate) fn on_reply(
         &mut self,
         outgoing: &Outgoing,
@@ -73,7 +73,7 @@ impl Request {
                 }
             }
             Err(error) => {
-                // One that came too late is sent again.
+                // `Late` is not a miss: the node did answer, and the command will be retried.
                 let missed = error != NodeError::Late;
                 node.fail(error);
                 if missed {
@@ -116,15 +116,15 @@ impl Request {
         outcome: Result<Answer<Extended>, NodeError>,
     ) {
         let now = cx.now;
-        // An answer that comes when the lease has ended does not bring it back.
+        // A late answer must not revive an expired lease.
         self.check(now);
         let Some(node) = await_end(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
         let had_vote = node.vote().is_some();
         match outcome {
-            // A repair is never refused, nor is a counter below what was just written to it. A node that says so would
-            // be asked again as fast as it answers.
+            // A correct node never refuses a repair, or reports a counter below the token just written. Accepting such
+            // an answer would make the client retry in a busy loop.
             Ok(answer)
                 if extend.repair && answer.value == Extended::Gone
                     || !answer.value.is_at_least(extend.token)
@@ -171,8 +171,8 @@ impl Request {
         }
     }
 
-    /// An answer, unless there is a newer connection to its node by now: what an earlier run of the server said of
-    /// itself must not be taken for what the present one is (S5, L5). Releases are told apart by their connection.
+    /// Turns an answer into an error if the node has since reconnected, because the answer may describe an earlier run
+    /// of the server (S5, L5). Releases are exempt, since they track their own connection.
     fn unless_overtaken<T>(
         &self,
         outgoing: &Outgoing,
@@ -188,9 +188,8 @@ impl Request {
         }
     }
 
-    /// Where one vote of a lease is gone, the others may be gone by the same cause. They are confirmed before they
-    /// count as proof that the lease stands. Otherwise the votes would be put back one after the other on the word
-    /// of nodes not asked yet, and a lease come back whose quorum was gone.
+    /// Puts the other votes in doubt when one is gone, since the same fault may have removed them too. Otherwise,
+    /// unconfirmed votes could justify one repair after another, and revive a lease that had lost its quorum.
     fn spread_doubt(&mut self, gone: NodeIndex) {
         let others = self.nodes.iter_mut().enumerate();
         for (_, node) in others.filter(|(index, _)| *index != gone) {
@@ -198,7 +197,7 @@ impl Request {
         }
     }
 
-    /// A node told of a vote, or, with a `waiter_end` of 0, that the request should ask.
+    /// Handles a pushed vote, or a prompt to poll if `waiter_end` is 0.
     pub(crate) fn on_push(
         &mut self,
         node: NodeIndex,
@@ -208,7 +207,7 @@ impl Request {
         cx: Cx<'_>,
     ) {
         let now = cx.now;
-        // `try_lock` stands in no line, so it ignores pushes until it holds the lock.
+        // `try_lock` never queues, so it ignores pushes until it holds the lock.
         let attempts = self.is_attempt() && self.lease().is_none();
         if **self.id.text() != *id || attempts {
             return;
@@ -231,33 +230,33 @@ impl Request {
         }
         self.vote_serial = self.serials;
         if !matches!(self.phase, Phase::Asking | Phase::NoRoom | Phase::Waiting) {
-            // The vote counts from here on; a holder makes it a full ttl at once.
+            // The vote counts from now on, and a holder soon extends it to the full ttl.
             self.trace("a push came after the verdict");
             return;
         }
         self.evaluate(cx);
     }
 
-    /// A new connection to a node: what was believed of it has to be asked again.
+    /// Handles a reconnect, after which the request's state on that node must be confirmed.
     pub(crate) fn on_reconnect(&mut self, node: NodeIndex) {
         let counted =
             matches!(self.phase, Phase::Granted { .. } | Phase::Fencing { .. } | Phase::Held(_));
         let (asking, ended) = (matches!(self.phase, Phase::Asking), self.has_ended());
         let no_room = self.waits_for_room();
-        // It may be that a quorum answers again.
+        // End any rest, since a quorum may be reachable again.
         self.rests_until = self.rests_until.map(|_| Time::ORIGIN);
         let Some(node) = self.nodes.get_mut(node) else {
             return;
         };
         if asking {
-            // The first round hears of a broken connection by itself, unless the node has answered before (L5).
+            // A first-round command in flight fails by itself, but an answer already received needs confirming (L5).
             if node.ahead().is_some() {
                 node.doubt();
             }
             return;
         }
         if ended {
-            // What was believed of the node tells what the release may find there.
+            // Keep the belief, which is needed to interpret the answer to the release.
             node.abandon();
             return;
         }
@@ -266,26 +265,26 @@ impl Request {
             node.abandon();
             node.doubt();
             if matches!(self.phase, Phase::Held(_)) {
-                // That it failed over the last connection is no reason to wait.
+                // A failure on the old connection must not delay the next command.
                 node.failure = None;
             }
         } else {
             node.forget();
         }
-        // Without a vote there it only wants room, and the first of its client asks for that.
+        // Without a vote there, the request only needs room, which the first request in the overflow asks for.
         node.urgent &= had_vote || !no_room;
         if counted {
             self.trace("a new connection puts a counted vote in doubt");
         }
     }
 
-    /// A release may be waiting for just this answer.
+    /// A caller awaiting the release may have been waiting only for this answer.
     fn wake_if_ended(&mut self) {
         self.news.wake |= self.has_ended();
     }
 }
 
-/// The node that a command was sent to, if the request awaits the end of that command.
+/// Marks a command as ended and returns its node's state, or `None` if the command was not awaited.
 fn await_end<'a, T>(
     nodes: &'a mut [NodeState],
     outgoing: &Outgoing,

@@ -1,8 +1,8 @@
-//! Leases without a guard, for callers that want several locks: they have some while they wait for the others.
+//! Leases without a guard, which let a caller keep some locks while it waits for others.
 //!
-//! A reserved lease is renewed and repaired like any other. The request gives it up, and keeps its number, when a lock
-//! that sorts before this one is missing (L7), when the lease is lost, and when the caller does not ask for it again
-//! within a waiter ttl (C4). It is first in line again once it is asked for.
+//! A reserved lease is renewed and repaired like any other. The request stands aside if a lock that sorts earlier is
+//! missing (L7), if the lease is lost, or if the caller is not polled for a waiter ttl (C4). It keeps its number, so it
+//! is first in line when the caller asks again.
 
 use crate::{
     event::EventKind,
@@ -12,8 +12,8 @@ use crate::{
 };
 
 impl Request {
-    /// Has the lease without a guard; false if its turn has not come. A parked request is in line again. The lease goes
-    /// back if the caller is not polled for a waiter ttl.
+    /// Takes the lease without a guard, or returns false if it is not ready. A parked request rejoins the line. The
+    /// lease is given back if the caller is not polled for a waiter ttl.
     pub(crate) fn reserve(&mut self, cx: Cx<'_>) -> Result<bool, End> {
         let now = cx.now;
         self.check_lease(now);
@@ -30,35 +30,35 @@ impl Request {
         Ok(self.is_reserved())
     }
 
-    /// Whether it has a lease and no guard.
+    /// Whether the request has a lease but no guard.
     pub(crate) fn is_reserved(&self) -> bool {
         self.lease().is_some_and(|lease| lease.reserved)
     }
 
-    /// Its caller is there.
+    /// Records that the caller is still being polled.
     pub(crate) fn attend(&mut self, now: Time) {
         self.asks_by = Some(now.plus(self.waiter_ttl()));
     }
 
-    /// Whether it has something on the nodes that only its caller keeps: a lease without a guard, or a place in one of
-    /// many lines, where it would be in the way at each.
+    /// Whether the request must stand aside if its caller goes unpolled. This applies to a reserved lease, and to a
+    /// caller that waits in several lines and would block them all.
     pub(super) fn is_asked_for(&self) -> bool {
         match self.phase {
             Phase::Held(_) => self.is_reserved(),
             Phase::Asking | Phase::Parked | Phase::Ended(_) => false,
-            // What an attempt gets is passed on by itself.
+            // An attempt's unused votes are passed on anyway.
             _ => self.one_of > 0 && !self.is_attempt(),
         }
     }
 
-    /// Its caller wants any one of so many locks.
+    /// Marks the request as one of `locks` alternatives, of which the caller needs only one.
     pub(crate) fn one_of(self, locks: u32, now: Time) -> Self {
         let mut request = Self { one_of: locks, ..self };
         request.attend(now);
         request
     }
 
-    /// Whether others come first, by what the nodes have answered since it was last asked for.
+    /// Whether the request is known to be behind others, or is standing aside.
     pub(crate) fn is_behind(&self) -> bool {
         match self.phase {
             Phase::Waiting => self.is_enqueue_over(),
@@ -67,7 +67,7 @@ impl Request {
         }
     }
 
-    /// Lets others go first until it is asked for again. By its number it comes before whoever asks meanwhile.
+    /// Lets others go first until the caller asks again. The request's number keeps it ahead of later arrivals.
     pub(crate) fn stand_aside(&mut self) {
         match self.phase {
             Phase::Ended(_) | Phase::Parked => return,
@@ -78,7 +78,7 @@ impl Request {
         self.park();
     }
 
-    /// What it was for is had without it: nobody has given up.
+    /// Ends a request that the caller no longer needs, without reporting that a waiter gave up.
     pub(crate) fn withdraw(&mut self) {
         if !self.has_ended() {
             self.phase = Phase::Ended(End::Done);
@@ -90,13 +90,13 @@ impl Request {
         self.made_at
     }
 
-    /// The caller has waited since then, for something else before this.
+    /// Backdates the start of the wait, to include time that the caller spent waiting for another lock.
     pub(crate) fn count_from(&mut self, asked: Time) {
         self.made_at = asked;
     }
 
-    /// Has a reserved lease prolonged to `ttl`. True once it lasts that long, less the time of one answer, or once a
-    /// quorum has prolonged it: a caller that is polled seldom would find it too short every time (C4).
+    /// Extends a reserved lease to `ttl`. Returns true once it lasts that long, less one timeout, or a quorum has
+    /// extended it. Without the second condition, a rarely polled caller would always find it too short (C4).
     pub(crate) fn make_whole(&mut self, ttl: Ttl, now: Time) -> bool {
         let full = self.config.validity(ttl.get());
         if self.time_left(now) + self.config.timeout(ttl.get()) >= full || self.is_extended(now) {
@@ -107,14 +107,14 @@ impl Request {
             let mut nodes = self.nodes.iter();
             nodes.any(|node| node.failure.is_none() && lease.is_extension_open(node))
         };
-        // Without a quorum the next renewals carry the extension that was asked for.
+        // Without a quorum, the next renewals retry the pending extension.
         if !self.lease().is_some_and(asked) && !self.is_cut_off() {
             self.ask_to_extend(ttl, now);
         }
         false
     }
 
-    /// Has it stand aside if its caller does not ask any more.
+    /// Stands aside if the caller has not been polled in time.
     pub(super) fn check_caller(&mut self, now: Time) {
         if self.asks_by.is_none_or(|by| by > now) || !self.is_asked_for() {
             return;

@@ -1,4 +1,4 @@
-//! The core, step by step: what it asks when answers, connections and time come in a certain order.
+//! Step-by-step tests of the commands that the core sends for a given sequence of answers, reconnects and times.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ fn request(nodes: usize) -> Request {
     )
 }
 
-/// Servers that started long ago, with this connection to each.
+/// Servers that started long ago, each connected with the given `epoch`.
 fn servers(nodes: usize, epoch: u64) -> Servers {
     let mut servers = Servers::new(Quorum::of(nodes), Duration::ZERO, false);
     let incarnation = Some(Incarnation::test(1, epoch));
@@ -36,14 +36,14 @@ fn at(millis: u64) -> Time {
     Time::ORIGIN.plus(Duration::from_millis(millis))
 }
 
-/// The nodes that are due, which the request has queued.
+/// Queues and returns the nodes that are due.
 fn queued(request: &mut Request, cx: Cx<'_>) -> Vec<(NodeIndex, Urgency)> {
     let mut queued = Vec::new();
     request.take_due(cx, |node, urgency| queued.push((node, urgency)));
     queued
 }
 
-/// What is asked at `now`, each answered with the standing that `answer` names; left open without one.
+/// Sends and returns the due commands. Each gets the reply from `answer`, or stays in flight on `None`.
 fn round(
     request: &mut Request,
     cx: Cx<'_>,
@@ -76,8 +76,7 @@ fn granted(outranked: bool) -> Enqueued {
     Enqueued::Voted { seq: 7, left: Duration::from_secs(5), outranked }
 }
 
-/// Node 0 votes for it, and says in the next round that another waiter comes first. Returns the give-back, which is
-/// not answered.
+/// Node 0 votes for the request, then reports it as outranked. Returns the unanswered give-back.
 fn gives_back(request: &mut Request, servers: &Servers) -> Outgoing {
     let cx = |millis| Cx { now: at(millis), servers };
     for (now, outranked) in [(1000, false), (1010, true)] {
@@ -92,7 +91,7 @@ fn gives_back(request: &mut Request, servers: &Servers) -> Outgoing {
     asked.into_iter().find(is_it).expect("given back")
 }
 
-/// A thousand grants are confirmed at about the same time. If each had to be at once, a slow node would answer none.
+/// A thousand grants may need confirming together. If all were sent at once, a slow node would answer none in time.
 #[test]
 fn l1_what_confirms_a_grant_is_as_urgent_as_its_votes_are_short() {
     let (mut request, servers) = (request(3), servers(3, 1));
@@ -113,8 +112,8 @@ fn l1_what_confirms_a_grant_is_as_urgent_as_its_votes_are_short() {
     }
 }
 
-/// The server may carry a give-back out that came over a connection which has broken since. Whatever it gave us by
-/// then would be gone, and we would count it.
+/// The server may still run a give-back from a broken connection. That would remove a newer vote while the request
+/// still counts it.
 #[test]
 fn s1_a_node_is_not_asked_while_an_earlier_give_back_may_take_away_what_it_gives() {
     let mut request = request(3);
@@ -133,11 +132,11 @@ fn s1_a_node_is_not_asked_while_an_earlier_give_back_may_take_away_what_it_gives
     };
     assert!(!asked_again(&mut request, 1030));
     assert!(!asked_again(&mut request, 1900));
-    // Its deadline and a `node_timeout`, for what is not known of the node's clock.
+    // The wait is the give-back's deadline, plus a `node_timeout` for clock uncertainty.
     assert!(asked_again(&mut request, 2100));
 }
 
-/// A batch was not understood, so its commands may still be under way on the connection that ends by that.
+/// A garbled answer closes the connection, but the batch's commands may still be in flight on it.
 #[test]
 fn c3_a_command_that_is_not_sent_again_may_still_be_carried_out() {
     let (mut request, mut servers) = (request(1), servers(1, 1));
@@ -147,7 +146,7 @@ fn c3_a_command_that_is_not_sent_again_may_still_be_carried_out() {
     let enqueue = request.next_command(0, cx).expect("the first round");
     request.end(End::Done, now);
     assert!(!request.resend(&enqueue, &NodeError::Garbled, cx), "it has ended");
-    // The release is confirmed over a new connection, while the first is still to run out.
+    // The release is confirmed on a new connection, before the enqueue's deadline has passed.
     servers.see(0, Some(Incarnation::test(1, 2)));
     let mut release = |now| {
         let cx = Cx { now, servers: &servers };
@@ -163,8 +162,8 @@ fn c3_a_command_that_is_not_sent_again_may_still_be_carried_out() {
     assert_eq!(release(at(3000)), Some(true));
 }
 
-/// Granted on three nodes, and polled by nobody until it is parked. Returns the release of node 0, and the command that
-/// kept the grant `fresh` there before that.
+/// Grants the request on three nodes, and leaves it unpolled until it parks. Returns node 0's last keep-alive (if
+/// `fresh` is set) and its release.
 fn parked(request: &mut Request, before: &Servers, fresh: bool) -> (Option<Outgoing>, Outgoing) {
     let cx = |now| Cx { now, servers: before };
     round(request, cx(at(1000)), |_| Some(granted(false)));
@@ -188,7 +187,7 @@ fn comes_back(request: &mut Request, servers: &Servers, millis: u64) -> bool {
     due.iter().any(|(node, _)| *node == 0) && request.next_command(0, cx).is_some()
 }
 
-/// The first release went over a connection that broke, the second is answered over the next.
+/// The first release is sent on a connection that breaks. The second is answered on the new connection.
 #[test]
 fn s1_a_second_release_does_not_hide_the_first() {
     let mut request = request(3);
@@ -205,7 +204,7 @@ fn s1_a_second_release_does_not_hide_the_first() {
     assert!(comes_back(&mut request, &after, 7100));
 }
 
-/// The connection is the user's: its own timeout ends the release, and it connects anew without a word.
+/// A user-supplied connection times out the release on its own, and reconnects silently.
 #[test]
 fn s1_a_connection_that_is_replaced_without_a_word_does_not_hide_a_release() {
     let mut request = request(3);
@@ -221,7 +220,7 @@ fn s1_a_connection_that_is_replaced_without_a_word_does_not_hide_a_release() {
     assert!(!comes_back(&mut request, &servers, 6113), "the first has until 6501");
 }
 
-/// A command that was sent before the release is answered after that.
+/// A command sent before the release is answered while the release is in flight.
 #[test]
 fn s1_the_answer_to_an_earlier_command_does_not_hide_a_release() {
     let mut request = request(3);
@@ -238,7 +237,7 @@ fn s1_the_answer_to_an_earlier_command_does_not_hide_a_release() {
     assert!(!comes_back(&mut request, &after, 6022), "it has until 6501");
 }
 
-/// What never left the client, and what was answered, holds nobody up.
+/// A release that was answered, or never left the client, does not delay the next command.
 #[test]
 fn l6_a_release_that_is_over_does_not_keep_a_node_from_being_asked() {
     let down = NodeError::Down("away".to_owned());
@@ -248,14 +247,14 @@ fn l6_a_release_that_is_over_does_not_keep_a_node_from_being_asked() {
         let servers = servers(3, 1);
         let (_, release) = parked(&mut request, &servers, false);
         let cx = Cx { now: at(6010), servers: &servers };
-        // Polled while the release is under way.
+        // The request is polled while the release is in flight.
         assert!(!comes_back(&mut request, &servers, 6005));
         request.on_reply(&release, cx, outcome);
         assert!(comes_back(&mut request, &servers, 6011));
     }
 }
 
-/// Whether a vote counts although an earlier give-back may take it away, which was not understood and sent `again`.
+/// Resends a garbled give-back with the outcome `again`. Returns whether a vote counts while the first may still run.
 fn resent(again: Result<(), NodeError>) -> bool {
     let mut request = request(3);
     let before = servers(3, 1);
@@ -283,7 +282,7 @@ fn resent(again: Result<(), NodeError>) -> bool {
     let asked =
         due.iter().any(|(node, _)| *node == 0).then(|| request.next_command(0, now)).flatten();
     let Some(asked) = asked else { return false };
-    // It comes first now, gets the vote of node 0, and with node 1 a majority.
+    // The request is now first and gets node 0's vote, which would make a majority with node 1.
     let vote = |sent| Answer {
         sent,
         incarnation: Incarnation::test(1, 2),
@@ -334,7 +333,7 @@ fn graced(cold: bool) -> Servers {
     servers
 }
 
-/// All three restart together, empty; ours has reached two of them so far. Another client has reached all three.
+/// All three nodes restart together without data. This client has reached two of them, and another client all three.
 #[test]
 fn s3_a_holder_is_told_at_its_next_renewal_that_all_nodes_have_started_anew() {
     let mut servers = graced(false);
@@ -382,7 +381,7 @@ fn s3_a_holder_is_told_at_its_next_renewal_that_all_nodes_have_started_anew() {
     );
 }
 
-/// `extend` by hand while a node that restarted is still to be repaired, and another is away.
+/// The user calls `extend` while a restarted node awaits repair and another node is down.
 #[test]
 fn l5_extend_does_not_say_lost_of_a_lease_that_is_being_repaired() {
     let mut servers = graced(false);
@@ -424,7 +423,7 @@ fn l5_extend_does_not_say_lost_of_a_lease_that_is_being_repaired() {
     );
 }
 
-/// The connection hangs with a renewal under way, and another takes its place.
+/// The connection hangs with a renewal in flight, and is replaced.
 #[test]
 fn l6_a_new_connection_is_asked_at_once_for_what_the_old_one_left_open() {
     let mut servers = servers(3, 1);
@@ -437,7 +436,7 @@ fn l6_a_new_connection_is_asked_at_once_for_what_the_old_one_left_open() {
     assert_eq!(due.into_iter().map(|(node, _)| node).collect::<Vec<_>>(), [0]);
 }
 
-/// A give-back to all nodes goes astray with the connections, which stand again at once.
+/// All connections break during a give-back round, and reconnect immediately.
 #[test]
 fn f2_a_waiter_asks_again_before_its_places_run_out() {
     let mut told = Vec::new();
@@ -480,7 +479,7 @@ fn f2_a_waiter_asks_again_before_its_places_run_out() {
     );
 }
 
-/// Its client is shut down after the caller has seen that the first round has failed.
+/// The client shuts down after the caller has seen the first round fail.
 #[test]
 fn c3_the_end_of_a_round_does_not_bring_back_what_has_ended() {
     let mut request = request(3);
@@ -489,7 +488,7 @@ fn c3_the_end_of_a_round_does_not_bring_back_what_has_ended() {
     assert!(matches!(request.phase(), Phase::Ended(End::ShutDown)));
 }
 
-/// Each node votes again and again, and each vote has ended by the time the next node's is heard of.
+/// Each node keeps voting, but each vote expires before the next node's vote arrives.
 #[test]
 fn l1_votes_that_never_stand_together_are_left_to_others() {
     let (mut request, servers) = (request(3), servers(3, 1));
@@ -516,7 +515,7 @@ fn l1_votes_that_never_stand_together_are_left_to_others() {
     panic!("it still has them after a second: {:?}", request.phase());
 }
 
-/// Such a request rests longer and longer, and `enqueue` would wait through all of that.
+/// Such a request rests for longer and longer, and `enqueue` must not wait for it.
 #[test]
 fn l1_enqueue_has_a_verdict_where_votes_always_end_before_they_are_heard_of() {
     let (mut request, servers) = (request(3), servers(3, 1));

@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::time::Time;
 
-/// How often a sleeping task looks at the clock, as the machine may have slept meanwhile.
+/// How often a sleeping task checks the clock, in case the machine was suspended.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Where a client's time comes from.
@@ -33,18 +33,17 @@ pub(crate) enum Clock {
     Boot,
     /// For memory nodes: tokio's clock, which tests can pause.
     Tokio {
-        /// The origin of this clock.
         origin: Instant,
     },
 }
 
 impl Clock {
-    /// A clock that follows tokio's, with its origin here and now.
+    /// A clock that follows tokio's and starts now.
     pub(crate) fn tokio() -> Self {
         Self::Tokio { origin: instant_now() }
     }
 
-    /// The clock with the earlier origin, of two that follow tokio's.
+    /// Returns whichever of two tokio clocks has the earlier origin.
     pub(crate) fn earlier(self, other: Self) -> Self {
         match (self, other) {
             (Self::Tokio { origin: one }, Self::Tokio { origin: two }) if two < one => other,
@@ -52,7 +51,6 @@ impl Clock {
         }
     }
 
-    /// The present moment.
     pub(crate) fn now(&self) -> Time {
         match self {
             Self::Boot => Time::ORIGIN.plus(boot_time()),
@@ -62,10 +60,10 @@ impl Clock {
         }
     }
 
-    /// Sleeps until `deadline`; at once if it has passed. The timer is that of the runtime that polls this.
+    /// Sleeps until `deadline`, using the timer of the runtime that polls this future.
     ///
-    /// Timers stand still while the machine sleeps, and the clock of real nodes does not. So this looks at the clock
-    /// again and again; otherwise the end of a lease would be reported late by as much as the machine slept (S3).
+    /// Timers stop while the machine is suspended, but the clock for real nodes does not. This method therefore
+    /// rechecks the clock regularly; otherwise a suspend would delay the report of a lost lease (S3).
     pub(crate) async fn sleep_until(&self, deadline: Time) {
         let mut timer = pin!(None::<Sleep>);
         let mut timer_of = None;
@@ -108,7 +106,7 @@ impl Clock {
         .await;
     }
 
-    /// Milliseconds since 1970, for people to read; no decision is made on it.
+    /// Milliseconds since 1970. No decision depends on this value.
     pub(crate) fn unix_millis(&self) -> u64 {
         match self {
             Self::Boot => unix_millis(),
@@ -121,8 +119,8 @@ impl Clock {
     }
 }
 
-/// A future that is polled outside of any runtime has no timer: a thread sleeps instead, until the time is over or
-/// nobody waits for it. If no thread can be started, the waiting task looks at the clock again and again.
+/// Sleeps on a thread, for futures polled without a runtime timer. The thread exits after `span`, or when this future
+/// is dropped. If no thread can be started, this only yields, and the caller polls the clock.
 async fn sleep_in_thread(clock: Clock, span: Duration) {
     let (over, slept) = oneshot::channel();
     let (_waiting, wanted) = mpsc::channel::<()>();
@@ -142,8 +140,7 @@ async fn sleep_in_thread(clock: Clock, span: Duration) {
     }
 }
 
-/// When the wall clock of memory nodes starts (a round moment in 2023): a run under a paused clock is
-/// the same on every day.
+/// The start of the memory nodes' wall clock, in 2023. It is fixed so that runs under a paused clock are reproducible.
 pub(crate) const MEMORY_EPOCH_MILLIS: u64 = 1_700_000_000_000;
 
 #[allow(clippy::disallowed_methods)]
@@ -158,8 +155,8 @@ fn unix_millis() -> u64 {
         .map_or(0, |span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// How far before the boot of this machine the origin of its clock lies: a server elsewhere may be up for
-/// longer, and must not seem to have started at the boot.
+/// How long before this machine's boot the clock's origin lies. A server may have been up for longer than this machine,
+/// and its start time must not be clamped to the boot.
 const BEFORE_BOOT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -172,8 +169,7 @@ fn boot_time() -> Duration {
     BEFORE_BOOT + since_boot
 }
 
-/// Elsewhere std's monotonic clock has to do; on macOS and Windows it may stand still while the machine
-/// sleeps, which the docs say.
+/// Other platforms use std's monotonic clock. As documented, it may stop during a suspend on macOS and Windows.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 #[allow(clippy::disallowed_methods)]
 fn boot_time() -> Duration {

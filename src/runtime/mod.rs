@@ -1,4 +1,4 @@
-//! Where time, chance and tasks come from. The simulation puts its own in their place.
+//! The sources of time, randomness and tasks. The simulation replaces them with its own.
 
 pub(crate) mod clock;
 pub(crate) mod rng;

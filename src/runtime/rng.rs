@@ -1,8 +1,8 @@
 //! The only source of randomness.
 //!
-//! Drawn from the operating system at every call, so processes forked from one another never share an id. The
-//! uuid crate's own way there does not promise that: any crate of a build can turn a generator of its own on.
-//! Only the simulation has a source of its own, so that a run replays.
+//! Every call draws from the operating system, so forked processes never share an id. The uuid crate does not guarantee
+//! that, because any crate in the build can switch it to a userspace generator. The simulation substitutes a seeded
+//! source, so that runs can be replayed.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Rng {
         let mut bytes = [0; 16];
         match getrandom::fill(&mut bytes) {
             Ok(()) => uuid::Builder::from_random_bytes(bytes).into_uuid(),
-            // There is no other source to turn to but the one that the uuid crate knows.
+            // The uuid crate's generator is the only fallback.
             Err(_) => Uuid::new_v4(),
         }
     }
@@ -42,7 +42,7 @@ impl Rng {
 
 #[cfg(test)]
 thread_local! {
-    /// Where this thread draws from instead, if anything is set.
+    /// Overrides the source of randomness on this thread.
     pub(crate) static SOURCE: std::cell::Cell<Option<fn() -> Uuid>> = const { std::cell::Cell::new(None) };
 }
 

@@ -1,4 +1,4 @@
-//! The only ways to a background task.
+//! The only place that spawns background tasks.
 //!
 //! The simulation wraps what the core spawns, so that the tasks of a client stop with it when it is paused or
 //! crashes.
@@ -7,8 +7,8 @@ use std::{future::Future, panic, time::Duration};
 
 use tokio::{runtime::Handle, task::AbortHandle};
 
-/// Whether connections can be made here: there is a runtime, and it has timers and I/O. Tokio tells of these only by a
-/// panic, which would otherwise end a background task.
+/// Whether the current runtime, if any, has timers and I/O. Tokio reveals that they are missing only by panicking,
+/// which would otherwise kill a background task.
 pub(crate) fn can_connect() -> bool {
     let use_both = || {
         drop(tokio::time::sleep(Duration::ZERO));
@@ -53,6 +53,6 @@ type Wrap = fn(Task) -> Task;
 
 #[cfg(test)]
 thread_local! {
-    /// What each task of this thread is wrapped in, if anything is set.
+    /// If set, wraps each task that `spawn` starts on this thread.
     pub(crate) static WRAP: std::cell::Cell<Option<Wrap>> = const { std::cell::Cell::new(None) };
 }

@@ -1,7 +1,7 @@
 -- Finds the key that made another script fail. Changes nothing. It is loaded only when it is needed.
 --
 -- KEYS:   those of one resource
--- answer: the place in KEYS of the first key, other than the lock, that holds what no script writes; 0 if none does
+-- answer: the index in KEYS of the first key, other than the lock, with a value that no script writes; 0 if none
 
 local function is_wrong_type(answer)
   return type(answer) == 'table' and string.find(answer.err or '', 'WRONGTYPE', 1, true)

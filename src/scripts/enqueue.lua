@@ -1,19 +1,19 @@
--- Records or refreshes a ticket: the first request, the agreed number, a keep-alive, a vote given back.
+-- Records or refreshes a ticket. Used for first rounds, writing the agreed number, keep-alives and give-backs.
 --
--- With the number of its ticket a request keeps its place (F1, C2); without one it is new, gets the vote if nobody is
--- in the way (F4), or the next number if there is room. One that gives back what it has without a number takes nothing.
+-- A request with a ticket number keeps its place (F1, C2). A new request gets the vote if no holder or waiter blocks it
+-- (F4), or else the next number if there is room. A give-back without a number acquires nothing.
 --
 -- ARGV[6] waiter_ttl  ms                                                   (F2, F3)
 -- group:  id, number ('' if new), ttl ms, room (most waiters; '' unlimited), 1 to give back first
--- answer: {1, seq, ms left of the vote, 1 if a waiter here comes before}     granted
+-- answer: {1, seq, ms left of the vote, 1 if an earlier waiter is here}      granted
 --         {2, number, waiters ahead, ms clock when the waiter ttl ends, ms left of the holder, seq}  waiting
 --         {waiters, ms left of the holder}                                   full
--- The forms differ by more than one value, so that no answer without a vote is one fault away from a vote.
+-- The forms differ in more than one value, so that a single corrupt value cannot turn another answer into a vote.
 -- Upholds F1, F2, F3, F4, F5, S4, S7.
 
 local waiter_ttl = tonumber(ARGV[6])
 
--- Whether the head of the queue comes before a request. Equal numbers are in the order of the ids, by bytes.
+-- Whether the head of the queue comes before a request. Ties are broken by comparing the ids bytewise.
 local function is_outranked(queue, id, number)
   local head, first = unpack(redis.call('ZRANGE', queue, 0, 0, 'WITHSCORES'))
   if not head or tonumber(first) ~= number then return head and tonumber(first) < number end
@@ -24,8 +24,8 @@ local function is_outranked(queue, id, number)
   return #head < #id
 end
 
--- In how many ms the request that is in the way of `id` ends, unless it is renewed. A reader that could join others is
--- kept out by the head of the queue, which may be dead (F3).
+-- The ms until the request blocking `id` expires, unless renewed. A reader that could join the current readers is
+-- blocked by the head of the queue, which may be dead (F3).
 local function blocked_for(lock, queue, waiters, holder, id)
   local left = redis.call('PTTL', lock)
   if holder ~= SHARED or not is_shared(id) then return left end
@@ -53,29 +53,29 @@ local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_b
     waiting = waiting - 1
   end
   if waiting > 0 then waiting = waiting - drop_dead(queue, waiters) end
-  -- A first request that is asked once more has its number.
+  -- A retried first round keeps the number it already has.
   if not number and is_open(holder) and waiting > 0 then number = tonumber(redis.call('ZSCORE', queue, id)) end
   if not number then
     if is_open(holder) and waiting > 0 then
       holder = settle(lock, queue, waiters, seq, holder)
       waiting = redis.call('ZCARD', queue)
     end
-    -- Behind more dead than this call may drop there may be somebody alive (F4).
+    -- The queue must be empty: a live waiter may be behind more dead ones than this call can drop (F4).
     if is_open(holder, id) and waiting == 0 and not gives_back then
-      -- A full server refuses this write, as it refuses writers. They would starve if readers could still join.
+      -- This write fails when memory is full. Writers fail then too, and would starve if readers could still join.
       if holder then redis.call('SET', lock, SHARED, 'XX', 'KEEPTTL') end
       -- A reader that joins others leaves the counter alone, so that all nodes agree in whatever order readers arrive.
       local counter = count(seq, holder and 0)
       give(lock, waiters, holder, id, ttl)
       return { 1, counter, ttl, 0 }
     end
-    -- Who outside of the line gives something back leaves the place that gets free to whoever asks next (L1).
+    -- A give-back from outside the line leaves the freed place to the next request (L1).
     if gives_back or room and waiting >= room and not redis.call('ZSCORE', queue, id) then
       return { waiting, redis.call('PTTL', lock) }
     end
   end
-  -- Redis looks at its memory limit before the first write that may need memory, and not after another write. A place
-  -- in line must be kept when memory is full (F2).
+  -- Redis skips its memory check once a script has written. This no-op write lets a waiter keep its place when memory
+  -- is full (F2).
   if number then redis.call('ZREM', waiters, '') end
   local counter, ahead = count(seq, number), waiting
   if number then

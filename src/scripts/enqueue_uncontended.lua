@@ -1,5 +1,5 @@
--- The first request for a lock that nobody has or waits for: by far the most frequent call, so it comes before
--- anything else is defined. Everything that it does not answer goes on to `enqueue`, whose KEYS and ARGV it has.
+-- The fast path for a lock with no holder or waiters. This is by far the most frequent call, so it runs before anything
+-- else is defined. All other cases fall through to `enqueue`, which has the same KEYS and ARGV.
 --
 -- answer: the counter; the vote is granted for the full ttl
 -- Upholds F4, S2, S4.
@@ -7,7 +7,7 @@
 if #KEYS == 4 and ARGV[8] == '' and ARGV[11] == '0' and ARGV[2] ~= '0' and string.sub(ARGV[7], -7) ~= ':shared'
   and redis.call('ZCARD', KEYS[2]) == 0 then
   local clock = redis.call('TIME')
-  -- Out of memory is no answer to a request that has the vote already.
+  -- Use pcall, because running out of memory must not fail a request that already has the vote.
   local set = clock[1] * 1000 + clock[2] / 1000 < ARGV[1] + 1
     and redis.pcall('SET', KEYS[1], ARGV[7], 'NX', 'PX', ARGV[9])
   if set and set.ok then

@@ -1,9 +1,9 @@
 -- Prolongs a lease and raises the counter to its fencing token.
 --
--- Nothing shortens a lease, and nothing but a repair creates one. A repair takes the vote again on a node that forgot it
--- or gave it to a waiter. Where another has it, the holder stands in line with number 0, so that a vote given back comes
--- to it first (L5), and the other is told to look, so that it gives back at once. A ttl of 0 prolongs nothing and asks
--- whether the vote stands. The repair of a shared lease joins other readers, even past a waiting writer.
+-- A lease is never shortened, and only a repair creates a vote. A repair restores the vote on a node that forgot it or
+-- gave it to a waiter. If another request has the vote, the holder queues with number 0 to get it next (L5). That
+-- request is prompted to poll, so that it gives the vote back at once. A ttl of 0 only checks the vote. The repair of a
+-- shared lease joins the other readers, even if a writer is waiting.
 --
 -- group:  id, ttl ms, fencing token, 1 for a repair
 -- answer: the counter if the lease stands; {ms left of the lock key} in line for a repair; 0 the vote is not here
@@ -32,7 +32,7 @@ local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
     return { redis.call('PTTL', lock) }
   end
   redis.call('ZREM', queue, id)
-  -- Readers that join this one take the counter as their token. It may be a later writer's if this repair is late (S7).
+  -- Joining readers use the counter as their token. Raise it, since a late repair may find a writer's token (S7).
   if is_shared(id) and not holder then count(seq) end
   give(lock, waiters, holder, id, ttl)
   return count(seq, token)

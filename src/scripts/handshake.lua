@@ -1,10 +1,10 @@
--- Tries each command that the other scripts use, on keys that cannot exist, so that a missing right is
--- found when a node is connected and not when a lock is half taken. Leaves nothing behind.
+-- Tries each command that the other scripts use, so that a missing permission shows up on connect and not halfway
+-- through taking a lock. Uses keys that cannot exist, and leaves nothing behind.
 --
 -- KEYS:    two probe keys of one slot
 -- ARGV[1]: the client's channel
--- ARGV[2]: a greeting for it; whoever hears one that it did not send is a copy of the client
--- answer:  '', or the first command that the user may not run, with ' unknown' after it if there is none
+-- ARGV[2]: a greeting to publish there; a client that receives one it did not send has been copied
+-- answer:  '', or the first command that the user may not run, followed by ' unknown' if the server lacks it
 
 local calls = {
   { 'GET', KEYS[1] }, { 'SET', KEYS[1], '', 'XX', 'PX', 1 }, { 'PTTL', KEYS[1] }, { 'PEXPIRE', KEYS[1], 1 },
@@ -16,7 +16,7 @@ local calls = {
 for _, call in ipairs(calls) do
   local answer = redis.pcall(unpack(call))
   local refusal = type(answer) == 'table' and answer.err
-  -- A key or channel out of reach is no proof: the user's names may lie within. A command may be renamed away, too.
+  -- Report only denied or renamed commands. A denied key or channel proves nothing about the user's own names.
   if refusal and (string.find(refusal, "can't run this command", 1, true)
     or string.find(refusal, 'no permissions to run', 1, true)) then return call[1] end
   if refusal and string.find(refusal, 'command called from', 1, true) then return call[1] .. ' unknown' end

@@ -1,12 +1,12 @@
--- Who holds, who waits. Changes nothing.
+-- Reports the holder and the waiters. Changes nothing.
 --
 -- KEYS: lock, queue, waiters, seq
--- ARGV[1] most waiters to list, and most readers
+-- ARGV[1] the maximum number of waiters, and of readers, to list
 -- answer: {ms clock, holder or '', ms left of it, seq or 0, waiters in all, then id, number and ms clock
 --          when the waiter ttl ends of each waiter in order}
 -- While readers hold the lock, the holder is a list: the id and the ms left of each, the longest first.
 
--- Another client's value may be of any length; ours never have so much.
+-- Truncate the value, since another client's may be of any length. Our own ids are always shorter.
 local holder = string.sub(redis.call('GET', KEYS[1]) or '', 1, 1024)
 if holder == SHARED and last_end(KEYS[3]) > now then
   holder = redis.call('ZRANGEBYSCORE', KEYS[3], '-inf', -now - 1, 'WITHSCORES', 'LIMIT', 0, ARGV[1])

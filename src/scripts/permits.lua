@@ -1,8 +1,8 @@
--- Notes for a minute how many permits a client gives a semaphore, so that clients that disagree can warn of it.
+-- Stores a semaphore's number of permits for a minute, so that clients can warn if they disagree.
 --
--- KEYS: the counter's key of the name `<semaphore>:redlock-fifo:permits`
+-- KEYS: the counter key of `<semaphore>:redlock-fifo:permits`
 -- ARGV[1] the number of permits
--- answer: {ms clock, the number that was noted before or 0}
+-- answer: {ms clock, the previous number or 0}
 
 local clock = redis.call('TIME')
 local before = redis.call('SET', KEYS[1], ARGV[1], 'PX', 60000, 'GET')

@@ -1,7 +1,7 @@
--- Gives up what a request has: its lease, its vote or its ticket.
+-- Removes a request's vote or ticket.
 --
--- A request that is over has no deadline (ARGV[1] is 0), as this harms nobody else at any time. One that may stand in
--- line again has one: what it has by then must not be taken away.
+-- A final release has no deadline (ARGV[1] is 0), because it is harmless however late it runs. If the request may
+-- rejoin the line, the release has a deadline, so that it cannot remove a newer vote or ticket.
 --
 -- group:  id
 -- answer: 2 a vote, 1 a ticket, 0 nothing was here

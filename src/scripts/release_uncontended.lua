@@ -1,7 +1,7 @@
--- The release of a lock that nobody waits for: the other most frequent call. Everything that it does not answer goes on
--- to `release`, whose KEYS and ARGV it has.
+-- The fast path for releasing a lock with no waiters. All other cases fall through to `release`, which has the same
+-- KEYS and ARGV.
 --
--- answer: 2, as a vote was here
+-- answer: 2 (a vote was released)
 -- Upholds S4, C3.
 
 if #KEYS == 4 and ARGV[1] == '0' and redis.call('ZCARD', KEYS[2]) == 0 and redis.call('GET', KEYS[1]) == ARGV[6] then

@@ -1,16 +1,16 @@
--- Some of the names that are locked or waited for. Changes nothing.
+-- Lists one page of the names that have a holder or waiters. Changes nothing.
 --
--- They are found by their counters: a lock that no client of this crate has asked for lately is not among them. One
--- call looks at about a thousand keys, and its answer stays far below the 1 MiB that a client reads at most.
+-- Names are found by their counters, so a lock is listed only if a client of this crate requested it recently. One call
+-- scans about a thousand keys, and its answer stays far below the client's 1 MiB limit.
 --
--- ARGV[1] where to go on: 0 first, then what the last answer said
--- ARGV[2] what the lock keys begin with
--- answer: {ms clock, where to go on or 0 at the end, then each lock key}; the clock alone if the user may not SCAN
+-- ARGV[1] the cursor: 0 at first, then the one from the last answer
+-- ARGV[2] the prefix of the lock keys
+-- answer: {ms clock, the next cursor or 0 at the end, then each lock key}; only the clock if the user may not SCAN
 
 local clock = redis.call('TIME')
 local now = math.floor((clock[1] * 1000000 + clock[2]) / 1000)
 
--- The user may be kept out of some names: these are left out.
+-- A key that the user may not access counts as missing.
 local function exists(key)
   local left = redis.pcall('PTTL', key)
   return type(left) == 'number' and left ~= -2

@@ -1,30 +1,30 @@
--- What `enqueue`, `extend`, `release` and `take_over` share; the client puts it in front of each of them.
+-- Code shared by `enqueue`, `extend`, `release` and `take_over`. The client prepends it to each of them.
 --
 -- Every call starts with the same values:
 --   ARGV[1] deadline  ms of this node's clock after which nothing is done; 0: none   (S4)
---   ARGV[2] start     us; what a counter starts from; 0: this node's own clock       (S2)
+--   ARGV[2] start     us; a counter's initial value; 0: this node's own clock        (S2)
 --   ARGV[3] floor     us; a counter below it is old, and starts again                (S2)
---   ARGV[4] keep      ms; how long a counter is kept from when it starts
---   ARGV[5] unheard   ms; how long a vote lasts if nobody heard of it                (F3)
+--   ARGV[4] keep      ms; the lifetime of a new counter
+--   ARGV[5] unheard   ms; how long a vote lasts if its push had no subscriber        (F3)
 -- followed by one group of values for each group of four KEYS: lock, queue, waiters, seq.
--- The answer is an array: ms of this node's clock, then one answer a group; only the clock if too late.
+-- The answer is an array: this node's clock in ms, then one answer per group. A late call returns only the clock.
 
 if tonumber(ARGV[1]) > 0 and now > tonumber(ARGV[1]) then return { now } end
 local answers = { now }
 local start, floor, keep, unheard = tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4]), tonumber(ARGV[5])
 if start == 0 then start = micros end
 
--- How many waiters this call may still look at one by one, or drop: a batch of requests that meet long lines of
--- dead waiters must not stop the server. What is left to do is done by the calls that come after it.
+-- How many more waiters this call may examine or drop. Long lines of dead waiters must not block the server, so any
+-- remaining work is left to later calls.
 local budget = 1000
 
--- How many of one line: a few at least, whatever the lines before it took.
+-- The budget for one line. Each line gets a minimum, however much the earlier lines used.
 local function share() return math.max(budget, 64) end
 
--- Raises the counter: to `least`, or by one if that is nil. A counter that is absent, from before this run of the
--- server, or old, starts again from the clock, and is never lowered. So a counter in use is written, and its expiry
--- with it, about once a minute. One that is ahead of the clock is kept until the clock has passed it: it may have
--- started from the clock of this node alone. Nothing shortens the time for which a counter is kept.
+-- Raises the counter to `least`, or by one if `least` is nil. A counter that is missing, old, or from an earlier server
+-- run restarts from the clock, so an active counter's expiry is reset about once a minute. A counter that is ahead of
+-- the clock, perhaps because it started from this node's own, is kept until the clock has passed it. Neither the value
+-- nor the expiry is ever lowered.
 local function count(key, least)
   local seq
   if least then seq = tonumber(redis.call('GET', key) or 0) or 0 else seq = redis.call('INCR', key) end
@@ -33,15 +33,15 @@ local function count(key, least)
   if least and least > value then value = least end
   if value == seq and value <= start then return value end
   local ahead = math.max(0, math.ceil((value - start) / 1000))
-  -- Redis looks at its memory limit before the first write of a script that may need memory, and not after another
-  -- write. What stands here must be kept when memory is full (L6).
+  -- Redis skips its memory check once a script has written. PEXPIRE needs no memory, so it goes first to keep existing
+  -- leases working when memory is full (L6).
   local left = math.max(keep + ahead, redis.call('PTTL', key))
   redis.call('PEXPIRE', key, left)
   if value ~= seq then redis.call('SET', key, string.format('%.0f', value), 'PX', left) end
   return value
 end
 
--- Drops the waiters whose waiter ttl has ended, together (F3). Returns how many stood in the queue.
+-- Drops expired waiters together (F3). Returns how many were removed from the queue.
 local function drop_dead(queue, waiters)
   local dead = redis.call('ZRANGEBYSCORE', waiters, 0, now, 'LIMIT', 0, share())
   budget = budget - #dead
@@ -50,7 +50,7 @@ local function drop_dead(queue, waiters)
   return redis.call('ZREM', queue, unpack(dead))
 end
 
--- Keeps the place of a request for `span`; `waiting` is how many stood in line before it.
+-- Keeps a request's place for `span` ms. `waiting` is the queue length before the request was added.
 local function keep_place(queue, waiters, holder, id, span, waiting)
   redis.call('ZADD', waiters, now + span, id)
   -- Somebody may have deleted one of the two keys.
@@ -60,14 +60,14 @@ local function keep_place(queue, waiters, holder, id, span, waiting)
   end
 end
 
--- Where the process of a waiter listens; false if it polls. An id is <uuid>:<client name>:<unix ms>.
+-- The channel of a waiter's process; false if the waiter polls. An id is <uuid>:<client name>:<unix ms>.
 local function channel(id)
   return string.sub(id, 15, 15) == '8' and 'redlock-fifo:' .. string.sub(id, 25, 36)
 end
 
--- Tells a waiter of its vote, or with zeros that it should look. Returns how many heard; false if it polls.
--- PUBLISH counts subscribers to patterns, too, who are nobody's process (F3); where the user may not ask for the
--- others alone, its word has to do.
+-- Pushes a vote to a waiter; zeros prompt it to poll instead. Returns the subscriber count, or false if the waiter has
+-- no channel. PUBLISH also counts pattern subscribers, which are not waiters (F3), so its count is used only if the
+-- user may not run PUBSUB NUMSUB.
 local function tell(id, ends, counter)
   local on = channel(id)
   if not on then return false end
@@ -78,10 +78,10 @@ local function tell(id, ends, counter)
   return heard
 end
 
--- Nobody heard of the vote of `head`, so its process is probably gone. The vote is short, and what else this process
--- has in line ends with it. So does what other processes have that do not hear either, up to the first that hears:
--- all of them together cost no more than one (F3). That first one is told to look when the vote ends. Whoever is alive
--- and did not hear asks by then, and keeps its place.
+-- Called when the push to `head` had no subscriber, so its process is probably gone. Makes that process's places expire
+-- with the shortened vote, and does the same for later processes until one is listening. All dead processes together
+-- thus cause the delay only once (F3). The listening process is prompted to poll. A live process that missed its push
+-- polls before the expiry, and keeps its places.
 local function cut_short(queue, waiters, head)
   local deaf, heard = { [channel(head)] = true }, false
   local line = redis.call('ZRANGE', queue, 0, share() - 1)
@@ -96,7 +96,7 @@ local function cut_short(queue, waiters, head)
   end
 end
 
--- Whether the lock key leaves room for another vote: for any at all, or for that of `id`.
+-- Whether the lock key allows a vote for `id`, or for some request if `id` is nil.
 local function is_open(holder, id) return not holder or holder == SHARED and (not id or is_shared(id)) end
 
 -- Gives `id` a vote for `span` ms. The lock key must be open to it.
@@ -107,11 +107,11 @@ local function give(lock, waiters, holder, id, span)
   mark(lock, waiters)
 end
 
--- The queues of which this call has admitted as many readers as it may.
+-- The queues for which this call has used up its budget for admitting readers.
 local spent = {}
 
--- Takes the waiters whose turn it is out of the line: one exclusive request, or all shared ones up to the next
--- exclusive. Returns their ids, and by id when the waiter ttl ends.
+-- Dequeues the next writer, or all readers up to the next writer. Returns their ids, and a map from each id to the end
+-- of its waiter ttl.
 local function next_in_line(queue, waiters, holder)
   local least, turn, ends = budget - share(), {}, {}
   while budget > least do
@@ -133,16 +133,16 @@ local function next_in_line(queue, waiters, holder)
   return turn, ends
 end
 
--- Gives votes to the waiters whose turn it is, each for what is left of its waiter ttl, and tells them. The caller gets
--- its vote for `own` ms, and learns of it from the answer. `holder` is the value of the lock key, or false if the key
--- is being given up. Returns the new value.
+-- Grants votes to the next waiters for the rest of their waiter ttls, and notifies them. If `caller` is among them, its
+-- vote lasts `own` ms and is not pushed. `holder` is the value of the lock key, or false if the key is free or being
+-- released. Returns the new value.
 local function settle(lock, queue, waiters, seq, holder, caller, own)
   if not is_open(holder) or holder and spent[queue] then return holder end
   local turn, ends = next_in_line(queue, waiters, holder)
   local head, deaf = turn[1], nil
   if not head then return holder end
   local counter, shared = count(seq), is_shared(head)
-  -- No waiter ttl of ours is longer than an hour; whatever else stands in the queue gets no more either.
+  -- Our waiter ttls never exceed an hour, so cap foreign entries in the queue at that too.
   local function span(id) return id == caller and own or math.min(ends[id] - now, 3600000) end
   if shared then
     drop_readers(waiters, holder)
@@ -159,7 +159,7 @@ local function settle(lock, queue, waiters, seq, holder, caller, own)
       if shared then redis.call('ZADD', waiters, -(now + short), id) else redis.call('PEXPIRE', lock, short) end
     end
   end
-  -- The next reader asks at once, and its call admits more.
+  -- If the budget ran out, prompt the next waiter to poll, so that its call admits more readers.
   local next = shared and spent[queue] and redis.call('ZRANGE', queue, 0, 0)[1]
   if next and tell(next, 0, 0) == 0 then deaf = next end
   if deaf then cut_short(queue, waiters, deaf) end

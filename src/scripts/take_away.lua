@@ -1,7 +1,7 @@
 -- Takes a lock away from one holder, and from nobody else.
 --
--- Either the key is deleted, or another value takes the place of the holder id for what is left of its ttl: then nobody
--- has the lock before the holder must have noticed (S1). The same goes for the vote of one reader among several.
+-- Either deletes the key, or replaces the holder id with a placeholder for the remaining ttl. The placeholder keeps the
+-- lock taken until the holder must have noticed (S1). A reader's shared vote is handled in the same way.
 --
 -- KEYS: lock, waiters
 -- ARGV[1] holder id
@@ -16,13 +16,13 @@ if ends then
   mark(KEYS[1], KEYS[2])
   return { now, 1 }
 end
--- What has no end is no lock, but a key of somebody else.
+-- A key without an expiry is not a lock, and belongs to another program.
 local left = redis.call('PTTL', KEYS[1])
 if redis.call('GET', KEYS[1]) ~= ARGV[1] or left < 0 then return { now, 0 } end
 if ARGV[2] == '1' then
   redis.call('DEL', KEYS[1])
 else
-  -- Redis looks at its memory limit before the first write that may need memory, and not after another write.
+  -- Redis skips its memory check once a script has written, so this no-op lets the SET succeed when memory is full.
   redis.call('PEXPIRE', KEYS[1], left)
   redis.call('SET', KEYS[1], 'taken away', 'XX', 'KEEPTTL')
 end

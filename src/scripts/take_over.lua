@@ -1,10 +1,10 @@
 -- Takes over the vote of a holder that has handed its lock over. Nobody else's place in line is touched.
 --
--- The holder ids of one request differ by their 15th character between nodes that push to its client and others.
+-- The 15th character of a holder id depends on whether the node pushes to its client, so both variants are tried.
 --
--- group:  id, ttl ms, id of the holder before
+-- group:  id, ttl ms, id of the previous holder
 -- answer: {1, seq, ms left of the vote, 0}  granted
---         {0, ms left of the holder}        that holder has not got the vote here
+--         {0, ms left of the holder}        the previous holder does not have this vote
 -- Upholds S9, S2, S4.
 
 local function take_over(lock, queue, waiters, seq, id, ttl, before)
@@ -15,7 +15,7 @@ local function take_over(lock, queue, waiters, seq, id, ttl, before)
   for _, version in ipairs({ '4', '8' }) do
     local other = string.sub(before, 1, 14) .. version .. string.sub(before, 16)
     if holder == other or shared_end(waiters, holder, other) then
-      -- The taker may have waited for this vote. This write needs no memory, so the others pass on a full server.
+      -- The new holder may be queued here. ZREM goes first, so that the later writes succeed when memory is full.
       redis.call('ZREM', queue, id)
       redis.call('ZREM', waiters, id, other)
       give(lock, waiters, holder, id, ttl)

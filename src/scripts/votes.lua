@@ -1,7 +1,7 @@
--- The node's clock, and who has its vote. The client puts this in front of the scripts that read or change votes.
+-- The node's clock and the helpers for votes. The client prepends this to the scripts that read or change votes.
 --
 -- An exclusive vote is the lock key, with the holder id as its value. Shared votes go to ids that end in ':shared'.
--- While one of them stands, the lock key has the value 'redlock-fifo:shared', and it expires with the longest of them.
+-- While any shared vote exists, the lock key has the value 'redlock-fifo:shared', and expires with the longest one.
 -- Each is a member of `waiters` with a negative score: minus the ms clock at which the vote ends.
 -- Upholds S6.
 
@@ -15,8 +15,8 @@ local function is_shared(id) return string.sub(id, -7) == ':shared' end
 -- When the longest shared vote ends.
 local function last_end(waiters) return -tonumber(redis.call('ZRANGE', waiters, 0, 0, 'WITHSCORES')[2] or 0) end
 
--- The value of the lock key. If somebody has deleted the list of readers, they may still be at work. The key then
--- counts as a stranger's, so that nothing ends it early.
+-- The value of the lock key. If the list of readers was deleted, those readers may still be working. The key is then
+-- treated as another client's, so that no script removes it early.
 local function holder_of(lock, waiters)
   local holder = redis.call('GET', lock)
   if holder == SHARED and last_end(waiters) <= now then return 'unknown readers' end
@@ -33,7 +33,7 @@ end
 -- must not come back with the next reader.
 local function drop_readers(waiters, holder) redis.call('ZREMRANGEBYSCORE', waiters, holder and -now or '-inf', -1) end
 
--- Makes the lock key end with the longest shared vote, and frees it if there is none. Returns its value.
+-- Makes the lock key expire with the longest shared vote, or deletes it if there is none. Returns its value.
 local function mark(lock, waiters)
   local ends = last_end(waiters)
   if ends <= now then
@@ -55,7 +55,7 @@ local function prolong(lock, waiters, holder, id, span)
   end
   local ends = shared_end(waiters, holder, id)
   if ends and ends < now + span then
-    -- Redis checks its memory limit only at the first write of a script, and only if that may need memory (L6).
+    -- Start with a write that needs no memory, because Redis skips its memory check after the first write (L6).
     drop_readers(waiters, holder)
     redis.call('ZADD', waiters, -(now + span), id)
     mark(lock, waiters)

@@ -1,61 +1,60 @@
 //! Restart grace (S5): whether a node's vote counts.
 //!
-//! A server that restarted may have forgotten leases that still stand. So its vote counts only once the node has been
-//! up for `restart_grace`, the longest lease of any client that it can have forgotten; the ttl of the present request
-//! would be too short. Nodes that all started together are a new deployment with nothing to forget, unless the user
-//! wants the grace then as well. Nodes that were restarted one after the other may have started as close together: a
-//! client that was there knows them apart, as it was connected to an old run of one server after a new run of another.
+//! A restarted server may have forgotten leases that are still valid. Its vote therefore counts only once it has been
+//! up for `restart_grace`, which must cover the longest lease of any client, not just this request's ttl. Nodes that
+//! all started together are a new deployment and skip the grace, unless `cold_start_grace` is set. A fast rolling
+//! restart can look the same. A client recognises one if it was still connected to one server's old run after another
+//! server had restarted.
 
 use std::time::Duration;
 
 use crate::{message::Incarnation, quorum::NodeIndex, time::Time};
 
-/// Starts that surely lie this close together are one deployment. An uptime is in whole seconds and takes
-/// time to arrive, so each start is only known as a range, and all of the ranges must fit into this span.
+/// Nodes that certainly started within this span count as one deployment. Uptimes are whole seconds and arrive with a
+/// delay, so each start is only known as a range. All the ranges must fit into the span.
 const TOGETHER: Duration = Duration::from_secs(5);
 
-/// What is known of the starts of a client's nodes.
+/// The known start times of a client's nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Grace {
     period: Duration,
     /// Whether nodes that started together are in grace, too.
     cold: bool,
-    /// What the last connection to each node has told of its start, if it was ever reached.
+    /// Each node's start, as reported by its latest connection; `None` if it was never reached.
     starts: Vec<Option<Start>>,
-    /// How many times all nodes were looked at.
+    /// A logical clock that counts the passes over all nodes.
     looks: u64,
     /// The earliest and the latest of `starts`, and whether they came one by one. Every vote needs these.
     range: Option<(Time, Time)>,
     one_by_one: bool,
 }
 
-/// Between which moments a node started.
+/// The bounds on a node's start time.
 #[derive(Clone, Copy, Debug)]
 struct Start {
     epoch: u64,
     run: u64,
     earliest: Time,
     latest: Time,
-    /// The first and the last look that found this run of the server connected.
+    /// The first and last passes that found this run of the server connected.
     first: u64,
     last: u64,
-    /// The last look that found an earlier run connected.
+    /// The last pass that found an earlier run connected.
     before: Option<u64>,
 }
 
 impl Grace {
-    /// For `nodes` nodes that were not reached yet.
     pub(crate) fn new(nodes: usize, period: Duration, cold: bool) -> Self {
         Self { period, cold, starts: vec![None; nodes], looks: 0, range: None, one_by_one: false }
     }
 
-    /// All nodes are looked at once more.
+    /// Begins a new pass over all nodes.
     pub(crate) fn look(&mut self) {
         self.looks += 1;
     }
 
-    /// Notes what a connection has told of its node's start, whether the node votes or not: the nodes that vote may
-    /// have started together when others did not. Earlier connections than the last are ignored.
+    /// Records a node's start time, unless a newer connection is known. Nodes that do not vote matter too, because the
+    /// voting nodes may have started together while the others did not.
     pub(crate) fn learn(&mut self, index: NodeIndex, incarnation: &Incarnation) {
         let looks = self.looks;
         let Some(start) = self.starts.get_mut(index) else {
@@ -87,8 +86,8 @@ impl Grace {
         }
     }
 
-    /// How long the vote of a node that is up since `up_since` still does not count. This is asked for every vote again
-    /// and again, so for a node that is up for long the others are not looked at.
+    /// The remaining grace of a node that started at `up_since`. This is a hot path, so the other nodes are examined
+    /// only if the start is recent.
     pub(crate) fn left(&self, up_since: Time, now: Time) -> Duration {
         let left = self.period.saturating_sub(now.since(up_since));
         if left.is_zero() || self.cold || !self.started_together(up_since) {
@@ -109,7 +108,7 @@ impl Grace {
         last.max(up_since).since(first) <= TOGETHER && !self.one_by_one
     }
 
-    /// Whether an earlier run of one server was still there when the present run of another was.
+    /// Whether one server's earlier run overlapped with another server's current run.
     fn started_one_by_one(&self) -> bool {
         let starts = || self.starts.iter().flatten().enumerate();
         starts().any(|(index, start)| {

@@ -1,4 +1,4 @@
-//! What is known of a client's servers at a moment: their connections, clocks and starts. Plain data, for the core.
+//! A snapshot of a client's servers for the core: their connections, clocks and start times.
 
 pub(crate) mod grace;
 
@@ -12,15 +12,15 @@ use crate::{
     time::Time,
 };
 
-/// Microseconds after 1970, as counters are: the middle of the year 2041, and a hundred years.
+/// A counter value in the year 2041. Like `CENTURY`, it is in microseconds.
 const SURELY_PLAUSIBLE: u64 = 1 << 51;
 const CENTURY: u64 = 100 * 366 * 86_400 * 1_000_000;
 
-/// How far apart the clocks of a majority may be for counters to go by them, in microseconds.
+/// The maximum spread of clocks that count as agreeing, in microseconds.
 const AGREED_CLOCKS: u64 = 10_000_000;
 
-/// The furthest of the `clocks`, in order, that a majority of the nodes agrees on, or else the furthest that can be
-/// right. One node's clock alone must not rule for how long the others keep their counters.
+/// The latest of the sorted `clocks` on which a majority agrees, or else the latest plausible one. A single node's
+/// clock must not determine how long the others keep their counters.
 pub(crate) fn agreed_clock(clocks: &[u64], quorum: Quorum) -> Option<u64> {
     let near = |group: &&[u64]| match group {
         [first, .., last] => last - first <= AGREED_CLOCKS,
@@ -33,27 +33,27 @@ pub(crate) fn agreed_clock(clocks: &[u64], quorum: Quorum) -> Option<u64> {
     agreed.or(clocks.iter().rev().find(possible)).copied()
 }
 
-/// The shortest time that a vote lasts if its waiter did not hear of it.
+/// The minimum lifetime of a vote whose waiter missed the push.
 const SHORTEST_UNHEARD: Duration = Duration::from_millis(20);
 
-/// How far the start of a counter is ahead of the clock, in microseconds: as long as a request may be under way. A
-/// counter must start above any that was started meanwhile.
+/// How far ahead of the clock a counter starts, in microseconds. This covers a command's time in flight, because the
+/// counter must start above any counter created in the meantime.
 const START_LEAD: u64 = 100_000;
 
-/// How long counters are kept from when they start. One in use starts again after a minute, so it is kept for another
-/// minute after its last use at least.
+/// The lifetime of a new counter. An active counter restarts after a minute, so it is kept for at least a minute after
+/// its last use.
 const KEEP: Duration = Duration::from_secs(120);
 
-/// The terms of calls by what is known of the servers; each call has its own deadline and waiter ttl. All commands of
-/// one round share one `now`, so that counters which start from it start equal.
+/// Computes the shared call parameters; each call then sets its own deadline and waiter ttl. All commands in a round
+/// use the same `now`, so that new counters start from the same value.
 pub(crate) fn terms(
     incarnations: impl Iterator<Item = Incarnation>,
     quorum: Quorum,
     config: &Config,
     now: Time,
 ) -> CallTerms {
-    // The same for all nodes: numbers pass from a node in its grace to the others, and must not fall behind when
-    // those lose their memory, too.
+    // All nodes get the same `extra`. Numbers spread from a node in its grace to the others, and must not decrease if
+    // those nodes also lose their data.
     let mut extra = 0;
     let mut clocks = PerNode::new();
     for incarnation in incarnations {
@@ -62,7 +62,7 @@ pub(crate) fn terms(
     }
     clocks.sort_unstable();
     let clock = agreed_clock(&clocks, quorum);
-    // Another client may know of other clocks. No clock that it starts counters from is behind this one.
+    // Another client may see different clocks, but its reference clock is never behind `clocks[last]`.
     let last = clocks.len().saturating_sub(quorum.size());
     let behind = clock.zip(clocks.get(last)).map(|(clock, last)| clock.saturating_sub(*last));
     let grace = i64::try_from(config.restart_grace.as_micros()).unwrap_or(i64::MAX);
@@ -90,14 +90,13 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// Servers that were not reached yet.
     pub(crate) fn new(quorum: Quorum, grace: Duration, cold_start_grace: bool) -> Self {
         let nodes = quorum.nodes();
         let grace = Grace::new(nodes, grace, cold_start_grace);
         Self { quorum, incarnations: vec![None; nodes], last: vec![None; nodes], grace }
     }
 
-    /// The connections to all nodes as they stand now.
+    /// Records the current connection to every node.
     pub(crate) fn see_all(&mut self, incarnations: impl Iterator<Item = Option<Incarnation>>) {
         self.grace.look();
         for (index, incarnation) in incarnations.enumerate() {
@@ -105,7 +104,7 @@ impl Servers {
         }
     }
 
-    /// The connection to a node as it stands now, if there is one.
+    /// Records the current connection to a node, or that there is none.
     pub(crate) fn see(&mut self, index: NodeIndex, incarnation: Option<Incarnation>) {
         if let Some(incarnation) = &incarnation {
             self.grace.learn(index, incarnation);
@@ -122,15 +121,14 @@ impl Servers {
         self.incarnations.get(index).copied().flatten()
     }
 
-    /// Whether a quorum of the nodes tells this client of votes, so that it need not poll for them.
+    /// Whether a quorum of the nodes pushes votes to this client, so that it need not poll for them.
     pub(crate) fn pushes(&self) -> bool {
         let telling = self.incarnations.iter().flatten().filter(|incarnation| incarnation.pushes);
         telling.count() >= self.quorum.size()
     }
 
-    /// Whether a counter can be what an honest node tells: no more than a century ahead of the nodes' clocks,
-    /// most of which are right. One that tells of the last numbers there are would use up all counters,
-    /// since the highest is written to every node.
+    /// Whether a correct node could report this counter, which must be at most a century ahead of the reference clock.
+    /// A value near the maximum would exhaust all counters, because the highest is written to every node.
     pub(crate) fn is_plausible(&self, counter: u64, now: Time) -> bool {
         if counter < SURELY_PLAUSIBLE {
             return true;
@@ -138,8 +136,8 @@ impl Servers {
         counter <= self.clock(now).saturating_add(CENTURY)
     }
 
-    /// The clock at `now` that counters go by, in microseconds; 0 if none is known. While no node is connected, it goes
-    /// by the last connections: a grant may be taken then (S2).
+    /// The reference clock for counters at `now`, in microseconds; 0 if unknown. If no node is connected, the last
+    /// connections are used, because a caller may still take a grant (S2).
     fn clock(&self, now: Time) -> u64 {
         let connected = self.incarnations.iter().any(Option::is_some);
         let known = if connected { &self.incarnations } else { &self.last };
@@ -150,16 +148,15 @@ impl Servers {
         agreed_clock(&clocks, self.quorum).unwrap_or(0)
     }
 
-    /// The least fencing token that a vote may give of a node that is up since `up_since`: what it forgot was given
-    /// before that, by a clock that was ahead by less than half a grace, and by half a grace more at most (S2). A node
-    /// that has started together with the others has forgotten nothing.
+    /// The lowest safe fencing token for a vote from a node that started at `up_since`. Any token that the node forgot
+    /// is less than one grace ahead of that time: half for clock skew and half for `extra` (S2). A node that started
+    /// together with the others has forgotten nothing.
     pub(crate) fn least_token(&self, up_since: Time) -> u64 {
         let votes_from = self.grace.votes_from(up_since);
         votes_from.map_or(0, |votes_from| self.clock(votes_from))
     }
 
-    /// The moment before which surely nobody counts a vote of this run of a server, if its grace lasts at least
-    /// `grace`.
+    /// The earliest time at which any client may count a vote from this server run, given a grace of at least `grace`.
     pub(crate) fn silent_until(&self, incarnation: &Incarnation, grace: Duration) -> Time {
         match self.grace.votes_from(incarnation.up_since) {
             Some(_) => incarnation.up_before.plus(grace),
@@ -167,13 +164,13 @@ impl Servers {
         }
     }
 
-    /// How long the vote of a node that is up since `up_since` still does not count.
+    /// The remaining grace of a node that started at `up_since`.
     pub(crate) fn grace_left(&self, up_since: Time, now: Time) -> Duration {
         self.grace.left(up_since, now)
     }
 
-    /// When nothing but the grace of some nodes stops to keep a quorum from voting, or since when it has; the origin if
-    /// too few nodes are connected, or none is subject to a grace.
+    /// The time, past or future, from which a quorum of connected nodes is out of its grace. Returns the origin if too
+    /// few nodes are connected, or if a quorum is exempt from the grace.
     pub(crate) fn quorum_votes_from(&self) -> Time {
         let connected = self.incarnations.iter().flatten();
         let from =

@@ -10,14 +10,14 @@ use tracing::{Span, debug, debug_span, field::Empty, warn};
 use super::{Limit, TARGET, guarded, meter};
 use crate::{error::LockError, runtime::clock::Clock, time::Time};
 
-/// A public call, as its span names it.
+/// The span fields of a public call.
 pub(crate) struct Call<'a> {
     pub(crate) name: &'static str,
     pub(crate) resource: &'a str,
     pub(crate) shared: bool,
 }
 
-/// Carries a call out that may wait, within a span of its own. `token` finds the fencing token in its result.
+/// Runs a call that may wait in its own span. `token` extracts the fencing token from the result.
 pub(crate) async fn within<T>(
     Call { name: call, resource, shared }: Call<'_>,
     limit: &Limit,
@@ -28,7 +28,7 @@ pub(crate) async fn within<T>(
     let open =
         || debug_span!(target: TARGET, "lock", call, resource, shared, fencing_token = Empty);
     let span = Guarded(guarded(open).unwrap_or_else(Span::none));
-    // A call that is dropped gives up within the span, too.
+    // Locals drop in reverse order, so a cancelled call is also dropped inside the span.
     let _leave = OnDrop(|| span.leave());
     let mut carry_out = pin!(carry_out);
     let _enter = OnDrop(|| span.enter());
@@ -44,7 +44,7 @@ pub(crate) async fn within<T>(
     outcome
 }
 
-/// A span whose subscriber may panic without doing harm.
+/// A span that catches its subscriber's panics.
 struct Guarded(Span);
 
 impl Guarded {
@@ -78,7 +78,7 @@ impl<F: Fn()> Drop for OnDrop<F> {
     }
 }
 
-/// A call ended without a guard.
+/// Reports a call that ended without a guard.
 fn refused(resource: &str, error: &LockError, limit: &Limit, now: Time) {
     let reason = match error {
         LockError::TimedOut { .. } => Some("timed_out"),

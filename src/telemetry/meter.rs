@@ -1,12 +1,12 @@
-//! The metrics, through the facade `metrics`. Without the feature of that name all of this does nothing.
+//! Metrics, reported through the `metrics` facade. Without the `metrics` feature, this module does nothing.
 //!
-//! No label has an unbounded set of values: resources and holder ids are no labels. The label of a node is its address,
-//! without credentials.
+//! Every label has a bounded set of values, so resources and holder ids are never labels. A node's label is its
+//! address, without credentials.
 //!
-//! Each measurement is guarded by itself: what a panic of the recorder, or of a subscriber before it, left out would
-//! be missing from a gauge for ever. So what is measured comes before what is logged.
+//! An update skipped by a panicking recorder or subscriber would leave a gauge wrong forever. Each measurement
+//! therefore catches panics separately, and callers record metrics before they log.
 
-// What each of them measures is told to the recorder, in `describe`.
+// See `describe` for what each metric measures.
 pub(crate) const WAIT: &str = "redlock_fifo_wait_seconds";
 pub(crate) const HOLD: &str = "redlock_fifo_hold_seconds";
 pub(crate) const AHEAD: &str = "redlock_fifo_waiters_ahead";
@@ -57,8 +57,8 @@ mod facade {
         guarded(|| histogram!(name, labels(label)).record(value));
     }
 
-    /// Tells the recorder what they are; it must be there by then. All that can be told of beforehand starts at
-    /// zero: of what appears with its first event, an alert on a rise does not see that.
+    /// Describes the metrics to the recorder, which must already be installed. Series known in advance start at zero,
+    /// because an alert on an increase would otherwise miss their first event.
     pub(crate) fn describe() {
         let histograms = [
             (WAIT, Unit::Seconds, "How long requests waited."),

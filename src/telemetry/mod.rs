@@ -2,8 +2,8 @@
 //!
 //! All of it is listed in `docs/observability.md`, which a test compares with what is emitted. Names, levels
 //! and fields are stable: people filter and alert by them. Nothing above DEBUG is emitted while all is well,
-//! and each warning says what to do in its field `help`. Callers pass what they have at hand: while
-//! nobody listens nothing is formatted or allocated.
+//! and each warning says what to do in its `help` field. Callers pass raw values, so nothing is formatted or allocated
+//! without a subscriber.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -28,10 +28,10 @@ pub(crate) use request::emit;
 const TARGET: &str = "redlock_fifo";
 const STEPS: &str = "redlock_fifo::request";
 
-/// The `help` of warnings about a node that is away.
+/// The `help` of warnings about an unreachable node.
 const AWAY: &str = "there is no effect while a majority of the nodes is up; without one no lock is granted, and leases run out";
 
-/// Limits on warnings that may concern many requests at once.
+/// Rate limits for warnings that many requests may trigger at once.
 #[derive(Debug, Default)]
 pub(crate) struct Limits {
     late: Limit,
@@ -40,13 +40,13 @@ pub(crate) struct Limits {
     not_a_lock: Limit,
     refused: Limit,
     permits: Limit,
-    /// Whether it was reported that a quorum is in its grace.
+    /// Set once the warning about the restart grace has been logged, until the next lock is acquired.
     grace: AtomicBool,
     pub(crate) unanswered: Limit,
 }
 
-/// Whether anybody may listen to the steps of the protocol, or to anything at all. This is asked before events are
-/// made, and runs no user code.
+/// Returns which events a subscriber or recorder may want. This is checked before building events, and runs no user
+/// code.
 pub(crate) fn interest() -> Interest {
     let most = LevelFilter::current();
     Interest {
@@ -55,7 +55,7 @@ pub(crate) fn interest() -> Interest {
     }
 }
 
-/// Runs code that calls a user's subscriber or recorder. If that panics, the client goes on.
+/// Runs code that calls a user's subscriber or recorder, and catches any panic.
 pub(crate) fn guarded<T>(tell: impl FnOnce() -> T) -> Option<T> {
     std::panic::catch_unwind(AssertUnwindSafe(tell)).ok()
 }
@@ -82,7 +82,7 @@ pub(crate) fn ttl_above_grace(ttl: Duration, grace: Duration) {
     });
 }
 
-/// Another client, or another handle of this one, gives a semaphore another number of permits.
+/// Another client or handle uses a different number of permits for this semaphore.
 pub(crate) fn permits_differ(resource: &str, permits: u32, other: u64, limits: &Limits, now: Time) {
     if let Some(suppressed) = limits.permits.pass_if(true, now) {
         let help = "give the semaphore the same number in all clients; until then, the largest number is the limit";
@@ -92,7 +92,7 @@ pub(crate) fn permits_differ(resource: &str, permits: u32, other: u64, limits: &
     }
 }
 
-/// The client's background task has ended although something is still to be held, waited for or released.
+/// The client's background task has ended with leases, waiters or releases outstanding.
 pub(crate) fn stopped(cause: ClientStopped) {
     guarded(|| {
         let help = "this client no longer renews or releases anything: await shutdown() before its runtime ends; to go on, \
@@ -101,7 +101,7 @@ pub(crate) fn stopped(cause: ClientStopped) {
     });
 }
 
-/// Another copy of this process runs, and has everything that this client has.
+/// Another copy of this process is running, with the same leases and places.
 pub(crate) fn copied() {
     guarded(|| {
         let help = "a snapshot of this process was started again while the first goes on: this client gives up all leases \
@@ -117,7 +117,7 @@ fn millis(span: Duration) -> u64 {
 /// Lets one warning a minute through, and counts the others.
 #[derive(Debug, Default)]
 pub(crate) struct Limit {
-    /// In milliseconds of the client's clock; zero before the first.
+    /// When the next warning may pass, in milliseconds of the client's clock.
     next: AtomicU64,
     suppressed: AtomicU64,
 }
@@ -146,7 +146,7 @@ impl Limit {
         None
     }
 
-    /// Like [`pass`](Self::pass), for what happens only sometimes.
+    /// Like [`pass`](Self::pass), but does nothing unless `happens` is true.
     fn pass_if(&self, happens: bool, now: Time) -> Option<u64> {
         happens.then(|| self.pass(now)).flatten()
     }

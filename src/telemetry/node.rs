@@ -11,8 +11,7 @@ use crate::{
     time::Time,
 };
 
-/// Passes the outcome of a call to `node` on, and reports a failure. A call that came too late is sent again, and
-/// reported when its sender gives up.
+/// Wraps a call to `node` and reports its failure. A late call is resent, and is reported only if the sender gives up.
 pub(crate) fn watched<T>(
     node: Arc<str>,
     call: impl Future<Output = Result<T, NodeError>>,
@@ -59,17 +58,17 @@ pub(crate) fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     });
 }
 
-/// A client has this node, whether it can be reached or not.
+/// Registers a node's gauge, so that it appears even if the node never connects.
 pub(crate) fn node_known(node: &str) {
     meter::change(meter::NODES_UP, 0.0, Some(("node", node)));
 }
 
-/// A connection stands; the metric counts it until this is dropped.
+/// Counts an open connection in the metric until dropped.
 pub(crate) struct Connected(Arc<str>);
 
 impl Connected {
-    /// `after` is how long the node was away, if it was; that is told at INFO if it is `news`. `server` says what the
-    /// server is to the one that was connected before: the `same` run of it, `restarted`, or `another`.
+    /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is set. `server` compares
+    /// the server with the previous one: `same`, `restarted`, `another` or `unknown`.
     pub(crate) fn new(
         node: Arc<str>,
         epoch: u64,
@@ -150,7 +149,7 @@ pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration)
     });
 }
 
-/// A node's address leads now to one server and now to another.
+/// A node's address alternates between servers.
 pub(crate) fn several_servers(node: &str) {
     guarded(|| {
         let help = "each node must be one server, always the same: a name or balancer in front of several lets two clients \
@@ -159,7 +158,7 @@ pub(crate) fn several_servers(node: &str) {
     });
 }
 
-/// A node's address leads to another server than the one that is connected.
+/// A node's address no longer leads to the connected server.
 pub(crate) fn moved(node: &str) {
     guarded(|| {
         let help = "this client moves to the new server; until all clients have, two can hold a lock at once: stop a \
@@ -168,7 +167,7 @@ pub(crate) fn moved(node: &str) {
     });
 }
 
-/// A node is connected, but could not be connected again.
+/// A node is still connected, but new connections to it fail.
 pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
     guarded(|| {
         let help = "the node votes only for as long as its present connection lasts: check its address, the password and \

@@ -11,7 +11,7 @@ use crate::{
     time::Time,
 };
 
-/// An event about a request, with the fields that all of these have.
+/// Emits an event with the fields that all request events share.
 macro_rules! tell {
     ($level:ident, $subject:expr, $($rest:tt)*) => {
         $level!(
@@ -94,7 +94,7 @@ fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Li
             tell!(warn, subject, times, help, "the same task keeps leaving the line");
         }
         EventKind::InGrace { nodes } => {
-            // Once, until a lock is had again.
+            // Warn only once until the next lock is acquired.
             if limits.grace.swap(true, Ordering::Relaxed) {
                 return;
             }
@@ -176,7 +176,7 @@ fn lost(
     );
 }
 
-/// `late` is set if this is worth a warning: to how many warnings were held back.
+/// Reports a renewal. If it deserves a warning, `late` holds the number of suppressed warnings.
 fn renewed(
     subject: &Subject,
     token: u64,

@@ -3,7 +3,7 @@ use crate::FifoRedlock;
 
 const TTL: Duration = Duration::from_secs(10);
 
-/// The first requests of a client meet what the ticker has not looked at yet: that its nodes are up.
+/// A client's first requests can be granted before the ticker has noticed that the nodes are up.
 #[tokio::test(start_paused = true)]
 async fn new_connections_after_the_verdict_do_not_refuse_a_free_lock() {
     let redlock = FifoRedlock::in_memory(3);

@@ -1,10 +1,10 @@
-//! Why a command was not carried out, as an exit code and a message.
+//! A failed command's exit code and message.
 
 use std::io;
 
 use redlock_fifo::{BuildError, LockError};
 
-/// Nobody holds it, nobody waits, or there was no lock in time.
+/// The exit code for a lock that is unused, or was not acquired in time.
 pub(crate) const NOTHING: u8 = 1;
 const USAGE: u8 = 2;
 pub(crate) const UNAVAILABLE: u8 = 69;
@@ -48,7 +48,7 @@ impl From<LockError> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        // Whoever reads the output has seen enough, as `head` has.
+        // The reader closed the pipe, as `head` does. That is not a failure.
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self { code: 0, message: None };
         }

@@ -1,4 +1,4 @@
-//! What programs read. The names of the fields are documented on the page `operating`, and stay.
+//! JSON output. The field names are stable, and documented on the `operating` page.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use crate::text;
 
-/// The text of a value, with a line end.
+/// Serializes `value`, with a trailing newline.
 pub(crate) fn text(value: &impl Serialize) -> String {
-    // Nothing here is a map with keys that are no text, which is all that could fail.
+    // Only maps with non-string keys fail to serialize, and these types have none.
     serde_json::to_string_pretty(value).unwrap_or_default() + "\n"
 }
 
@@ -22,7 +22,7 @@ pub(crate) struct Listed {
     waiting: u64,
 }
 
-/// The lock of `show`.
+/// The output of `show`.
 #[derive(Serialize)]
 pub(crate) struct Shown {
     name: String,
@@ -61,7 +61,7 @@ struct Node {
     waiting: u64,
 }
 
-/// What `take-away` has done.
+/// The output of `take-away`.
 #[derive(Serialize)]
 pub(crate) struct Taken {
     name: String,

@@ -11,7 +11,7 @@ use crate::{
     text::{complain, is_used, plain, print, waiting, who},
 };
 
-/// How many locks are looked at at the same time.
+/// How many locks are inspected concurrently.
 const AT_ONCE: usize = 32;
 
 pub(crate) async fn list(redlock: &FifoRedlock, json: bool) -> Result<u8, Failure> {
@@ -33,11 +33,11 @@ pub(crate) async fn all(redlock: &FifoRedlock) -> Result<Vec<Inspection>, LockEr
     }
     let looks = found.names().iter().map(|name| redlock.inspect(name));
     let seen: Vec<Inspection> = stream::iter(looks).buffered(AT_ONCE).try_collect().await?;
-    // Some may have been released meanwhile.
+    // Some locks may have been released since the scan.
     Ok(seen.into_iter().filter(is_used).collect())
 }
 
-/// With aligned columns and a heading for people, with tabs for programs.
+/// Formats the locks as aligned columns with a heading for people, or as tab-separated lines for programs.
 fn table(locks: &[Inspection], aligned: bool) -> String {
     let row = |seen: &Inspection| {
         let left = seen.holder().into_iter().chain(seen.readers()).map(Holder::ttl).max();

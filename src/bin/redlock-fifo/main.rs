@@ -1,4 +1,4 @@
-//! The program for operators: who holds a lock and who waits, taking a lock away, running a command under a lock.
+//! The operator tool. It shows holders and waiters, takes locks away, and runs commands under a lock.
 
 mod args;
 mod failure;

@@ -24,13 +24,13 @@ const LOST: u8 = 70;
 const CANNOT_RUN: u8 = 127;
 
 const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
-/// Of these the first is not passed on: stopped, the command would hold the lock for ever.
+/// `TSTP` is caught but not forwarded, because a stopped command would hold the lock forever.
 const OTHERS: [Signal; 4] = [Signal::TSTP, Signal::CONT, Signal::USR1, Signal::USR2];
 
 pub(crate) async fn run(builder: FifoRedlockBuilder, args: args::Run) -> Result<u8, Failure> {
     let redlock = builder.fifo_retry_count(None).fifo_queue_length(None).connect().await?;
     let code = locked(&redlock, args).await;
-    // What was dropped on the way has left the servers by then. That can take as long as the lease has left.
+    // `shutdown` waits for pending releases. That can take the rest of the ttl, so let a signal interrupt it.
     let mut signals = ENDING.into_iter().map(listen).collect::<io::Result<SelectAll<_>>>()?;
     tokio::select! {
         () = redlock.shutdown() => {}
@@ -39,8 +39,8 @@ pub(crate) async fn run(builder: FifoRedlockBuilder, args: args::Run) -> Result<
     code
 }
 
-/// Runs the command once the lock is had. Signals are heeded before: one that came in between would end us and
-/// leave the command behind, without its lock.
+/// Acquires the lock and runs the command. Signal handlers are installed first; otherwise a signal could kill this
+/// process and leave the command running without its lock.
 async fn locked(redlock: &FifoRedlock, args: args::Run) -> Result<u8, Failure> {
     let mut signals = ENDING.into_iter().map(listen).collect::<io::Result<SelectAll<_>>>()?;
     let guard = tokio::select! {
@@ -61,13 +61,13 @@ async fn locked(redlock: &FifoRedlock, args: args::Run) -> Result<u8, Failure> {
     supervise(command, guard, signals).await
 }
 
-/// That signal, each time it comes.
+/// Returns a stream that yields `which` each time that signal arrives.
 fn listen(which: Signal) -> io::Result<impl Stream<Item = Signal> + Unpin> {
     let mut heard = signal(SignalKind::from_raw(which.as_raw()))?;
     Ok(stream::poll_fn(move |cx| heard.poll_recv(cx).map(|heard| heard.map(|()| which))))
 }
 
-/// Waits for the turn, and tells each time the line gets shorter.
+/// Waits for the lock, and prints the position in line whenever it changes.
 async fn wait(redlock: &FifoRedlock, args: &args::Run) -> Result<Option<LockGuard>, LockError> {
     let (name, ttl) = (&args.name, args.ttl);
     let request = || {
@@ -94,7 +94,7 @@ async fn wait(redlock: &FifoRedlock, args: &args::Run) -> Result<Option<LockGuar
     timeout(args.timeout.unwrap_or(Duration::MAX), in_line).await.ok().transpose()
 }
 
-/// Waits for the end of the command, or makes one.
+/// Runs the command until it exits, or kills it if the lease is lost.
 async fn supervise(
     mut command: Command,
     guard: LockGuard,
@@ -115,7 +115,7 @@ async fn supervise(
         tokio::select! {
             biased;
             why = &mut lost => {
-                let _ = kill_process_group(group, Signal::KILL); // It may have ended just now.
+                let _ = kill_process_group(group, Signal::KILL); // The command may have just exited.
                 complain(format!("killed the command, as the lease was lost: {why}"));
                 return Ok(LOST);
             }
@@ -125,7 +125,7 @@ async fn supervise(
                     let _ = kill_process_group(group, signal);
                 }
                 if ENDING.contains(&signal) {
-                    let _ = kill_process_group(group, Signal::CONT); // What is stopped does not hear it.
+                    let _ = kill_process_group(group, Signal::CONT); // A stopped process handles no signals.
                 }
             }
         }
@@ -137,7 +137,7 @@ async fn supervise(
     Ok(code.or(status.signal().map(ended_by)).unwrap_or(NOTHING))
 }
 
-/// As a shell tells it.
+/// The exit code that a shell reports for a process killed by `signal`.
 fn ended_by(signal: i32) -> u8 {
     u8::try_from(signal).map_or(NOTHING, |signal| 128 + signal)
 }

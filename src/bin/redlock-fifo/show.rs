@@ -1,4 +1,4 @@
-//! `show`: one lock, with all that the nodes know of it.
+//! `show`: everything the nodes know about one lock.
 
 use redlock_fifo::FifoRedlock;
 

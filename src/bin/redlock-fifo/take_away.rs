@@ -54,7 +54,7 @@ pub(crate) async fn take_away(redlock: &FifoRedlock, args: args::TakeAway) -> Re
         0 => format!("{name}: {id} does not have it"),
         nodes => format!("{name}: taken away from {id} on {nodes} nodes only, which is no quorum"),
     });
-    // The lease goes on if it stands on a quorum of the other nodes.
+    // The lease survives if a quorum of the other nodes still has it.
     let seen = redlock.inspect(&args.name).await?;
     complain(describe(&seen, true).trim_end());
     Ok(NOTHING)

@@ -1,4 +1,4 @@
-//! What people read.
+//! Human-readable output.
 
 use std::{
     fmt::Write as _,
@@ -8,19 +8,19 @@ use std::{
 
 use redlock_fifo::{Holder, Inspection, NodeInspection, Waiter};
 
-/// Prints to stdout. It may have been closed, which is no reason to panic.
+/// Prints to stdout. Unlike `print!`, this does not panic if stdout is closed.
 pub(crate) fn print(text: &str) -> io::Result<()> {
     let mut out = stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()
 }
 
-/// Prints a line to stderr, if anybody reads it.
+/// Prints a line to stderr, ignoring errors.
 pub(crate) fn complain(message: impl AsRef<str>) {
     let _ = writeln!(stderr(), "redlock-fifo: {}", message.as_ref());
 }
 
-/// A name or an id, which may be anything, without what would steer a terminal or end the line.
+/// Escapes control characters, so that an untrusted name or id cannot control the terminal or break the line.
 pub(crate) fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -32,7 +32,7 @@ pub(crate) fn plain(text: &str) -> String {
     plain
 }
 
-/// The client that holds, its id if another Redlock client wrote it, or the number of readers.
+/// Describes the holder: its client name, its id if another Redlock client wrote it, or the number of readers.
 pub(crate) fn who(holder: Option<&Holder>, readers: &[Holder]) -> String {
     let is_live = |holder: &&Holder| !holder.id().starts_with("taken away");
     match (holder.filter(is_live), readers.iter().filter(is_live).count()) {
@@ -44,21 +44,21 @@ pub(crate) fn who(holder: Option<&Holder>, readers: &[Holder]) -> String {
     }
 }
 
-/// How many wait. Of a long line only the beginning is listed.
+/// The number of waiters. Nodes list only the first 1000, so longer lines use the nodes' counts.
 pub(crate) fn waiting(seen: &Inspection) -> u64 {
     let listed = seen.waiters().len() as u64;
     let counted = seen.nodes().iter().map(|node| node.waiting()).max().unwrap_or(0);
     if listed < 1000 { listed } else { listed.max(counted) }
 }
 
-/// Whether anybody holds it or waits, on any node.
+/// Whether the lock has a holder or a waiter on any node.
 pub(crate) fn is_used(seen: &Inspection) -> bool {
     let is_held = |node: &NodeInspection| node.holder().is_some() || !node.readers().is_empty();
     !seen.waiters().is_empty() || seen.nodes().iter().any(is_held)
 }
 
-/// Who holds, who waits, and which nodes differ from what they say together. A line that begins with a space belongs to
-/// the name above. With `ids`, holder ids are told as well.
+/// Describes the holder, the waiters, and any node that differs from the merged view. Indented lines belong to the name
+/// above them. `ids` adds the holder ids.
 pub(crate) fn describe(seen: &Inspection, ids: bool) -> String {
     let mut lines = vec![format!("{}, {} waiting", plain(seen.resource()), waiting(seen))];
     let holder = seen.holder();
@@ -105,7 +105,7 @@ pub(crate) fn describe(seen: &Inspection, ids: bool) -> String {
     lines.join("\n") + "\n"
 }
 
-/// When it asked, by its own clock; nothing if another Redlock client does not tell.
+/// Formats the age of a request from its client's timestamp. Empty for other Redlock clients, which record none.
 #[allow(clippy::disallowed_methods, reason = "only the library takes the time from one place")]
 fn asked(since: Option<SystemTime>) -> String {
     let age = since.map(|since| SystemTime::now().duration_since(since).unwrap_or_default());

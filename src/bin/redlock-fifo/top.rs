@@ -1,4 +1,4 @@
-//! `top`: who holds and who waits, again and again.
+//! `top`: a live view of holders and waiters.
 
 use std::{
     io::{IsTerminal, stdout},
@@ -30,7 +30,7 @@ pub(crate) async fn top(
     }
     loop {
         let (text, _) = look(redlock, &names).await;
-        // The names of the locks stand out.
+        // Highlight the lock names.
         let bold = |line: &str| match line.starts_with(' ') {
             true => format!("{line}\n"),
             false => format!("{BOLD}{line}{PLAIN}\n"),
@@ -41,7 +41,7 @@ pub(crate) async fn top(
     }
 }
 
-/// What there is to see at the moment, errors included, and the exit code for that.
+/// Returns the current view, including errors, and the matching exit code.
 async fn look(redlock: &FifoRedlock, names: &[String]) -> (String, u8) {
     let (mut text, mut code) = (String::new(), 0);
     if names.is_empty() {
@@ -63,7 +63,7 @@ async fn look(redlock: &FifoRedlock, names: &[String]) -> (String, u8) {
     (text, code)
 }
 
-/// How many lines the terminal has; a usual number if it does not say.
+/// The height of the terminal, or 24 if it is unknown.
 fn rows() -> usize {
     #[cfg(unix)]
     if let Ok(size) = rustix::termios::tcgetwinsize(stdout())

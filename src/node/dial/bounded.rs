@@ -1,4 +1,4 @@
-//! A stream that ends where an answer would be too long, and that hears why a server turns a connection away.
+//! A stream that limits the length of answers, and detects when a full server rejects the connection.
 
 use std::{
     io,
@@ -12,10 +12,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::frames::Frames;
 use crate::node::health::{FULL, Health, TOO_LONG};
 
-/// What a full server says before it closes a connection. The driver would take it for the answer to its first command.
+/// A full server sends this before closing. The driver would mistake it for the answer to its first command.
 const NO_ROOM: &[u8] = b"-ERR max number of clients";
 
-/// What a server sends over `stream`, up to an answer that is too long, which ends the session.
+/// Wraps `stream`, and ends the session if an answer is too long.
 #[derive(Debug)]
 pub(super) struct Bounded<S> {
     stream: S,
@@ -60,7 +60,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Bounded<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         Poll::Ready(match ready!(Pin::new(&mut this.stream).poll_write(cx, buf)) {
-            // The server has closed at once. Reading finds that out, too, after what the server has said.
+            // The server closed the connection at once. Ignore that here, so that the next read gets its reason.
             Err(error) if !this.has_read && error.kind() == io::ErrorKind::BrokenPipe => {
                 Ok(buf.len())
             }

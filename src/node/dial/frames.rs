@@ -1,39 +1,37 @@
 //! Where one answer ends and the next begins.
 //!
-//! The driver's parser keeps all of an answer until it is complete, however long that takes. So the length of each
-//! answer is counted here, by following the marks and lengths of RESP2 and RESP3 and nothing else. Where the
-//! parser might read the bytes differently, counting stops and the answer never ends here. So an answer that the parser
-//! still keeps is never counted as complete.
+//! The driver's parser buffers an answer until it is complete, without any limit. This module measures each answer by
+//! following only the type markers and lengths of RESP2 and RESP3. If the parser might read the bytes differently, the
+//! answer is treated as endless. An answer that the parser still buffers thus never counts as complete.
 
-/// The longest answer that is taken, in bytes. The longest that our scripts give is that of `inspect`:
-/// a thousand waiters with ids of some 250 bytes each.
+/// The maximum length of an answer, in bytes. It leaves ample room for the long answers of `inspect` and `resources`.
 pub(super) const LONGEST: usize = 1024 * 1024;
 
-/// The longest text of a number that says how much follows. An `i64` has 20 digits at most.
+/// The maximum size of a length field. An `i64` has at most 20 digits.
 const MAX_DIGITS: usize = 24;
 
 /// An answer is longer than [`LONGEST`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TooLong;
 
-/// How much of the present answer has come.
+/// How much of the current answer has arrived.
 #[derive(Debug)]
 pub(super) struct Frames {
-    /// Bytes of it.
+    /// The bytes received so far.
     length: usize,
-    /// Values that it lacks, the one under way included.
+    /// The number of values still missing, including the current one.
     lacking: usize,
     state: State,
 }
 
 #[derive(Debug)]
 enum State {
-    /// The next byte says what value begins.
+    /// The next byte is a type marker.
     Mark,
     Line(Line),
-    /// So much of a text and its line break are still to come.
+    /// This many bytes of a string, including its line break, are still to come.
     Text(usize),
-    /// This is no answer. The parser will say so.
+    /// The input is not valid RESP. Reporting that is left to the parser.
     Astray,
 }
 
@@ -49,7 +47,7 @@ impl Frames {
         Self { length: 0, lacking: 1, state: State::Mark }
     }
 
-    /// Reads on.
+    /// Consumes the next bytes of the stream.
     pub(super) fn follow(&mut self, mut bytes: &[u8]) -> Result<(), TooLong> {
         while let Some((&byte, after)) = bytes.split_first() {
             bytes = match &mut self.state {
@@ -79,14 +77,14 @@ impl Frames {
                 }
             };
         }
-        // One check for everything read at once is enough: the parser cannot hold more than that in between.
+        // One check per read is enough: the parser can exceed the limit by at most one read.
         if self.least() > LONGEST {
             return Err(TooLong);
         }
         Ok(())
     }
 
-    /// What the answer will have at the very least, by what it says of itself.
+    /// A lower bound on the answer's length, from the sizes announced so far.
     fn least(&self) -> usize {
         let text = match self.state {
             State::Text(left) => left,
@@ -103,7 +101,7 @@ impl Frames {
         };
     }
 
-    /// The first line of a value is complete; `count` is what it says about the rest.
+    /// Handles the first line of a value. `count` is the size that the line announces.
     fn announced(&mut self, mark: u8, count: Option<i64>) {
         let size = count.map(usize::try_from);
         match (mark, size) {
@@ -114,13 +112,13 @@ impl Frames {
             }
             (b'*' | b'~' | b'>', Some(Ok(size))) => self.end(size),
             (b'%', Some(Ok(size))) => self.end(size.saturating_mul(2)),
-            // The value that it is about belongs to it.
+            // An attribute also includes the value that it describes.
             (b'|', Some(Ok(size))) => self.end(size.saturating_mul(2).saturating_add(1)),
             _ => self.state = State::Astray,
         }
     }
 
-    /// A value is complete but for the `parts` that follow.
+    /// Finishes a value, and expects `parts` nested values to follow.
     fn end(&mut self, parts: usize) {
         self.state = State::Mark;
         self.lacking = (self.lacking - 1).saturating_add(parts);
@@ -135,7 +133,7 @@ impl Line {
         Self { mark, digits: [0; MAX_DIGITS], length: 0 }
     }
 
-    /// Whether it ends with `part`, whose only line feed, if any, is the last byte.
+    /// Appends `part`, and returns whether the line is complete. Only the last byte of `part` may be a line feed.
     fn ends(&mut self, part: &[u8]) -> bool {
         let Some((&byte, before)) = part.split_last() else {
             return false;
@@ -144,7 +142,7 @@ impl Line {
         let earlier = self.length.checked_sub(1);
         let earlier = earlier.map(|at| self.digits[at.min(last)]);
         let before = before.last().copied().or(earlier);
-        // Of a long line only the last byte is of interest.
+        // Once the buffer is full, only the latest byte matters.
         for (digit, byte) in self.digits[..last].iter_mut().skip(self.length).zip(part) {
             *digit = *byte;
         }
@@ -153,9 +151,9 @@ impl Line {
         byte == b'\n' && before == Some(b'\r')
     }
 
-    /// The number in it, as the parser would read it.
+    /// The number on this line, as the parser would read it.
     fn count(&self) -> Option<i64> {
-        // What is longer lost its end, and is no length that a server gives.
+        // A longer line was truncated, and no server sends such a length.
         let (_, digits) = self.digits.split_last()?;
         let digits = digits.get(..self.length.checked_sub(2)?)?;
         std::str::from_utf8(digits).ok()?.trim().parse().ok()
@@ -169,7 +167,7 @@ mod fuzz;
 mod tests {
     use super::*;
 
-    /// The answers that end in `bytes`, and whether one is under way after them.
+    /// Returns how many answers end in `bytes`, and whether a partial answer follows.
     fn read(bytes: &[u8]) -> (usize, bool) {
         let (mut frames, mut ended) = (Frames::new(), 0);
         for byte in bytes {
@@ -263,7 +261,7 @@ mod tests {
         taken("*900\r\n", "$2000\r\n");
         taken("", "*1\r\n");
         taken("", "|0\r\n");
-        // It need not come for that.
+        // The announced size is enough; the data need not arrive.
         for start in ["$9000000000000\r\n", "*9000000000000\r\n", "%9223372036854775807\r\n"] {
             assert_eq!(taken(start, ""), start.len());
         }

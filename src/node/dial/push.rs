@@ -11,10 +11,10 @@ use crate::node::{
     reply::{digits, text},
 };
 
-/// The longest holder id that is taken from a push.
+/// The longest holder id accepted in a push.
 const MAX_ID: usize = 512;
 
-/// Hears pushes. It runs on the connection's own task: whatever comes, it neither waits nor panics.
+/// Returns the push handler. It runs on the connection's task, so it must never block or panic.
 pub(super) fn listener(
     context: Context,
     health: Arc<Health>,
@@ -22,7 +22,7 @@ pub(super) fn listener(
     move |push| {
         match push.kind {
             PushKind::Disconnection => health.lose("the connection broke"),
-            // Until the client knows of this connection, it would take a push for news from the previous one (S5).
+            // Until the client knows of this connection, it would attribute a push to the previous one (S5).
             PushKind::Message if health.is_open() => {
                 if let Some(event) = event(&context, &push) {
                     health.vote_pushed();
@@ -45,7 +45,7 @@ fn event(context: &Context, push: &PushInfo) -> Option<NodeEvent> {
     Some(NodeEvent::Voted { id, waiter_end, seq })
 }
 
-/// What was sent to the client's channel.
+/// Returns the payload if `push` is a message on `channel`.
 fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
     let [on, payload] = push.data.as_slice() else {
         return None;
@@ -53,7 +53,7 @@ fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
     if text(on)? == channel { text(payload) } else { None }
 }
 
-/// The end of the waiter ttl, the counter and the holder id in a push.
+/// Parses a payload into the end of the waiter ttl, the counter and the holder id.
 fn told(payload: &str) -> Option<(u64, u64, &str)> {
     let mut parts = payload.splitn(3, ' ');
     let waiter_end = digits(parts.next()?)?;

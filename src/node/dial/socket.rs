@@ -19,14 +19,14 @@ use crate::{
     node::{address::Address, fault},
 };
 
-/// Within this time a peer must acknowledge what was sent, or its machine counts as gone.
+/// A peer that does not acknowledge data within this time is considered gone.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const USER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection of any kind.
 pub(super) type Stream = Box<dyn AsyncStream + Send + Unpin>;
 
-/// Connects to `address`. Over TCP, it also tells the other end.
+/// Connects to `address`. For TCP, also returns the peer address.
 pub(super) async fn open(address: &Address) -> Result<(Stream, Option<SocketAddr>), NodeError> {
     match address.info().addr() {
         ConnectionAddr::Tcp(host, port) => {
@@ -35,7 +35,7 @@ pub(super) async fn open(address: &Address) -> Result<(Stream, Option<SocketAddr
             let peer = stream.peer_addr().ok();
             #[cfg(feature = "tls")]
             if address.is_encrypted() {
-                // Never a plain connection in place of an encrypted one.
+                // Never fall back to an unencrypted connection.
                 let lacking = || NodeError::Down("TLS is not set up".to_owned());
                 let tls = address.tls().ok_or_else(lacking)?;
                 return Ok((Box::new(tls.over(host, stream).await?), peer));
@@ -74,9 +74,9 @@ async fn resolve(address: &Address, host: &str, port: u16) -> io::Result<Vec<Soc
     Ok(found)
 }
 
-/// All addresses of `host`. The system's look-up blocks and cannot be ended, and a thread of the runtime would keep the
-/// runtime from ending. So the look-up has a thread of its own, and only one at a time. What it finds after the attempt
-/// to connect has ended is for the next one.
+/// Resolves `host`. The system resolver blocks and cannot be cancelled, so it would hold up shutdown on a runtime
+/// thread. Look-ups therefore run on a dedicated thread, one at a time. If a look-up outlasts its connection attempt,
+/// the next attempt uses the result.
 async fn look_up(address: &Address, host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
     let hangs = || io::Error::other("the host's name is still being looked up");
     let mut under_way = address.look_up().try_lock().map_err(|_| hangs())?;
@@ -87,7 +87,7 @@ async fn look_up(address: &Address, host: String, port: u16) -> io::Result<Vec<S
                 *under_way = None;
                 return found;
             }
-            // Its thread has panicked.
+            // The look-up thread panicked.
             Err(TryRecvError::Closed) => {}
         }
     }
@@ -102,7 +102,7 @@ async fn look_up(address: &Address, host: String, port: u16) -> io::Result<Vec<S
     found.map_err(|_| hangs())?
 }
 
-/// Connects to the first to answer of all `addresses` that a name has.
+/// Tries all `addresses` concurrently, and returns the first connection that succeeds.
 async fn first(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let attempts: Vec<_> = addresses.map(|address| Box::pin(connect(address))).collect();
     if attempts.is_empty() {
@@ -146,7 +146,7 @@ mod tests {
     async fn a_slow_look_up_is_not_started_again_and_the_next_attempt_has_what_it_finds() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let port = listener.local_addr().expect("an address").port();
-        // No look-up finds that name.
+        // This name never resolves.
         let (host, address) = ("no.invalid", Address::parse(0, "redis://no.invalid"));
         let address = address.expect("an address");
         let (finds, under_way) = oneshot::channel();

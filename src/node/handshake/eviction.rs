@@ -1,4 +1,4 @@
-//! Whether a server may drop keys before their time, by its `INFO memory`.
+//! Detects from `INFO memory` whether a server may evict keys.
 
 use redis::{RedisResult, Value};
 
@@ -9,7 +9,7 @@ use super::identity::{field, info_text};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::node) struct Eviction {
     pub(in crate::node) policy: String,
-    /// From how many bytes on.
+    /// The memory limit in bytes at which eviction starts.
     pub(in crate::node) maxmemory: u64,
 }
 
@@ -26,7 +26,7 @@ impl Eviction {
     }
 }
 
-/// Whether `text` looks like the name of a policy. It goes to the log, so nothing else of a server may be in it.
+/// Whether `text` looks like a policy name. The name is logged, so arbitrary server output must not pass.
 fn is_policy(text: &str) -> bool {
     let sound = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
     (1..=32).contains(&text.len()) && text.bytes().all(sound)

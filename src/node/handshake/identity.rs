@@ -1,4 +1,4 @@
-//! Who a server says it is, by its `INFO`.
+//! A server's identity, as reported by `INFO`.
 
 use std::time::Duration;
 
@@ -10,40 +10,37 @@ use crate::{
     time::Time,
 };
 
-/// The lowest version that will do.
+/// The oldest supported version.
 const OLDEST: (u32, u32) = (6, 2);
 
-/// What `INFO` says of a server.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// Names this run of the server; `None` if the connection may lead to several.
+    /// Identifies this run of the server; `None` if the connection may lead to several servers.
     pub(super) run_id: Option<String>,
     uptime: Uptime,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Uptime {
-    /// The wall clock was set back to before its start.
+    /// The wall clock was set back to before the server started.
     Negative,
     Seconds(u64),
-    /// The server does not say: it counts as having just started.
+    /// The server reports no uptime, and is treated as just started.
     Unsaid,
-    /// The connection may lead to several servers: they count as never restarted. A user who provides such a connection
-    /// does without S5.
+    /// The connection may lead to several servers, which are treated as never restarted. S5 does not hold for them.
     #[default]
     Several,
 }
 
 impl Identity {
-    /// Reads the sections *server* and *replication*, and refuses what can never be a node.
+    /// Parses the *server* and *replication* sections, and rejects a server that cannot be a node.
     pub(super) fn of(
         server: RedisResult<Value>,
         replication: RedisResult<Value>,
         handed: bool,
     ) -> Result<Self, NodeError> {
         let replies = [&server, &replication];
-        // That a user may not ask is no sign of several servers. Without the answer S5 would be off, and nobody would
-        // know.
+        // Do not mistake a denied `INFO` for a connection to several servers, which would silently disable S5.
         if replies.into_iter().flat_map(|reply| reply.as_ref().err()).any(fault::is_forbidden) {
             return Err(fault::lacking("info"));
         }
@@ -59,10 +56,10 @@ impl Identity {
             let version = Some(version).filter(|version| is_version(version)).unwrap_or("unknown");
             return Err(WrongServer::TooOld { version: version.to_owned() }.into());
         }
-        // Valkey has another name for it since version 8.
+        // Valkey 8 renamed this field.
         match server("redis_mode").or_else(|| server("server_mode")) {
             Some("cluster") if !handed => return Err(WrongServer::ClusterNode.into()),
-            // It speaks the protocol but keeps no keys.
+            // A sentinel speaks the protocol but stores no keys.
             Some("sentinel") => return Err(WrongServer::NotRedis.into()),
             _ => {}
         }
@@ -78,8 +75,8 @@ impl Identity {
         })
     }
 
-    /// When the server started, and never earlier than it really did: its uptime counts whole seconds of the wall
-    /// clock, and the answer was given somewhere within a second.
+    /// The latest time at which the server can have started. The uptime counts whole wall-clock seconds, and `into` is
+    /// how far into the current second the server answered.
     pub(super) fn up_since(&self, received: Time, into: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => {
@@ -91,8 +88,8 @@ impl Identity {
         }
     }
 
-    /// The same, and never later than it really did: that was said after `sent`, and a second may have begun between
-    /// what it said of its uptime and of its clock.
+    /// The earliest time at which the server can have started. The server answered after `sent`, and a new second may
+    /// have begun between its reports of the uptime and the time.
     pub(super) fn up_before(&self, sent: Time, received: Time, into: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => sent.minus(Duration::from_secs(seconds) + into + SECOND),
@@ -114,7 +111,7 @@ fn is_info(reply: &RedisResult<Value>) -> bool {
 
 pub(super) fn info_text(reply: &Value) -> Result<String, NodeError> {
     match reply {
-        // The path of the server's binary is in it, and that need not be UTF-8.
+        // The reply includes the path of the server's binary, which need not be UTF-8.
         Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
         Value::VerbatimString { text, .. } => Ok(text.clone()),
         _ => Err(WrongServer::NotRedis.into()),

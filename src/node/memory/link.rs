@@ -1,4 +1,4 @@
-//! A client's connection to a memory node: its requests on their way there and back.
+//! A client's connection to a memory node, with simulated latency.
 
 use std::{
     pin::pin,
@@ -26,21 +26,21 @@ use crate::{
 pub(super) struct MemoryLink {
     server: Arc<Server>,
     context: Context,
-    /// The node's clock as this client has learnt it.
+    /// This client's estimate of the node's clock.
     node_clock: Arc<NodeClock>,
     way: Arc<Way>,
 }
 
-/// The way to the node. What is sent arrives in order, whether anybody waits for the answer or not.
+/// Delivers requests to the node in order, even if the caller no longer waits for the answer.
 #[derive(Debug, Default)]
 struct Way {
-    /// Completes when the request that was sent last has arrived, over the connection with this number.
+    /// The connection epoch of the latest request, and a receiver that completes when that request arrives.
     last: Mutex<Option<(u64, oneshot::Receiver<()>)>>,
 }
 
 impl Way {
-    /// Has `arrive` happen after `span`, and after all that was sent before over the same connection: at once if
-    /// nothing is in the way.
+    /// Runs `arrive` after `span`, and after all earlier requests on the same connection. Runs it inline if there is
+    /// nothing to wait for.
     fn send(
         &self,
         clock: Clock,
@@ -64,7 +64,7 @@ impl Way {
         task::spawn(async move {
             clock.sleep_until(due).await;
             if let Some(before) = before {
-                // The task before may have gone down with its runtime.
+                // The previous task may have been dropped with its runtime.
                 let _ = before.await;
             }
             arrive();
@@ -177,7 +177,7 @@ impl MemoryLink {
     }
 }
 
-/// One request on its way to the node and back.
+/// One request's round trip to the node.
 struct Round<F> {
     server: Arc<Server>,
     node_clock: Arc<NodeClock>,
@@ -204,7 +204,7 @@ where
         if self.terms.is_some() {
             self.way.send(self.clock, epoch, latency / 2, arrival);
         } else {
-            // What operators ask is in nobody's way, on whatever runtime.
+            // Operator calls bypass the ordered delivery, so they block no other call, whichever runtime they use.
             if !latency.is_zero() {
                 self.clock.sleep_until(sent.plus(latency / 2)).await;
             }
@@ -224,8 +224,8 @@ where
         Ok(Answer { sent, incarnation, value })
     }
 
-    /// What happens when the request arrives: it is carried out, or left with a paused node.
-    /// What was sent to an earlier run of the node died with it.
+    /// Returns a closure that runs the request on arrival, or queues it if the node is paused. A request sent before a
+    /// restart fails.
     fn arrival(
         &self,
         run: u64,
@@ -261,7 +261,7 @@ where
                     return;
                 }
             };
-            // It wakes the caller, whose waker is user code. The caller may be gone by now, as with a real server.
+            // Unlock first, because sending runs the caller's waker, which is user code. The caller may be gone.
             drop(state);
             drop(answer.send(outcome));
         }

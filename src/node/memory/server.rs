@@ -1,4 +1,4 @@
-//! One server in this process: its condition, its clock, what it stores, and who is connected.
+//! One in-process server: its condition, clock, data and connected clients.
 
 use std::{
     fmt,
@@ -39,7 +39,7 @@ pub(super) struct State {
     pub(super) held_back: Vec<Job>,
 }
 
-/// Carries a call out, and returns what answers it once nothing is locked any more.
+/// Runs a call, and returns a closure that sends the answer. Call that closure after unlocking the state.
 pub(super) type Job = Box<dyn FnOnce(&mut State) -> Box<dyn FnOnce() + Send> + Send>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Server {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it is locked; a test that panics elsewhere must not hide its cause.
+        // Ignore poisoning, which would only hide the original panic of a test.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -83,7 +83,7 @@ impl Server {
         state.offset().saturating_sub(lag.unwrap_or(i64::MAX))
     }
 
-    /// How much later the origin of this node's clock lies than that of a client's.
+    /// How much later this node's clock started than the client's.
     pub(super) fn lag(&self, client: Clock) -> Duration {
         match (self.clock, client) {
             (Clock::Tokio { origin }, Clock::Tokio { origin: other }) => {
@@ -122,8 +122,8 @@ impl State {
         incarnation.node_micros(clock.now())
     }
 
-    /// The connection as seen by a client that knows this of the node's clock, and whose own clock began `lag`
-    /// earlier.
+    /// The connection as seen by a client with the given estimate of the node's clock. The client's own clock started
+    /// `lag` earlier.
     pub(super) fn incarnation(
         &self,
         (clock_offset, clock_doubt): (i64, Duration),
@@ -141,7 +141,7 @@ impl State {
         }
     }
 
-    /// What the node knows of its own clock.
+    /// The node's exact clock offset, with zero uncertainty.
     fn exactly(&self) -> (i64, Duration) {
         (self.offset(), Duration::ZERO)
     }
@@ -154,7 +154,7 @@ impl State {
         }
     }
 
-    /// Carries a batch out, and publishes the votes that other requests get by it.
+    /// Runs a batch, and publishes any votes that it hands to other requests.
     pub(super) fn each(&mut self, header: Header, batch: &[Command]) -> Vec<Reply> {
         let Self { table, clients, deaf, .. } = self;
         let mut publish = |push: &Push| {

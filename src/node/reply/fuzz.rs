@@ -1,8 +1,7 @@
-//! Answers that were damaged on their way, as values and as bytes.
+//! Property tests with answers damaged in transit, as values and as bytes.
 //!
-//! An answer in the very form of a vote is a vote, whatever server sends it. But no answer without a vote is a single
-//! fault away from one with it: the forms differ by more than one value, and where a vote has a small number,
-//! the others have a counter.
+//! A well-formed vote counts, whichever server sends it. But no single fault can turn another answer into a vote: the
+//! shapes differ by more than one value, and where a vote has a small number, the others have a counter.
 
 use proptest::{prelude::*, sample::Index};
 use redis::{PushKind, Value, VerbatimFormat, parse_redis_value};
@@ -45,7 +44,7 @@ fn enqueued() -> impl Strategy<Value = Vec<Vec<i64>>> {
         (n(), 0..100_000_i64, 0..2_i64).prop_map(|(seq, left, ranked)| vec![1, seq, left, ranked]),
         (n(), 0..4_i64, n(), left(), n())
             .prop_map(|(number, ahead, end, left, seq)| vec![2, number, ahead, end, left, seq]),
-        // As like a vote as a place in line can be.
+        // A place in line that resembles a vote as closely as possible.
         (n(), 0..2_i64, 0..2_i64, 0..2_i64, n())
             .prop_map(|(number, ahead, end, left, seq)| vec![2, number, ahead, end, left, seq]),
         (0..65_i64, left()).prop_map(|(waiting, left)| vec![waiting, left]),
@@ -85,7 +84,7 @@ fn bytes_of(value: &Value) -> Vec<u8> {
     }
 }
 
-/// Which of so many requests have a vote by `reply`, with the checks of the session. `None`: not understood.
+/// Returns which requests have a vote in `reply`, or `None` if the session would reject the reply.
 fn votes(reply: &Value, requests: usize) -> Option<Vec<bool>> {
     let (clock, rest) = envelope(reply)?;
     let enqueued = super::enqueued(clock, rest).filter(|all| all.len() == requests)?;
@@ -99,7 +98,7 @@ fn votes(reply: &Value, requests: usize) -> Option<Vec<bool>> {
     Some(enqueued.iter().map(vote).collect())
 }
 
-/// The same of requests to prolong.
+/// Like `votes`, for extend commands.
 fn stands(reply: &Value, requests: usize) -> Option<Vec<bool>> {
     let (clock, rest) = envelope(reply)?;
     let all = extended(clock, rest).filter(|all| all.len() == requests)?;
@@ -111,7 +110,7 @@ fn is_vote(answer: &[i64]) -> bool {
     matches!(answer, [1, _, _, _]) || matches!(answer, [counter] if *counter >= COUNTER)
 }
 
-/// No request has a vote by `found` that it has not by `told`.
+/// Checks that every vote in `found` is also in the original answers, `told`.
 fn none_is_new(found: Option<Vec<bool>>, told: &[Vec<i64>]) -> Result<(), TestCaseError> {
     for (has, answer) in found.into_iter().flatten().zip(told) {
         prop_assert!(!has || is_vote(answer), "a vote was made up");
@@ -119,7 +118,7 @@ fn none_is_new(found: Option<Vec<bool>>, told: &[Vec<i64>]) -> Result<(), TestCa
     Ok(())
 }
 
-/// How many values there are in a tree, itself included.
+/// The number of values in a tree, including the root.
 fn size(value: &Value) -> usize {
     match value {
         Value::Array(values) => 1 + values.iter().map(size).sum::<usize>(),
@@ -127,7 +126,7 @@ fn size(value: &Value) -> usize {
     }
 }
 
-/// One fault at the `at`-th value of a tree: it becomes `new`, is lost, or `new` comes before it.
+/// Damages value number `at` of a tree: replaces it with `new`, removes it, or inserts `new` before it.
 fn damage(value: &mut Value, at: usize, fault: u8, new: &Value) {
     if at == 0 {
         *value = new.clone();
@@ -150,7 +149,7 @@ fn damage(value: &mut Value, at: usize, fault: u8, new: &Value) {
     }
 }
 
-/// One value in the place of another, with a bias to what starts a vote. A whole vote is no damage but a lie.
+/// A replacement value, biased towards the start of a vote. Complete votes are forgery, not damage, and are excluded.
 fn other_value() -> impl Strategy<Value = Value> {
     let is_vote = |new: &Value| {
         let one = std::slice::from_ref(new);

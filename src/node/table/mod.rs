@@ -1,7 +1,7 @@
 //! What a memory node stores, and the scripts' semantics over it.
 //!
 //! Each method does what the script of its name does, step by step. The differential test feeds both the same
-//! operations, so a change of one needs the same change of the other.
+//! operations, so the methods and the scripts must change together.
 
 mod ids;
 mod slot;
@@ -23,17 +23,17 @@ pub(crate) struct Table {
 pub(crate) struct Header {
     /// The node's clock, in microseconds.
     pub(crate) micros: u64,
-    /// As in [`CallTerms`], as is the next.
+    /// For `start` and `floor`, see [`CallTerms`].
     pub(crate) start: u64,
     pub(crate) floor: u64,
-    /// In milliseconds, as are the next.
+    /// This and the following fields are in milliseconds.
     pub(crate) keep: u64,
     pub(crate) unheard: u64,
     pub(crate) waiter_ttl: u64,
 }
 
 impl Header {
-    /// The header of a call on these terms over this connection, at `micros` of the node's clock.
+    /// Builds the header for a call that runs at `micros` on the node's clock.
     pub(crate) fn of(micros: u64, terms: &CallTerms, incarnation: &Incarnation) -> Self {
         Self {
             micros,
@@ -49,16 +49,16 @@ impl Header {
         self.micros / 1000
     }
 
-    /// What a counter starts from.
+    /// The initial value of a counter.
     fn start(&self) -> u64 {
         if self.start == 0 { self.micros } else { self.start }
     }
 }
 
-/// Sends a push, and tells whether anybody heard; `None` if that is unknown.
+/// Sends a push, and returns whether it had a subscriber; `None` if that is unknown.
 pub(crate) type Publish<'a> = &'a mut dyn FnMut(&Push) -> Option<bool>;
 
-/// What a waiter is told of a handoff; with zeros that it should look.
+/// Notifies a waiter of a handoff. Zeros in `waiter_end` and `seq` ask the waiter to poll.
 #[derive(Debug)]
 pub(crate) struct Push {
     pub(crate) channel: String,
@@ -85,7 +85,7 @@ impl Table {
         self.with(lock, header, |slot| slot.report(header.now()))
     }
 
-    /// All at once, as nobody else waits meanwhile.
+    /// Returns all names in one page, since a memory node has no need to scan in steps.
     pub(crate) fn resources(&mut self, header: Header, prefix: &str) -> Used {
         let in_use = self.residue(header.micros).into_iter();
         let counted = |lock: &String| self.slots.get(lock).is_some_and(Slot::has_counter);
@@ -118,20 +118,18 @@ impl Table {
         })
     }
 
-    /// The bare `DEL key` of a person or of another client.
+    /// A plain `DEL key`, as sent by an operator or another client.
     pub(crate) fn delete(&mut self, lock: &str) {
         if let Some(slot) = self.slots.get_mut(lock) {
             slot.votes.delete();
         }
     }
 
-    /// Forgets everything.
     pub(crate) fn clear(&mut self) {
         self.slots.clear();
     }
 
-    /// The resources that are locked or waited for, without their counters: what must be gone when nobody uses them any
-    /// more.
+    /// The resources that have a holder or a waiter. Counters are ignored, because they are meant to outlive both.
     pub(crate) fn residue(&mut self, micros: u64) -> Vec<String> {
         self.slots.retain(|_, slot| !slot.expire(micros / 1000));
         let used = |slot: &Slot| !slot.votes.is_free() || !slot.queue.is_empty();

@@ -19,10 +19,10 @@ use crate::message::{
 /// The longest that a vote from the queue lasts, in milliseconds.
 const LONGEST_VOTE: u64 = 3_600_000;
 
-/// How many waiters are looked at in one call: dropped, skipped at the head of the line, or of a dead process.
+/// The maximum number of waiters that one call drops, skips or cuts short.
 const DEAD_AT_ONCE: usize = 1000;
 
-/// For how long the number of a semaphore's permits is noted, in milliseconds.
+/// How long a semaphore's permit count is stored, in milliseconds.
 const PERMITS_KEPT: u64 = 60_000;
 
 #[derive(Clone, Debug, Default)]
@@ -32,7 +32,7 @@ pub(super) struct Slot {
     pub(super) queue: VecDeque<(u64, Arc<str>)>,
     waiters: BTreeMap<Arc<str>, Waiter>,
     waiter_ends: BTreeSet<(u64, Arc<str>)>,
-    /// When queue and waiters expire as keys.
+    /// When the `queue` and `waiters` keys expire.
     line_ends: u64,
     seq: Option<(u64, u64)>,
 }
@@ -75,11 +75,11 @@ impl Slot {
         }
         self.drop_dead(header.now());
         let mine = self.waiters.get(id).map(|waiter| waiter.number);
-        // A first request that is asked once more has its number.
+        // A repeated first round keeps the number it already has.
         let asked = ask.number.or(mine.filter(|_| self.votes.is_open()));
         if asked.is_none() {
             self.settle(header, None, publish);
-            // Behind more dead waiters than one call drops there may be a live one (F4).
+            // Check the queue too: a live waiter may be behind more dead ones than one call drops (F4).
             if self.votes.is_open_to(id) && self.queue.is_empty() && !ask.gives_back {
                 // A reader that joins others leaves the counter alone.
                 let seq = self.count(header, self.votes.is_shared().then_some(0));
@@ -87,7 +87,7 @@ impl Slot {
                 return Enqueued::Voted { seq, left: millis(ttl), outranked: false };
             }
             let waiting = self.queue.len() as u64;
-            // Who outside of the line gives something back leaves the place that gets free to whoever asks next (L1).
+            // A request outside the line that gives back must leave the freed place to the next request (L1).
             let no_room = ask.gives_back || ask.room.is_some_and(|room| waiting >= room);
             if no_room && mine.is_none() {
                 return Enqueued::Full { waiting, holder_left: self.holder_left(header.now()) };
@@ -159,7 +159,7 @@ impl Slot {
         }
         self.forget(id);
         if is_shared(id) && self.votes.is_free() {
-            // Readers that join take the counter as their token. It may be a later writer's if this repair is late (S7).
+            // Joining readers use the counter as their token. After a late repair, it may be a newer writer's (S7).
             self.count(header, None);
         }
         self.votes.give(id, header.now() + ttl);
@@ -209,7 +209,7 @@ impl Slot {
     }
 
     /// Gives votes to the waiters whose turn it is: one exclusive request, or all shared ones up to the next exclusive.
-    /// The vote of `caller` lasts for the given time, and the answer tells of it.
+    /// If `caller` gets a vote, that vote lasts for the given time, and is reported in the answer instead of a push.
     pub(super) fn settle(
         &mut self,
         header: Header,
@@ -258,9 +258,8 @@ impl Slot {
         Some((head.clone(), self.waiters.get(head).map_or(0, |waiter| waiter.waiter_end)))
     }
 
-    /// Nobody heard of the vote of `head`, which lasts until `ends`: everything else that its process has in line ends
-    /// then, too, and what other processes have that do not hear either, up to the first that hears (F3). That one is
-    /// told to look then.
+    /// Handles a vote for `head` that had no subscriber. Shortens all places of that process to `ends`. Does the same
+    /// for later unsubscribed processes, up to the first one that listens, which is asked to poll (F3).
     fn cut_short(&mut self, ends: u64, head: &str, publish: Publish<'_>) {
         let (mut deaf, mut heard) = (BTreeSet::from([channel(head)]), false);
         for (_, id) in self.queue.iter().take(DEAD_AT_ONCE) {
@@ -282,8 +281,7 @@ impl Slot {
         }
     }
 
-    /// Raises the counter to `least`, or by one if that is `None`. One that is absent or old starts again from the
-    /// clock.
+    /// Raises the counter to `least`, or by one if that is `None`. A missing or old counter restarts from the clock.
     fn count(&mut self, header: Header, least: Option<u64>) -> u64 {
         let (known, ends) = self.seq.unwrap_or_default();
         let seq = known + u64::from(least.is_none());
@@ -311,7 +309,7 @@ impl Slot {
         self.line_ends = if is_short { now + 2 * span } else { ends };
     }
 
-    /// How many stand in front of that place.
+    /// The number of waiters ahead of the given place.
     fn ahead(&self, number: u64, id: &Arc<str>) -> usize {
         self.queue.partition_point(|(other, waiter)| (other, waiter) < (&number, id))
     }
@@ -325,7 +323,7 @@ impl Slot {
         true
     }
 
-    /// Returns how many it has dropped.
+    /// Drops expired waiters, and returns their number.
     fn drop_dead(&mut self, now: u64) -> usize {
         for dropped in 0..DEAD_AT_ONCE {
             let dead = self.waiter_ends.first().filter(|(end, _)| *end <= now);
@@ -341,15 +339,15 @@ impl Slot {
         Some(millis(self.votes.key().map_or(0, |(_, ends)| ends.saturating_sub(now))))
     }
 
-    /// When the request that is in the way of `id` ends, unless it is renewed. A reader that could join others is kept
-    /// out by the head of the queue, which may be dead (F3).
+    /// The time until the request that blocks `id` expires, unless renewed. A reader that could join other readers is
+    /// blocked by the head of the queue, which may be dead (F3).
     fn blocked_for(&self, now: u64, id: &str) -> Option<Duration> {
         let head = self.head().filter(|_| self.votes.is_open_to(id));
         let head_left = head.map_or(Duration::MAX, |(_, ends)| millis(ends.saturating_sub(now)));
         Some(self.holder_left(now)?.min(head_left))
     }
 
-    /// Drops what has expired as a key; true if nothing is left.
+    /// Drops expired keys. Returns true if nothing is left.
     pub(super) fn expire(&mut self, now: u64) -> bool {
         self.votes.expire(now);
         if self.seq.is_some_and(|(_, ends)| ends <= now) {

@@ -1,4 +1,4 @@
-//! The lock key of one resource on a memory node, and who has its votes; see `scripts/votes.lua`.
+//! The lock key and the votes of one resource on a memory node; see `scripts/votes.lua`.
 
 use std::{
     cmp::Reverse,
@@ -8,7 +8,7 @@ use std::{
 
 use crate::holder::{SHARED, is_shared};
 
-/// What takes the place of a holder id until a vote that was taken away has run out.
+/// Replaces the holder id of a vote that was taken away, until that vote expires.
 const TAKEN_AWAY: &str = "taken away";
 
 /// One exclusive vote, or any number of shared ones. Times are in milliseconds of the node's clock.
@@ -51,7 +51,7 @@ impl Votes {
         self.is_free() || self.is_shared()
     }
 
-    /// Whether `id` could.
+    /// Whether `id` could get a vote.
     pub(super) fn is_open_to(&self, id: &str) -> bool {
         self.is_free() || self.is_shared() && is_shared(id)
     }
@@ -69,7 +69,7 @@ impl Votes {
         if is_shared(id) { self.add_reader(id, ends) } else { self.set(id, ends) }
     }
 
-    /// Writes the lock key, whatever it was before.
+    /// Overwrites the lock key.
     pub(super) fn set(&mut self, value: &Arc<str>, ends: u64) {
         *self = Self { key: Some((value.clone(), ends)), ..Self::default() };
     }
@@ -79,7 +79,7 @@ impl Votes {
         *self = Self::default();
     }
 
-    /// Makes the vote of `id` last for `span` at least. Returns what it has left; `None` if `id` has no vote.
+    /// Makes the vote of `id` last for at least `span`. Returns the time left, or `None` if `id` has no vote.
     pub(super) fn prolong(&mut self, id: &Arc<str>, now: u64, span: u64) -> Option<u64> {
         let ends = self.end_of(id)?.max(now + span);
         self.give(id, ends);

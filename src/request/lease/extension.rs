@@ -1,4 +1,4 @@
-//! What a user asks of a held lease: to last longer, to be renewed or not, and whether it stands.
+//! User operations on a held lease: extending it, checking it, and turning renewal on or off.
 
 use std::time::Duration;
 
@@ -12,15 +12,15 @@ use crate::{
 /// An extension that can be withdrawn.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Extension {
-    /// Commands above this number are the answer.
+    /// Only commands after this serial count towards the extension.
     pub(crate) asked: u32,
-    /// Until when the lease was to last before, and which extension was open.
+    /// The previous `wanted_until` and `extend_asked`, restored on withdrawal.
     before: (Time, Option<u32>),
 }
 
 impl Request {
-    /// The user wants the lease to last `ttl` from now on, on all nodes. Commands above the number that this returns
-    /// are the answer. Renewals ask for no less than they began with: few round trips would cost the lease (L6).
+    /// Asks all nodes to keep the lease for `ttl` from now. Returns the serial to pass to `verdict`. A renewed lease
+    /// keeps at least its initial ttl, because a ttl of only a few round trips could lose the lease (L6).
     pub(crate) fn ask_to_extend(&mut self, ttl: Ttl, now: Time) -> u32 {
         let renewed = self.lease().filter(|lease| lease.renews());
         let least = renewed.map_or(Duration::ZERO, |lease| lease.least_ttl);
@@ -34,10 +34,10 @@ impl Request {
         serials
     }
 
-    /// The lease is to last `span` from now on, once: renewals go on asking for what they did (L2).
+    /// Extends the lease once, to `span` from now. Renewals keep their previous ttl (L2).
     pub(crate) fn ask_to_outlast(&mut self, span: Ttl, now: Time) -> Extension {
         let asked = self.serials;
-        // What is asked for later can be told from this.
+        // Skip a serial, so that a later extension can be distinguished from this one.
         self.serials = self.serials.wrapping_add(1);
         let before = self.lease_mut().map(|lease| {
             let before = (lease.wanted_until, lease.extend_asked);
@@ -48,7 +48,7 @@ impl Request {
         Extension { asked, before: before.unwrap_or_default() }
     }
 
-    /// That extension is no longer needed. Whoever has carried it out keeps the lease for that long.
+    /// Cancels an extension. Nodes that have already applied it keep the longer expiry.
     pub(crate) fn withdraw_extension(&mut self, extension: Extension) {
         let Some(lease) = self.lease_mut() else {
             return;
@@ -58,7 +58,7 @@ impl Request {
         }
     }
 
-    /// The lease was asked for with a shorter ttl than it is to have.
+    /// Raises the ttl of a lease that was acquired with a shorter one.
     pub(crate) fn lengthen(&mut self, ttl: Ttl, now: Time) {
         if let Some(lease) = self.lease_mut() {
             lease.least_ttl = ttl.get();
@@ -66,7 +66,7 @@ impl Request {
         self.ask_to_extend(ttl, now);
     }
 
-    /// Whether a quorum has carried out the last extension that was asked for.
+    /// Whether a quorum has applied the latest extension.
     pub(in crate::request) fn is_extended(&self, now: Time) -> bool {
         let asked = self.lease().and_then(|lease| lease.extend_asked);
         asked.is_some_and(|asked| self.verdict(asked, true, now) == Some(Verdict::Stands))
@@ -82,7 +82,7 @@ impl Request {
         Some(until)
     }
 
-    /// Whether an extension has reached all nodes that answer, also those where somebody else had the vote.
+    /// Whether an extension has reached every responsive node, including those where another request had the vote.
     pub(crate) fn is_extended_on_all(&self, asked: u32, now: Time) -> bool {
         self.nodes.iter().all(|node| {
             let failed = node.failure.is_some() && is_later(node.ended_serial, asked);
@@ -91,7 +91,7 @@ impl Request {
         })
     }
 
-    /// The user wants to know whether the votes stand. Commands above the number that this returns are the answer.
+    /// Asks all nodes to confirm their votes. Returns the serial to pass to `verdict`.
     pub(crate) fn ask_to_check(&mut self) -> u32 {
         let serials = self.serials;
         if let Some(lease) = self.lease_mut() {
@@ -100,7 +100,7 @@ impl Request {
         serials
     }
 
-    /// The lease is renewed every `every` to last `ttl`, from now on.
+    /// Starts renewing the lease to `ttl` at the given interval.
     pub(crate) fn start_renewing(&mut self, every: Duration, ttl: Ttl, now: Time) {
         self.set_renewal(Renewal::Every(every));
         if let Some(lease) = self.lease_mut() {
@@ -109,7 +109,6 @@ impl Request {
         self.ask_to_extend(ttl, now);
     }
 
-    /// The lease is no longer renewed.
     pub(crate) fn stop_renewing(&mut self) {
         self.set_renewal(Renewal::Off);
     }
@@ -121,14 +120,13 @@ impl Request {
         }
     }
 
-    /// What the nodes say to commands above `asked`, once that is certain. Only those count that prolonged the lease
-    /// if it is to be `extended`.
+    /// The outcome of the commands after serial `asked`, once it is certain. If `extended` is set, checks do not count.
     pub(crate) fn verdict(&self, asked: u32, extended: bool, now: Time) -> Option<Verdict> {
         let (mut stand, mut gone, mut open) = (0, 0, false);
         for node in &self.nodes {
             let answered = if extended { node.extended_serial } else { node.checked_serial };
             if self.counts_forgotten(node, now) {
-                // It is put back, and answers once more.
+                // The vote will be repaired, so this node will answer again.
                 open = true;
             } else if is_later(answered, asked) {
                 let stands = node.vote().is_some();

@@ -11,11 +11,11 @@ pub(crate) enum Belief {
     /// Nothing, as far as is known.
     #[default]
     Nothing,
-    /// There was no room in the line; `waiting` is how many stood in it.
+    /// The line was full, with `waiting` waiters.
     NoRoom { waiting: u32 },
     /// A place in line.
     Waiting(NodePlace),
-    /// The vote.
+    /// The node's vote.
     Vote(NodeVote),
     /// The node does not have the holder's vote.
     Gone {
@@ -26,27 +26,25 @@ pub(crate) enum Belief {
     },
 }
 
-/// A node's vote.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeVote {
     /// The end of its validity.
     pub(crate) until: Time,
     /// The node's counter when it gave the vote, or what it was raised to since.
     pub(crate) seq: u64,
-    /// When the command was sent that `until` counts from.
+    /// The send time of the command from which `until` is measured.
     pub(crate) sent: Time,
     /// The run of the server that gave it; 0 if unknown.
     pub(super) run: u64,
     /// Whether the vote lasts for the ttl, and not just for what was left of a waiter ttl.
     pub(crate) full_ttl: bool,
-    /// Whether less of it was left, when the client heard of it, than had passed since `sent`: it may end before it can
-    /// be renewed.
+    /// Whether half the validity had passed when the vote arrived, so that it may expire before it can be renewed.
     pub(crate) brief: bool,
     /// Whether another waiter on this node comes first, although the vote is ours.
     pub(crate) outranked: bool,
-    /// The fencing token that the node is known to have, since it prolonged the vote last.
+    /// The fencing token that the node confirmed in the last extend.
     pub(crate) fenced: Option<u64>,
-    /// Whether it is to be confirmed before it counts: the connection is new, or another node's vote is gone.
+    /// Whether the vote needs confirmation, because the connection is new or another node's vote is gone.
     pub(crate) doubtful: bool,
 }
 
@@ -58,18 +56,18 @@ pub(crate) struct NodePlace {
     pub(crate) holder_until: Option<Time>,
     /// When our waiter ttl ends, by the node's clock; a push must name the same moment.
     pub(super) waiter_end: u64,
-    /// The node's counter when we were recorded. A vote that comes of this place has a higher one; a push with a lower
-    /// one tells of a vote that was given back since.
+    /// The node's counter when it recorded this place. A vote granted to this place has a higher counter; any other
+    /// push refers to a vote that has since been given back.
     pub(super) seq: u64,
     pub(super) waiter_ttl: Duration,
-    /// When the command was sent that the waiter ttl counts from.
+    /// The send time of the command from which the waiter ttl is measured.
     pub(super) sent: Time,
-    /// The run of the server that keeps it.
+    /// The run of the server that recorded this place.
     pub(super) run: u64,
 }
 
 impl NodeVote {
-    /// A vote that the client hears of `now`.
+    /// Creates a vote that the client learned of at `now`.
     pub(super) fn new(until: Time, seq: u64, sent: Time, run: u64, now: Time) -> Self {
         Self {
             until,
@@ -84,18 +82,17 @@ impl NodeVote {
         }
     }
 
-    /// What counts in a majority.
+    /// The fields needed to compute a majority.
     pub(crate) fn counted(&self) -> Vote {
         Vote { until: self.until, seq: self.seq }
     }
 
-    /// How long it can be trusted for, from the send that it counts from.
+    /// The vote's total validity, measured from `sent`.
     pub(crate) fn span(&self) -> Duration {
         self.until.since(self.sent)
     }
 }
 
-/// What follows from the belief.
 impl NodeState {
     pub(crate) fn vote(&self) -> Option<&NodeVote> {
         match &self.has {
@@ -111,7 +108,7 @@ impl NodeState {
         }
     }
 
-    /// How many waited when there was no room.
+    /// The queue length, if the node reported a full line.
     pub(crate) fn no_room(&self) -> Option<u32> {
         match self.has {
             Belief::NoRoom { waiting } => Some(waiting),
@@ -133,7 +130,7 @@ impl NodeState {
         self.pending.takes_until()
     }
 
-    /// Whether the node says that it has not got the holder's vote.
+    /// Whether the node reports that the holder does not have its vote.
     pub(crate) fn is_gone(&self) -> bool {
         matches!(self.has, Belief::Gone { .. })
     }
@@ -152,7 +149,7 @@ impl NodeState {
         }
     }
 
-    /// How many waiters are ahead there; none if the vote is ours.
+    /// How many waiters are ahead on this node; zero if the vote is ours.
     pub(crate) fn ahead(&self) -> Option<u64> {
         match &self.has {
             Belief::Vote(_) => Some(0),
@@ -161,7 +158,7 @@ impl NodeState {
         }
     }
 
-    /// Whether the lease can be taken to stand on this node.
+    /// Whether this node's vote is valid and not in doubt.
     pub(crate) fn stands(&self, now: Time) -> bool {
         let stands = |vote: &NodeVote| !vote.doubtful && vote.until > now;
         self.vote().is_some_and(stands)

@@ -1,35 +1,34 @@
-//! Which commands may still take away what a request gets on a node.
+//! Tracks the commands that may still remove a request's vote or place on a node.
 //!
-//! A vote that is given back, and the release of a request that stands aside, go out under the id that the request
-//! keeps. Carried out late, such a command would take away a vote that has been counted since (S1). So the node is
-//! not asked before the command has been answered, or can no longer be carried out. It makes no difference which
-//! connection it went over, since a connection may be replaced without a word.
+//! A give-back, or the release of a parked request, carries an id that stays in use. If such a command ran late, it
+//! could remove a vote that the request has since counted (S1). The request therefore asks the node for nothing until
+//! the command is answered or can no longer run. This applies on any connection, because a connection may be replaced
+//! silently.
 
 use crate::time::Time;
 
-/// The commands that may still be carried out. Hardly ever is there more than one.
+/// The commands that may still run. There is rarely more than one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GiveUps(Vec<GiveUp>);
 
 #[derive(Clone, Copy, Debug)]
 struct GiveUp {
-    /// `None` once its answer is no longer to come.
+    /// `None` once no answer is expected.
     serial: Option<u32>,
     until: Time,
-    /// The run of the server that it was sent to; 0 if unknown.
+    /// The run of the server that the command was sent to; 0 if unknown.
     run: u64,
 }
 
 impl GiveUps {
-    /// The command `serial` is sent. The node carries it out until `until` at the latest.
+    /// Records command `serial`, which the node may run as late as `until`.
     pub(super) fn sent(&mut self, serial: u32, until: Time, run: u64, now: Time) {
         let serial = Some(serial);
         self.0.retain(|it| it.until > now);
         self.0.push(GiveUp { serial, until, run });
     }
 
-    /// The command `serial` has ended. If it `may_still_run`, it counts until its deadline, whatever becomes of it
-    /// when it is sent once more.
+    /// Ends command `serial`. If it `may_still_run`, it is tracked until its deadline, even if a resend succeeds.
     pub(super) fn ended(&mut self, serial: u32, may_still_run: bool) {
         let of_it = |it: &GiveUp| it.serial == Some(serial);
         if may_still_run {
@@ -40,8 +39,8 @@ impl GiveUps {
         }
     }
 
-    /// The last moment at which this run of the server may carry one of them out. What was sent to an earlier run
-    /// died with that run.
+    /// The last time at which this run of the server may execute a tracked command. Commands sent to an earlier run can
+    /// no longer execute.
     pub(super) fn until(&self, run: u64) -> Time {
         let may_run = |it: &&GiveUp| it.run == run || it.run == 0 || run == 0;
         let until = self.0.iter().filter(may_run).map(|it| it.until);

@@ -1,50 +1,49 @@
-//! Which commands to one node may still be carried out.
+//! Tracks the commands that may still run on one node.
 //!
-//! A node can carry out a command long after its client has stopped waiting for the answer. A release is
-//! final only once everything that was sent before it is known to be over (S4, C3).
+//! A node can run a command long after the client has stopped waiting for the answer. A release is final only once no
+//! earlier command can still run (S4, C3).
 
 use crate::{message::Incarnation, time::Time};
 
-/// The commands to one node that may still be carried out. Releases are not among them: they take nothing.
+/// The commands that may still run on one node. Releases are excluded, because they acquire nothing.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pending {
     /// The command whose answer the request awaits.
     awaited: Option<Awaited>,
     /// Whether any command may have reached the node.
     may_know: bool,
-    /// How many commands have ended, in whatever way.
+    /// How many commands have ended, successfully or not.
     ended: u32,
     /// `stray_until` from before the first command; `None` once a second one may have reached the node.
     before_first: Option<Time>,
-    /// The last moment at which a command whose answer is no longer awaited may be carried out.
+    /// The last time at which a command that is no longer awaited may run.
     stray_until: Time,
-    /// The same of any command that can take the vote, the awaited one included.
+    /// The last time at which any command, including the awaited one, may take the vote.
     takes_until: Time,
-    /// The route of those commands.
+    /// The route of the commands that `takes_until` covers.
     takes_over: Route,
     /// The deadline of the command that ended last.
     last_deadline: Time,
 }
 
-/// The command whose answer is awaited.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Awaited {
     serial: u32,
     pub(super) sent: Time,
-    /// The last moment at which it may be carried out, if it can take the vote or a place.
+    /// The last time at which the command may run, if it can take a vote or a place.
     takes_until: Time,
 }
 
-/// When a node has carried out everything that it was sent. A release that is sent after that is final.
+/// The point after which no earlier command can run on the node. A release sent after that is final.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CarriedOut {
-    /// Until then an unanswered command may still be carried out.
+    /// An unanswered command may run until this time.
     pub(super) after: Time,
     /// How many commands have ended: an answer that came after the release was sent does not prove that its
     /// command was carried out before the release.
     pub(super) ended: u32,
-    /// If only one command was ever sent: takes the place of `after` once a release has found something. What it found
-    /// must come from that command, so that command has been carried out.
+    /// Set if only one command was ever sent. It replaces `after` once a release finds a vote or ticket, since that
+    /// proves the command has run.
     pub(super) after_find: Option<Time>,
 }
 
@@ -53,8 +52,7 @@ impl Pending {
         Self { before_first: Some(Time::default()), ..Self::default() }
     }
 
-    /// A command is sent over the present connection. If it can take the vote or a place, then until
-    /// `takes_until`.
+    /// Records a command sent on `connection`. `takes_until` is its deadline, if it can take a vote or a place.
     pub(super) fn send(
         &mut self,
         serial: u32,
@@ -73,7 +71,7 @@ impl Pending {
             Some(Awaited { serial, sent: now, takes_until: takes_until.unwrap_or_default() });
     }
 
-    /// The answer to the command under way is no longer awaited. The command may be carried out all the same.
+    /// Stops awaiting the command in flight, which may still run.
     pub(super) fn abandon(&mut self) {
         if let Some(awaited) = self.awaited.take() {
             self.may_know = true;
@@ -81,8 +79,7 @@ impl Pending {
         }
     }
 
-    /// The command `serial` has ended; `None` if its answer is not awaited. `sent` is false if the command never left
-    /// this client.
+    /// Ends command `serial`, or returns `None` if it is not awaited. `sent` is false if it never left the client.
     pub(super) fn end(&mut self, serial: u32, sent: bool) -> Option<Awaited> {
         let awaited = self.awaited.take_if(|awaited| awaited.serial == serial)?;
         self.last_deadline = if sent { awaited.takes_until } else { Time::default() };
@@ -91,13 +88,13 @@ impl Pending {
         Some(awaited)
     }
 
-    /// The command that ended last was answered, so the node has carried it out.
+    /// Records that the command that just ended was answered, and so has run.
     pub(super) fn answered(&mut self) {
         self.may_know = true;
         self.takes_until = self.takes_until.min(self.stray_until);
     }
 
-    /// The command that ended last was not answered. If it `may_run`, then until its deadline.
+    /// Records that the command that just ended has failed. If it `may_run`, it is tracked until its deadline.
     pub(super) fn unanswered(&mut self, may_run: bool) {
         if may_run {
             self.stray_until = self.stray_until.max(self.last_deadline);
@@ -129,12 +126,11 @@ impl Pending {
         self.ended
     }
 
-    /// Whether an earlier command can still take the vote after a release was answered over `over`: the server
-    /// has carried out what was sent before over the same connection, and what was sent to an earlier run of
-    /// it died with that run.
+    /// Whether an earlier command can still take the vote after a release was answered on `connection`. Commands on the
+    /// same connection ran before the release, and commands sent to an earlier server run can no longer execute.
     pub(super) fn may_take(&self, connection: Incarnation, now: Time) -> bool {
         let answered = Route::of(Some(connection));
-        // A connection of the user's may have been replaced without a word.
+        // A user-supplied connection may have reconnected silently.
         let other = self.takes_over != answered || !connection.pushes;
         let other = other && self.takes_over.same_run(answered);
         self.takes_until > now && other
@@ -150,13 +146,12 @@ impl Pending {
     }
 }
 
-/// The connection that commands were sent over, in short: enough to tell whether the server has carried them out
-/// before what it answers over another one.
+/// A compact id of the connection that commands were sent on, used to decide whether they ran before a later release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Route {
-    /// The run of the server; 0: any.
+    /// The run of the server; 0 matches any run.
     run: u16,
-    /// The connection; 0: more than one, or not known.
+    /// The connection; 0 if unknown or if there were several.
     epoch: u16,
 }
 
@@ -174,7 +169,7 @@ impl Route {
         self.run == other.run || self.run == 0 || other.run == 0
     }
 
-    /// This route and an earlier one over which a command may still be carried out.
+    /// Merges this route with an earlier one whose commands may still run.
     fn and(self, earlier: Option<Self>) -> Self {
         match earlier {
             Some(earlier) if earlier != self && earlier.same_run(self) => {

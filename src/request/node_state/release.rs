@@ -1,4 +1,4 @@
-//! Releasing what one node may have of a request that has ended or is parked.
+//! Releases an ended or parked request on one node.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(super) struct Releasing {
 #[derive(Clone, Copy, Debug)]
 struct UnderWay {
     serial: u32,
-    /// How many commands to the node had ended when it was sent.
+    /// How many commands to the node had ended when the release was sent.
     after: u32,
 }
 
@@ -34,16 +34,16 @@ struct UnderWay {
 #[derive(Clone, Copy, Debug)]
 struct Confirmed {
     sent: Time,
-    /// How many commands to the node had ended when it was sent.
+    /// How many commands to the node had ended when the release was sent.
     after: u32,
-    /// What the first release found; `None` if that does not tell what was there before.
+    /// What the first confirmed release found; `None` if that is inconclusive.
     had: Option<Released>,
     /// What the last release found.
     found: Released,
     connection: Incarnation,
 }
 
-/// What the release has come to on a node.
+/// The outcome of a release on one node.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
     /// Not known yet.
@@ -55,22 +55,21 @@ pub(crate) enum Outcome {
     Failed(NodeError),
 }
 
-/// How many times in a row a node may fail to confirm a release before nobody waits for it any more.
+/// After this many failed releases in a row, a shutdown may stop waiting for the node.
 const FAILURES: u32 = 5;
 
-/// The pause before a node that did not confirm is asked again. It doubles with each failure.
+/// The delay before retrying a failed release. It doubles with each failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 impl NodeState {
-    /// A release is sent.
     pub(crate) fn send_release(&mut self, serial: u32) {
         let after = self.pending.ended();
         let release = self.release.get_or_insert_default();
         release.under_way = Some(UnderWay { serial, after });
     }
 
-    /// Whether `serial` is the release under way.
+    /// Whether `serial` is the release in flight.
     pub(super) fn releases(&self, serial: u32) -> bool {
         let release = self.release.as_ref();
         release.is_some_and(|release| release.is(serial))
@@ -81,7 +80,7 @@ impl NodeState {
         release.is_some_and(|release| release.under_way.is_some())
     }
 
-    /// The release `serial` has ended. False if its answer is not awaited.
+    /// Applies the outcome of release `serial`. Returns false if it was not awaited.
     pub(crate) fn on_released(
         &mut self,
         serial: u32,
@@ -91,7 +90,7 @@ impl NodeState {
     ) -> bool {
         let run = outcome.as_ref().map_or(0, |answer| answer.incarnation.run);
         let counts_until = self.counts_until(run, silent_until);
-        // Nothing is lost where the node was never known to have a vote.
+        // Finding nothing is only a loss if the request was known to have this node's vote.
         let had_vote = matches!(self.has, Belief::Vote(_) | Belief::Gone { .. });
         let vote_ended = self.vote_until().is_some_and(|until| until <= now);
         let Some(release) = &mut self.release else {
@@ -106,7 +105,7 @@ impl NodeState {
         match outcome {
             Ok(Answer { sent, incarnation, value }) => {
                 let first = release.confirmed.map(|confirmed| confirmed.had);
-                // That nothing is found is no loss if it may have run out on the way, or been released before.
+                // A missing vote is not a loss if it may have expired meanwhile, or been removed by an earlier release.
                 let is_loss = had_vote && !release.perhaps && !vote_ended;
                 let known = value != Released::Nothing || is_loss;
                 release.confirmed = Some(Confirmed {
@@ -132,12 +131,12 @@ impl NodeState {
         true
     }
 
-    /// The node may have carried out a release whose answer did not come.
+    /// Records that an unanswered release may have run.
     pub(crate) fn may_have_released(&mut self) {
         self.release.get_or_insert_default().perhaps = true;
     }
 
-    /// When the next release is due; `None` if none is, or one is under way.
+    /// When the next release is due; `None` if none is needed or one is in flight.
     pub(crate) fn release_due(&self) -> Option<Time> {
         if self.is_releasing() || self.is_released() {
             return None;
@@ -149,12 +148,12 @@ impl NodeState {
             let pause = FIRST_PAUSE * (1 << (release.failures - 1).min(5));
             return Some(release.failed_at.plus(pause.min(LONGEST_PAUSE)));
         }
-        // A command that is carried out until then may take something again.
+        // Release again once no stray command can recreate the vote or place.
         let confirmed = release.confirmed.map(|_| self.pending.carried_out().after);
         Some(confirmed.unwrap_or_default())
     }
 
-    /// Whether the node has nothing of the request, and nothing can come back.
+    /// Whether the request has no vote or place on this node, and no stray command can recreate one.
     pub(crate) fn is_released(&self) -> bool {
         if !self.may_know() || self.is_out_of_reach() {
             return true;
@@ -178,8 +177,8 @@ impl NodeState {
         release.is_some_and(|release| release.failures >= FAILURES)
     }
 
-    /// Whether the node refuses whatever concerns this name: a key of it is of another type, or not for this user.
-    /// What may be there runs out by itself.
+    /// Whether the node rejects every command for this resource, because a key has the wrong type or the user lacks
+    /// permission. Any vote or place there is left to expire.
     fn is_out_of_reach(&self) -> bool {
         let refuses = |release: &Releasing| match &release.failure {
             Some(NodeError::NotALock) => true,
@@ -196,13 +195,12 @@ impl NodeState {
         [self.failure.as_deref(), release].contains(&Some(&NodeError::TimedOut))
     }
 
-    /// What the release has come to, for those who await it.
     pub(crate) fn release_outcome(&self) -> Outcome {
         let Some(release) = &self.release else {
             return Outcome::Open;
         };
         match (release.confirmed, &release.failure) {
-            // Sent again once that command is over: only the answer to that is final.
+            // The release is repeated once the stray command has expired, and only that answer is final.
             (Some(Confirmed { connection, sent, .. }), failure)
                 if self.pending.may_take(connection, sent) =>
             {
@@ -214,7 +212,7 @@ impl NodeState {
         }
     }
 
-    /// Somebody awaits the release now: failures count from here on, and it is tried again at once.
+    /// Restarts the failure count and retries immediately, because a caller is now waiting for the release.
     pub(crate) fn release_anew(&mut self) {
         if let Some(release) = &mut self.release {
             release.failures = u32::from(release.failure.is_some());
@@ -222,7 +220,7 @@ impl NodeState {
         }
     }
 
-    /// The request stands in line again.
+    /// Clears the release state when the request rejoins the line.
     pub(crate) fn resume(&mut self) {
         self.release = None;
     }

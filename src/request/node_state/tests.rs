@@ -21,7 +21,7 @@ fn l6_an_answer_from_before_a_vote_does_not_undo_the_push_that_told_of_it() {
         gives_back: false,
         before: None,
     };
-    // All within one millisecond.
+    // All answers fall within one millisecond, so they have the same `waiter_end`.
     let waits = |node: &mut NodeState, seq| {
         let value =
             Enqueued::Waiting { number: 7, ahead: 0, waiter_end: 14_000, holder_left: None, seq };

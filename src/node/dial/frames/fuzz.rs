@@ -1,4 +1,4 @@
-//! Beside the driver's parser, on answers of any form and damaged ones.
+//! Compares the framing with the driver's parser, on arbitrary and damaged answers.
 
 use proptest::{prelude::*, sample::Index};
 use redis::{ErrorKind, parse_redis_value};
@@ -33,7 +33,7 @@ fn answer() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// The answers that `bytes` are divided into, whatever chunks they come in; and the start of one more.
+/// Splits `bytes` into complete answers and a remainder, and checks that chunking makes no difference.
 fn divided(bytes: &[u8], chunk: usize) -> (Vec<&[u8]>, &[u8]) {
     let (mut frames, mut ends) = (Frames::new(), vec![0]);
     for (at, byte) in bytes.iter().enumerate() {
@@ -76,7 +76,7 @@ proptest! {
         }
     }
 
-    /// What the parser still keeps must not count as complete.
+    /// An answer that the parser still buffers must not count as complete.
     #[test]
     fn nothing_that_is_damaged_ends_before_the_parser_is_done_with_it(
         answers in prop::collection::vec(answer(), 1..4),
@@ -100,7 +100,7 @@ proptest! {
             }
         }
         for answer in divided(&bytes, chunk).0 {
-            // It ends the connection where it refuses one.
+            // The driver closes the connection at the first answer it rejects.
             if parse_redis_value(answer).is_err() {
                 prop_assert!(!lacks(answer));
                 break;

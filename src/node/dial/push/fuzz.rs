@@ -1,4 +1,4 @@
-//! Pushes of any form, and damaged ones.
+//! Property tests with arbitrary and damaged pushes.
 
 use proptest::{prelude::*, sample::Index};
 use redis::Value;
@@ -10,7 +10,7 @@ fn bulk(text: impl Into<Vec<u8>>) -> Value {
     Value::BulkString(text.into())
 }
 
-/// What of a payload is told, without the zeros that a number may start with.
+/// Strips leading zeros from the numbers in `payload`.
 fn canonical(payload: &str) -> String {
     let mut parts = payload.splitn(3, ' ');
     let mut number = || {
@@ -21,7 +21,7 @@ fn canonical(payload: &str) -> String {
     format!("{waiter_end} {seq} {}", parts.next().unwrap_or_default())
 }
 
-/// Whatever is taken from `payload` says what it said.
+/// Checks that any values parsed from `payload` match its text.
 fn is_faithful(payload: &Value) -> Result<(), TestCaseError> {
     if let Some((waiter_end, seq, id)) = text(payload).and_then(told) {
         prop_assert!(waiter_end < 1 << 53 && seq < 1 << 53 && (1..=MAX_ID).contains(&id.len()));
