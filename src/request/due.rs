@@ -60,7 +60,11 @@ impl Request {
             Phase::Fencing { done: false, .. } => None,
             // Refresh the votes, so that the caller can take the grant at any point in its turn (C4).
             Phase::Granted { .. } | Phase::Fencing { done: true, .. } => self.fresh_due(node),
-            Phase::Held(lease) => self.holder_due(lease, index, node, now),
+            Phase::Held(lease) => self
+                .holder_due(lease, index, node, now)
+                .into_iter()
+                .chain(node.probation_due())
+                .min(),
         }?;
         let run = cx.servers.incarnation(index).map_or(0, |connection| connection.run);
         Some(due.max(node.may_be_asked_from(run)))

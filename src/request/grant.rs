@@ -115,6 +115,7 @@ impl Request {
             && majority.token() >= self.least_token(cx)
             && self.nodes.iter().filter(fit).count() >= self.quorum.size()
             && self.lasts(majority, renewal, now)
+            && self.votes_coincide(cx, |_| true)
     }
 
     /// Whether the votes last long enough: for one renewal to be answered, or, without renewal, for the full validity
@@ -175,9 +176,10 @@ impl Request {
     /// The majority among the nodes that have both the vote and the token. Later votes do not count, because their
     /// counters would raise the token after it was written (S2).
     fn fenced_majority(&self, token: u64, cx: Cx<'_>) -> Option<Majority> {
-        self.majority_of(cx.now, |node| {
+        let is_fenced = |node: &NodeState| {
             node.vote().and_then(|vote| vote.fenced) == Some(token) && may_vote(node, cx)
-        })
+        };
+        self.majority_of(cx.now, is_fenced).filter(|_| self.votes_coincide(cx, is_fenced))
     }
 
     /// Whether fencing has failed: no command is in flight, and the votes have expired or too many nodes have failed or

@@ -154,10 +154,10 @@ impl Request {
     /// When a node's vote stops counting towards the lease; `None` if it does not count now. A forgotten vote counts
     /// only while a quorum has not forgotten theirs. Otherwise all nodes may have restarted, and other clients would
     /// skip the grace (S5).
-    fn backed_until(&self, node: &NodeState, now: Time) -> Option<Time> {
+    pub(super) fn backed_until(&self, node: &NodeState, now: Time) -> Option<Time> {
         let until = |node: &NodeState| node.vote_until().filter(|until| *until > now);
         let forgotten = |node: &&NodeState| node.is_gone() && until(node).is_some();
-        let until = until(node)?;
+        let until = until(node).filter(|_| node.probation.is_none())?;
         let forgot = || self.nodes.iter().filter(forgotten).count();
         (!node.is_gone() || self.quorum.possible_without(forgot())).then_some(until)
     }

@@ -46,6 +46,7 @@ mod lease;
 mod line;
 mod node_state;
 mod phase;
+mod probation;
 mod reply;
 mod reserve;
 

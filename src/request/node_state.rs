@@ -38,6 +38,8 @@ pub(crate) struct NodeState {
     pub(crate) number: Option<u64>,
     /// When the server started.
     pub(crate) up_since: Time,
+    /// Set if the server was too young for its vote to back a lease at its last answer: when to ask again.
+    pub(crate) probation: Option<Time>,
     /// Whether the request uses its id without a channel, because the node could not push at first contact. The choice
     /// is permanent, since the node would not recognise the other id.
     polled: Option<bool>,
@@ -259,6 +261,7 @@ impl NodeState {
                 }
                 Belief::Vote(NodeVote {
                     seq,
+                    since: ours.map_or(now, |vote| vote.since),
                     full_ttl: vote.full_ttl || !ttl.is_zero(),
                     fenced: Some(seq),
                     doubtful: false,
@@ -282,6 +285,7 @@ impl NodeState {
     /// up to `silent_until`, because no client counts the server's new votes before then (S5).
     fn counts_until(&self, run: u64, silent_until: Time) -> Time {
         let until = match &self.has {
+            _ if self.probation.is_some() => Time::ORIGIN,
             Belief::Vote(vote) if vote.run != run && vote.run != 0 => vote.until,
             Belief::Gone { counts_until, .. } => *counts_until,
             _ => Time::ORIGIN,

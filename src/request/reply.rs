@@ -46,6 +46,10 @@ impl Request {
     ) {
         let now = cx.now;
         self.check(now);
+        let probation = outcome
+            .as_ref()
+            .ok()
+            .and_then(|answer| self.probation(outgoing.node, answer.incarnation.up_since, cx));
         let Some(node) = await_end(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
@@ -61,6 +65,7 @@ impl Request {
                 let (ttl, waiter_ttl) = (self.longest, outgoing.waiter_ttl);
                 let overtaken =
                     node.on_enqueued(now, ttl, enqueue, &answer, waiter_ttl, &self.config);
+                node.probation = probation;
                 let has_vote = node.vote().is_some();
                 if matches!(answer.value, Enqueued::Voted { .. }) {
                     self.trace_late_vote();
@@ -118,6 +123,10 @@ impl Request {
         let now = cx.now;
         // A late answer must not revive an expired lease.
         self.check(now);
+        let probation = outcome
+            .as_ref()
+            .ok()
+            .and_then(|answer| self.probation(outgoing.node, answer.incarnation.up_since, cx));
         let Some(node) = await_end(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
@@ -136,6 +145,7 @@ impl Request {
                 let grace = self.config.validity(self.config.restart_grace);
                 let silent_until = cx.servers.silent_until(&answer.incarnation, grace);
                 node.on_extended(&answer, extend, silent_until, &self.config, now);
+                node.probation = probation;
             }
             Err(error) => node.fail(error),
         }

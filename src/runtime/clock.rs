@@ -32,9 +32,7 @@ pub(crate) enum Clock {
     /// For real nodes: monotonic, and running while the machine is suspended.
     Boot,
     /// For memory nodes: tokio's clock, which tests can pause.
-    Tokio {
-        origin: Instant,
-    },
+    Tokio { origin: Instant },
 }
 
 impl Clock {

@@ -164,7 +164,12 @@ impl Servers {
         }
     }
 
-    /// The remaining grace of a node that started at `up_since`.
+    /// When the restart grace of a node ends; `None` if the node is exempt.
+    pub(crate) fn votes_from(&self, up_since: Time) -> Option<Time> {
+        self.grace.votes_from(up_since)
+    }
+
+    /// What is left of the restart grace of a node that started at `up_since`.
     pub(crate) fn grace_left(&self, up_since: Time, now: Time) -> Duration {
         self.grace.left(up_since, now)
     }

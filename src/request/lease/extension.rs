@@ -125,8 +125,9 @@ impl Request {
         let (mut stand, mut gone, mut open) = (0, 0, false);
         for node in &self.nodes {
             let answered = if extended { node.extended_serial } else { node.checked_serial };
-            if self.counts_forgotten(node, now) {
-                // The vote will be repaired, so this node will answer again.
+            let is_on_probation = node.probation_due().is_some();
+            if self.counts_forgotten(node, now) || is_on_probation {
+                // The node is asked again, and that answer counts.
                 open = true;
             } else if is_later(answered, asked) {
                 let stands = node.vote().is_some();

@@ -30,6 +30,8 @@ pub(crate) enum Belief {
 pub(crate) struct NodeVote {
     /// The end of its validity.
     pub(crate) until: Time,
+    /// Since when the request is known to have had it without a break.
+    pub(crate) since: Time,
     /// The node's counter when it gave the vote, or what it was raised to since.
     pub(crate) seq: u64,
     /// The send time of the command from which `until` is measured.
@@ -71,6 +73,7 @@ impl NodeVote {
     pub(super) fn new(until: Time, seq: u64, sent: Time, run: u64, now: Time) -> Self {
         Self {
             until,
+            since: now,
             seq,
             sent,
             run,
@@ -135,7 +138,11 @@ impl NodeState {
         matches!(self.has, Belief::Gone { .. })
     }
 
-    /// Whether the vote lasts for the full ttl.
+    /// When to confirm a vote that does not count yet, because its server is on probation.
+    pub(crate) fn probation_due(&self) -> Option<Time> {
+        self.probation.filter(|_| self.vote().is_some() && self.failure.is_none())
+    }
+
     pub(crate) fn has_full_ttl(&self) -> bool {
         self.vote().is_some_and(|vote| vote.full_ttl)
     }
@@ -161,6 +168,6 @@ impl NodeState {
     /// Whether this node's vote is valid and not in doubt.
     pub(crate) fn stands(&self, now: Time) -> bool {
         let stands = |vote: &NodeVote| !vote.doubtful && vote.until > now;
-        self.vote().is_some_and(stands)
+        self.vote().is_some_and(stands) && self.probation.is_none()
     }
 }

@@ -1,0 +1,50 @@
+//! Keeps a holder and a waiter from counting the same node, one in each run of its server (S1).
+//!
+//! A holder counts a restarted node's vote before the restart grace is over, or no lease would survive a rolling
+//! restart (L5). But the earlier run may have voted for a waiter that has not noticed the restart. Two rules separate
+//! them:
+//!
+//! - A holder counts a vote only once its server has run for [`PROBATION`], unless its earlier vote there still counts.
+//! - A lease begins only if, at some moment, the request had a quorum of votes from servers that had all been running
+//!   within the last [`PROBATION`].
+//!
+//! At that moment no earlier holder could count any node of this quorum, so its lease was over.
+
+use std::time::Duration;
+
+use crate::{
+    quorum::{NodeIndex, PerNode},
+    request::{Cx, Request, node_state::NodeState},
+    time::Time,
+};
+
+/// All clients must use the same value. It exceeds the default keep-alive interval, so a handoff needs no extra round.
+const PROBATION: Duration = Duration::from_secs(2);
+
+impl Request {
+    /// When a server that has just answered ends its probation; `None` if its vote may back a lease already.
+    pub(super) fn probation(&self, index: NodeIndex, up_since: Time, cx: Cx<'_>) -> Option<Time> {
+        let grace_ends = cx.servers.votes_from(up_since).filter(|ends| *ends > cx.now)?;
+        let node = self.nodes.get(index)?;
+        // The earlier run cannot have voted for another request while this vote stood.
+        let is_inherited = self.lease().is_some() && self.backed_until(node, cx.now).is_some();
+        let ends = up_since.plus(self.config.by_a_slow_clock(PROBATION)).min(grace_ends);
+        (ends > cx.now && !is_inherited).then_some(ends)
+    }
+
+    /// Whether a quorum of the nodes that `count` had their votes at one moment, from servers seen running just before.
+    pub(super) fn votes_coincide(&self, cx: Cx<'_>, count: impl Fn(&NodeState) -> bool) -> bool {
+        // A lease that needs every node is never repaired.
+        let window = if self.quorum.possible_without(1) { PROBATION } else { Duration::MAX };
+        let period = |node: &NodeState| {
+            let vote = node.vote().filter(|vote| vote.until > cx.now && count(node))?;
+            let seen = vote.sent.max(node.extended_sent);
+            // A holder may inherit its vote past a run that ended within its grace.
+            let was_past_grace = cx.servers.grace_left(node.up_since, seen).is_zero();
+            (was_past_grace && node.probation.is_none()).then(|| vote.since..seen.plus(window))
+        };
+        let periods: PerNode<_> = self.nodes.iter().filter_map(period).collect();
+        let votes_at = |moment| periods.iter().filter(|period| period.contains(moment)).count();
+        periods.iter().any(|period| votes_at(&period.start) >= self.quorum.size())
+    }
+}
