@@ -183,15 +183,16 @@ impl Enqueued {
     /// Whether a correct node could never give this reply to `asked`. A request with a number keeps it, even if the
     /// line is full. A request without a number goes last, and gets nothing from a give-back. After a give-back, only
     /// the first waiter can get the vote again. Accepting any other reply would make the client retry in a busy loop.
-    pub(crate) fn contradicts(&self, asked: &Enqueue) -> bool {
+    pub(crate) fn contradicts(&self, asked: &Enqueue, waiter_ttl: Duration) -> bool {
         match self {
             Self::Voted { .. } | Self::Waiting { .. }
                 if asked.gives_back && asked.number.is_none() && asked.before.is_none() =>
             {
                 true
             }
-            Self::Voted { outranked, .. } => {
-                *outranked && (asked.number.is_none() || asked.gives_back)
+            Self::Voted { outranked, left, .. } => {
+                let is_long = asked.before.is_none() && millis_up(*left) > millis_up(waiter_ttl);
+                *outranked && asked.number.is_none() || asked.gives_back && (*outranked || is_long)
             }
             Self::Waiting { number, .. } => asked.number.is_some_and(|asked| asked != *number),
             Self::Full { .. } => asked.number.is_some(),

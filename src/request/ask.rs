@@ -197,9 +197,6 @@ impl Request {
                 if !std::mem::replace(&mut self.told_of_grace, true) {
                     let nodes = cx.servers.in_grace(now);
                     self.emit(EventKind::InGrace { nodes });
-                    // Votes of the first round last for the full ttl. They are exchanged for votes of one waiter ttl,
-                    // in case this process dies during the grace (F3).
-                    self.forget_all(true);
                 }
                 self.evaluate(cx);
             }

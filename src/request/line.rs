@@ -127,6 +127,18 @@ impl Request {
         }
     }
 
+    /// Trades first-round votes, which last for the full ttl, for votes of one waiter ttl once it is clear that the
+    /// request has to wait. Otherwise, its death would block those nodes for the full ttl (F3).
+    pub(super) fn shorten_votes(&mut self) {
+        let has_to_wait = self.eager == 0 || self.nodes.iter().any(|node| node.failure.is_some());
+        if has_to_wait && matches!(self.phase, Phase::Waiting) && !self.is_attempt() {
+            let waiter_ttl = self.waiter_ttl();
+            let is_long =
+                |node: &&mut NodeState| node.vote().is_some_and(|it| it.span() > waiter_ttl);
+            self.nodes.iter_mut().filter(is_long).for_each(NodeState::give_back);
+        }
+    }
+
     /// Gives back the votes and places of a request that has no ticket, since they block others. A request with a vote
     /// first polls all nodes again, in case one now has room.
     pub(super) fn give_back_without_room(&mut self) {

@@ -54,7 +54,9 @@ impl Request {
             return;
         };
         match outcome {
-            Ok(answer) if answer.value.contradicts(enqueue) => node.fail(NodeError::Garbled),
+            Ok(answer) if answer.value.contradicts(enqueue, outgoing.waiter_ttl) => {
+                node.fail(NodeError::Garbled)
+            }
             Ok(answer) if !cx.servers.is_plausible(answer.value.counter(), now) => {
                 let [.., counter] = self.resource.keys();
                 node.fail(NodeError::DamagedKey { key: counter.to_owned() });

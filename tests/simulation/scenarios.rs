@@ -9,6 +9,7 @@ mod hold;
 mod kinds;
 mod late;
 mod memory;
+mod partition;
 mod rivals;
 mod several;
 
@@ -77,7 +78,9 @@ impl Scenario<'_> {
         if self.stage.readers > 0 && self.chance.is(40) {
             return self.of_other_kinds().await;
         }
-        match self.chance.below(115) {
+        match self.chance.below(124) {
+            115..=121 => self.vote_given_twice().await,
+            122 | 123 => self.dies_with_a_first_vote().await,
             12 | 13 => self.pestered().await,
             14..=16 => self.late_taker().await,
             17..=19 => self.one_node_meddles().await,
