@@ -191,7 +191,8 @@ impl Request {
             // The push of a vote may be on its way, and one that a release passed on lasts for a waiter ttl.
             Belief::Waiting(_) => Some(lease.since.plus(MADE_WHOLE)),
             Belief::Vote(vote) if !vote.doubtful => {
-                let whole = lease.since.plus(MADE_WHOLE);
+                let latest = vote.until.minus(self.config.timeout(self.ttl));
+                let whole = lease.since.plus(MADE_WHOLE).min(latest);
                 self.renewal_due(lease, node).map(|due| due.min(whole))
             }
             _ => AT_ONCE,

@@ -124,6 +124,10 @@ fn is_open(asked: Option<u32>, done: u32) -> bool {
 impl Request {
     /// Begins the lease, which has no guard until it is [handed out](Self::hand_out).
     pub(super) fn hold(&mut self, majority: Majority, now: Time) {
+        if matches!(self.phase, Phase::Granted { .. }) {
+            // The first renewal may have no time to wait for the answer to a poll (L6).
+            self.nodes.iter_mut().filter(|node| node.vote().is_some()).for_each(NodeState::abandon);
+        }
         self.phase = Phase::Held(Box::new(Lease::new(majority.token(), self.ttl, now)));
         self.missed_turns = 0;
     }

@@ -212,3 +212,24 @@ async fn l5_a_lease_that_was_extended_by_hand_survives_a_restart_of_any_node() {
         assert_eq!(guard.lost().await, LeaseLost::Expired);
     }
 }
+
+/// The vote is short, and there is no time to await the poll's answer before the first renewal.
+#[tokio::test(start_paused = true)]
+async fn l6_a_poll_in_flight_at_the_handoff_does_not_delay_the_first_renewal() {
+    let ttl = Duration::from_secs(10);
+    let cluster = crate::rig::nodes(&[0; 3]);
+    let latency = |each| cluster.nodes().for_each(|node| node.set_latency(millis(each)));
+    let builder = || redlock_fifo::FifoRedlock::builder().memory(&cluster);
+    let holder = builder().connect().await.unwrap();
+    let waiter = builder().fifo_ephemeral_ttl(millis(750)).connect().await.unwrap();
+    let first = holder.lock("r", ttl).await.unwrap();
+    let mut ticket = waiter.enqueue("r", ttl).await.unwrap();
+    sleep(millis(190)).await;
+    latency(40);
+    drop(first);
+    sleep(millis(5)).await;
+    latency(450);
+    let guard = ticket.acquire().await.unwrap();
+    sleep(ttl).await;
+    assert!(guard.is_held());
+}
