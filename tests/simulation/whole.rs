@@ -32,7 +32,11 @@ impl World {
         let since = had.max(now.saturating_sub(call.longest));
         let well = |node: &usize| {
             let voted = self.servers[*node].voted_since(call.resource, number);
-            self.healthy_for(call.client, *node) >= span
+            // A young server is on probation (S1). It reports its uptime in whole seconds.
+            let probation = settings.grace.min(2000) * (1000 + settings.drift) / 1000 + 2000;
+            let started = self.servers[*node].started;
+            (started == 0 || started + probation + settings.few() <= now)
+                && self.healthy_for(call.client, *node) >= span
                 && voted.is_some_and(|voted| voted <= since)
         };
         let healthy = (0..self.servers.len()).filter(well).count();
