@@ -73,6 +73,16 @@ impl Nodes {
         servers.see_all(self.list.iter().map(|node| node.incarnation().ok()));
     }
 
+    /// Records one node's connection. If that is new, it records all, since the grace compares their starts (S5).
+    pub(crate) fn see_one(&self, index: NodeIndex, servers: &mut Servers) {
+        let present = self.list.get(index).and_then(|node| node.incarnation().ok());
+        if present.map(|it| it.epoch) == servers.incarnation(index).map(|it| it.epoch) {
+            servers.see(index, present);
+        } else {
+            self.see(servers);
+        }
+    }
+
     /// Builds a new client's initial view of the servers.
     pub(crate) fn servers(&self) -> Servers {
         let config = &self.config;

@@ -247,8 +247,7 @@ impl Requests {
         self.changed.notified().await;
     }
 
-    /// Takes a limited number of due requests, and calls `queue` for each node they need to contact. Ties are broken by
-    /// order of arrival. Returns false if no request is due.
+    /// Queues the commands of some due requests, the earliest first. Returns whether more requests may be due.
     pub(crate) fn take_due(&self, mut queue: impl FnMut(u64, NodeIndex, Urgency)) -> bool {
         let (mut state, mut effects) = self.changing();
         let now = state.now;
@@ -259,6 +258,9 @@ impl Requests {
             let Some((_, key)) = first.filter(|(due, _)| *due <= now) else {
                 break;
             };
+            if taken == 0 {
+                self.nodes.see(&mut state.servers);
+            }
             let queue = |node, urgency| queue(key, node, urgency);
             let take = |request: &mut Request, cx: Cx<'_>| request.take_due(cx, queue);
             state.change(key, take, &mut effects);
@@ -270,17 +272,28 @@ impl Requests {
         }
         drop(state);
         self.carry_out(effects);
-        taken > 0
+        taken == MOST_AT_ONCE
     }
 
     /// Builds the commands that the requests in `keys` send to node `index` now.
     pub(crate) fn next_commands(&self, keys: &[u64], index: NodeIndex) -> Vec<(u64, Outgoing)> {
         let mut asked = Vec::with_capacity(keys.len());
         let items = keys.iter().map(|key| (*key, *key));
-        self.each(items, |request, cx, key| {
+        self.each_on(index, items, |request, cx, key| {
             asked.extend(request.next_command(index, cx).map(|outgoing| (key, outgoing)));
         });
         asked
+    }
+
+    /// Like [`each`](Self::each), for commands and answers of one node, which depend on its present connection.
+    pub(crate) fn each_on<I>(
+        &self,
+        node: NodeIndex,
+        items: impl IntoIterator<Item = (u64, I)>,
+        change: impl FnMut(&mut Request, Cx<'_>, I),
+    ) {
+        self.nodes.see_one(node, &mut self.state().servers);
+        self.each(items, change);
     }
 
     /// Changes each listed request that still exists, unlocking the table between chunks.
@@ -323,17 +336,15 @@ impl Requests {
         state.rows.keys().map(|key| (*key, ())).collect()
     }
 
-    /// Records the currently connected servers. A server must be known even if it disconnects before the next request
-    /// (S5).
+    /// Records the present connections. A server may be gone before the next request, and must still be known (S5).
     pub(crate) fn see_servers(&self) {
-        drop(self.changing());
+        self.nodes.see(&mut self.state().servers);
     }
 
-    /// Locks the table, and refreshes its time and its view of the servers.
+    /// Locks the table for a change.
     fn changing(&self) -> (MutexGuard<'_, Rows>, Effects) {
         let effects = Effects { interest: telemetry::interest(), ..Effects::default() };
         let mut state = self.state();
-        self.nodes.see(&mut state.servers);
         state.now = state.now.max(self.nodes.clock.now());
         (state, effects)
     }

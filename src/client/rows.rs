@@ -19,7 +19,7 @@ use crate::{
 /// The state guarded by the table's mutex.
 #[derive(Debug)]
 pub(super) struct Rows {
-    /// The view of the servers as of `now`.
+    /// The servers as the ticker saw them last.
     pub(super) servers: Servers,
     /// In order of arrival, which is the order within a batch.
     pub(super) rows: BTreeMap<u64, Box<Row>>,
@@ -157,10 +157,12 @@ impl Rows {
         effects.bare += i32::from(bare) - i32::from(std::mem::replace(&mut row.bare, bare));
         if let Some(why) = request.ended() {
             row.notifier.note_end(why);
-            effects.cleaned |= request.is_free() || request.is_expired(now);
+            effects.cleaned |= self.shut_down && (request.is_free() || request.is_expired(now));
         }
         let news = request.take_news(effects.interest);
-        effects.events.extend(news.events);
+        if !news.events.is_empty() {
+            effects.events.extend(news.events);
+        }
         let wakes = news.wake || request.outlook() != before;
         if wakes || news.moved && request.is_followed() {
             effects.notifiers.push(row.notifier.clone());
@@ -174,13 +176,12 @@ impl Rows {
         let request = &row.request;
         // A request that cannot reach a quorum must not block the requests behind it.
         let overflows = request.waits_for_room() && !request.is_cut_off();
-        let enqueued = request.is_enqueue_over();
-        let over = row.abandoned || request.is_clean() || request.is_expired(now);
-        let over = over && !row.owned;
-        let due = request.due(self.cx());
+        let enqueued = row.overflow && request.is_enqueue_over();
+        let over = !row.owned && (row.abandoned || request.is_clean() || request.is_expired(now));
+        let (due, scheduled) = (request.due(self.cx()), row.due);
         let uuid = request.id().uuid();
         // A vote or place may block others, so the request must be scheduled even if it is not first in the overflow.
-        let binds = request.binds_a_node();
+        let binds = overflows && request.binds_a_node();
         let mut next = None;
         if overflows {
             self.join_overflow(key);
@@ -191,13 +192,15 @@ impl Rows {
             self.schedule(key, None);
             self.rows.remove(&key);
             self.keys.remove(&uuid);
-            effects.cleaned = true;
+            effects.cleaned |= self.shut_down;
             effects.wake_ticker |= self.closed && self.rows.is_empty();
             return next;
         }
         let turn = !overflows || binds || self.is_let_in(key) || self.is_first_in_overflow(key);
         let due = due.filter(|_| turn);
-        self.schedule(key, due);
+        if due != scheduled {
+            self.schedule(key, due);
+        }
         let sooner = |wake_at: Time| due.is_some_and(|due| due < wake_at);
         if self.asleep_until.is_some_and(sooner) {
             self.looks_by = self.looks_by.min(now);
@@ -211,10 +214,6 @@ impl Rows {
             return;
         };
         let old = std::mem::replace(&mut row.due, due);
-        if old == due {
-            // The usual case: all answers of one round lead to the same due time.
-            return;
-        }
         if let Some(old) = old {
             self.due.remove(&(old, key));
         }

@@ -254,7 +254,7 @@ impl Ticker {
         let mut wanted = Vec::with_capacity(batch.commands.len());
         let items = batch.commands.into_iter();
         let items = items.map(|(key, sent)| (key, (key, sent)));
-        self.requests.each(items, |request, cx, (key, sent)| {
+        self.requests.each_on(batch.node, items, |request, cx, (key, sent)| {
             if request.resend(&sent, error, cx) {
                 wanted.push((key, sent));
             }
@@ -278,6 +278,9 @@ impl Ticker {
     fn fail_unsent(&mut self) {
         for node in 0..self.nodes.list.len() {
             let keys = self.send_queues.take_if_silent(node);
+            if keys.is_empty() {
+                continue;
+            }
             let unsent = self.requests.next_commands(&keys, node);
             self.requests.each(unsent, |request, cx, sent| {
                 let silent = NodeError::Down("no answer in time".to_owned());
@@ -308,7 +311,7 @@ impl Ticker {
             };
             (*key, (sent, outcome))
         });
-        self.requests.each(dealt, |request, cx, (sent, outcome)| {
+        self.requests.each_on(batch.node, dealt, |request, cx, (sent, outcome)| {
             request.on_reply(sent, cx, outcome);
         });
     }
@@ -321,7 +324,7 @@ impl Ticker {
             };
             if std::mem::replace(known, incarnation.epoch) != incarnation.epoch {
                 let all = self.requests.all();
-                self.requests.each(all, |request, _, ()| request.on_reconnect(index));
+                self.requests.each_on(index, all, |request, _, ()| request.on_reconnect(index));
             }
         }
     }
@@ -350,7 +353,7 @@ impl Ticker {
                 let waiter_end = if connected { waiter_end } else { 0 };
                 let key = Parts::of(&id).and_then(|parts| requests.find(parts.uuid));
                 if let Some(key) = key {
-                    requests.update(key, |request, cx| {
+                    requests.each_on(node, [(key, ())], |request, cx, ()| {
                         request.on_push(node, &id, waiter_end, seq, cx);
                     });
                 }

@@ -310,9 +310,9 @@ impl Request {
 
     /// Whether at most a bare quorum is known to have the lease, so that one more fault could end it.
     pub(crate) fn is_bare(&self, now: Time) -> bool {
-        let standing = self.nodes.iter().filter(|node| node.stands(now)).count();
+        let standing = || self.nodes.iter().filter(|node| node.stands(now)).count();
         self.lease().is_some_and(|lease| !lease.reserved)
-            && standing <= self.quorum.size()
+            && standing() <= self.quorum.size()
             && self.nodes.len() > self.quorum.size()
     }
 
