@@ -7,9 +7,11 @@
 
 use std::{
     collections::BTreeSet,
-    future::Future,
+    future::{Future, poll_fn},
     panic::{AssertUnwindSafe, resume_unwind},
+    pin::pin,
     sync::Arc,
+    task::{Poll, ready},
     time::Duration,
 };
 
@@ -128,8 +130,12 @@ impl Ticker {
     async fn serve(mut self, mut events: EventReceiver) {
         let mut heard = Vec::with_capacity(EVENTS_AT_ONCE);
         let clock = self.nodes.clock;
-        let (mut woken, mut busy) = (clock.now(), Duration::ZERO);
-        for turn in 1_u64.. {
+        // The timer only ever moves forward by firing. Setting it for each call would cost more than waking in vain.
+        let (mut timer, mut fires_at) = (pin!(clock.sleep_until(Time::ORIGIN)), None);
+        let (mut woken, mut busy, mut turns) = (clock.now(), Duration::ZERO, 0);
+        loop {
+            // This also starts the calls of the last turn.
+            let was_answered = self.take_answers();
             let now = clock.now();
             busy += now.since(woken);
             let never = now.plus(NEVER);
@@ -139,34 +145,54 @@ impl Ticker {
             let Some(wake_at) = self.requests.sleep_until(self.first_deadline.min(never)) else {
                 return;
             };
+            let has_work = was_answered || wake_at <= now;
+            if !has_work && fires_at.is_none_or(|at| wake_at < at) {
+                timer.set(clock.sleep_until(wake_at));
+                fires_at = Some(wake_at);
+            }
+            let sleep = poll_fn(|cx| {
+                if !has_work {
+                    turns = 0;
+                    ready!(timer.as_mut().poll(cx));
+                    fires_at = None;
+                }
+                Poll::Ready(())
+            });
             tokio::select! {
                 biased;
-                // Events go first: they are few and may be handoffs, and a steady stream of answers would starve them.
+                // Events come before answers, which may never run out. Events are few, and each may be a handoff.
                 _ = events.recv_many(&mut heard, EVENTS_AT_ONCE), if !events.is_closed() => {
                     self.note_reconnects();
                     heard.drain(..).for_each(|(node, event)| self.on_event(node, event));
                 }
                 Some(answered) = self.calls.next() => self.on_answered(answered),
                 () = self.requests.changed() => {}
-                () = clock.sleep_until(wake_at) => {}
+                () = sleep => {}
             }
             woken = clock.now();
             self.time_out(woken);
-            for _ in 0..ANSWERS_AT_ONCE {
-                let Some(Some(answered)) = self.calls.next().now_or_never() else {
-                    break;
-                };
-                self.on_answered(answered);
-            }
+            self.take_answers();
             self.fail_unsent();
-            if turn.is_multiple_of(TURNS_AT_ONCE) || busy >= LONGEST_AT_ONCE {
-                // Yield before building calls: their deadlines start at once, but only the next iteration sends them.
+            turns += 1;
+            if turns >= TURNS_AT_ONCE || busy >= LONGEST_AT_ONCE {
+                // Yield before the next calls are made, because their deadlines run from then on.
                 yield_now().await;
-                (woken, busy) = (clock.now(), Duration::ZERO);
+                (woken, busy, turns) = (clock.now(), Duration::ZERO, 0);
             }
             self.queue_due();
             self.send_queued();
         }
+    }
+
+    /// Handles the calls that have ended, and returns whether there were any.
+    fn take_answers(&mut self) -> bool {
+        for taken in 0..ANSWERS_AT_ONCE {
+            let Some(Some(answered)) = self.calls.next().now_or_never() else {
+                return taken > 0;
+            };
+            self.on_answered(answered);
+        }
+        true
     }
 
     /// Wakes the calls whose deadline has come: they have no timers of their own.

@@ -89,7 +89,7 @@ impl Request {
             }
         }
         self.warn_if_not_a_lock(outgoing.node);
-        self.wake_if_ended();
+        self.wake_if_ended(now);
         self.move_up(now);
         self.evaluate(cx);
         self.news.wake |= self.is_hopeless() || self.lease().is_some();
@@ -152,7 +152,7 @@ impl Request {
             Err(error) => node.fail(error),
         }
         let found_gone = node.is_gone() && had_vote;
-        self.wake_if_ended();
+        self.wake_if_ended(now);
         self.on_fenced(cx);
         if self.lease().is_some() {
             if found_gone {
@@ -179,7 +179,7 @@ impl Request {
             return;
         };
         if node.on_released(outgoing.serial, cx.now, silent_until, outcome) {
-            self.news.wake = true;
+            self.news.wake |= self.tally(cx.now).is_some();
         }
     }
 
@@ -291,8 +291,8 @@ impl Request {
     }
 
     /// A caller awaiting the release may have been waiting only for this answer.
-    fn wake_if_ended(&mut self) {
-        self.news.wake |= self.has_ended();
+    fn wake_if_ended(&mut self, now: Time) {
+        self.news.wake |= self.has_ended() && self.tally(now).is_some();
     }
 }
 
