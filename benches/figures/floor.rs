@@ -93,17 +93,18 @@ impl Floor {
     /// The scripts of this protocol for `resource`.
     pub(crate) fn scripts(&self, resource: &str) -> Commands {
         let id = self.id(0);
-        let mut lock = call(&self.enqueue, &[resource], DEADLINE);
-        lock.arg(LEASE).arg(&id).arg("").arg(TTL).arg("").arg(0);
-        let mut unlock = call(&self.release, &[resource], 0);
-        unlock.arg(&id);
+        let (start, floor) = counter();
+        let mut lock = on_keys(&self.enqueue, &[resource]);
+        lock.arg(&id).arg(TTL).arg(DEADLINE).arg(floor).arg(format!("{start} {KEEP} 400 {LEASE}"));
+        let mut unlock = on_keys(&self.release, &[resource]);
+        unlock.arg(&id).arg(format!("{start} {floor} {KEEP} 400"));
         Commands { lock: lock.into(), unlock: unlock.into() }
     }
 
     /// One call that renews these leases, each of a name of its own.
     pub(crate) fn renewals(&self, leases: Range<u64>, ttl: u64) -> Arc<Cmd> {
         let names: Vec<_> = leases.clone().map(|lease| format!("floor:{lease}")).collect();
-        let mut run = call(&self.extend, &names, DEADLINE);
+        let mut run = call(&self.extend, &names);
         for lease in leases {
             run.arg(self.id(lease)).arg(ttl).arg(1_u64 << 50).arg(1);
         }
@@ -112,7 +113,7 @@ impl Floor {
 
     /// One call that keeps these places in one line.
     pub(crate) fn keep_alives(&self, places: Range<u64>) -> Arc<Cmd> {
-        let mut run = call(&self.enqueue, &vec!["floor"; places.clone().count()], DEADLINE);
+        let mut run = call(&self.enqueue, &vec!["floor"; places.clone().count()]);
         run.arg(LEASE);
         for place in places {
             run.arg(self.id(place)).arg((1 << 50) + place).arg(TTL).arg("").arg(0);
@@ -185,7 +186,19 @@ impl Floor {
 }
 
 /// The call of a script, up to the values that all calls start with.
-fn call(sha: &str, resources: &[impl AsRef<str>], deadline: u64) -> Cmd {
+fn call(sha: &str, resources: &[impl AsRef<str>]) -> Cmd {
+    let (mut run, (start, floor)) = (on_keys(sha, resources), counter());
+    run.arg(DEADLINE).arg(start).arg(floor).arg(KEEP).arg(400);
+    run
+}
+
+/// The start and the floor of a counter.
+fn counter() -> (u64, u64) {
+    let start = UNIX_EPOCH.elapsed().expect("after 1970").as_micros() as u64;
+    (start, start - 60_000_000)
+}
+
+fn on_keys(sha: &str, resources: &[impl AsRef<str>]) -> Cmd {
     let mut run = cmd("EVALSHA");
     run.arg(sha).arg(4 * resources.len());
     for resource in resources.iter().map(AsRef::as_ref) {
@@ -194,8 +207,5 @@ fn call(sha: &str, resources: &[impl AsRef<str>], deadline: u64) -> Cmd {
             run.arg(format!("{{{resource}}}:redlock-fifo:{suffix}"));
         }
     }
-    // Without a start for the counter, the script would not take its short way for a free lock.
-    let start = UNIX_EPOCH.elapsed().expect("after 1970").as_micros() as u64;
-    run.arg(deadline).arg(start).arg(start - 60_000_000).arg(KEEP).arg(400);
     run
 }

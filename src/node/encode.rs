@@ -1,11 +1,13 @@
-//! Calls as commands: one `EVALSHA` a batch, as the headers of `scripts/*.lua` lay down.
+//! Encodes each batch as one `EVALSHA`, in the format that the headers of `scripts/*.lua` describe.
 
 use std::{iter, time::Duration};
 
 use redis::{Cmd, Value, cmd};
+use smallvec::SmallVec;
 
 use super::reply;
-use crate::message::{Command, Enqueue, MAX_REPORTED, Reply, Report, Used, millis_up};
+use crate::holder::is_shared;
+use crate::message::{Command, Enqueue, MAX_REPORTED, Release, Reply, Report, Used, millis_up};
 use crate::resource::Resource;
 
 /// How many scripts there are.
@@ -111,58 +113,95 @@ pub(super) struct Header {
     pub(super) waiter_ttl: u64,
 }
 
-/// A command and how its answer is read.
+/// A command, and how to read its answer.
 pub(super) struct Encoded<T> {
     pub(super) cmd: Cmd,
     /// How many answers must come back; `None` if any number is valid.
     pub(super) answers: Option<usize>,
     /// Whether the node answers nothing once the deadline has passed.
     pub(super) has_deadline: bool,
-    pub(super) decode: fn(u64, &[Value]) -> Option<T>,
-    /// Reads a bare number, with which a node answers where nobody else wants the lock.
-    pub(super) alone: Alone<T>,
-    /// The ttl that was asked for.
-    pub(super) ttl: Duration,
+    /// Whether this is a short form, whose answer may be a bare number.
+    pub(super) is_short: bool,
+    /// The ttl of each enqueue. The answer for a free lock does not repeat it.
+    ttls: SmallVec<[Duration; 1]>,
+    decode: Decode<T>,
 }
 
-/// How a bare number is read, with the ttl that was asked for.
-type Alone<T> = fn(u64, Duration) -> Option<T>;
-
-/// How the answers to a call are read.
-type Decode = fn(u64, &[Value]) -> Option<Vec<Reply>>;
+/// Reads the answers of a call, given the node's clock and the requested ttls.
+type Decode<T> = fn(u64, &[Value], &[Duration]) -> Option<T>;
 
 impl Encoded<Vec<Reply>> {
-    /// Commands of one kind.
+    /// Encodes commands of one kind.
     pub(super) fn call(shas: &Shas, header: Header, batch: &[Command]) -> Self {
         let first = batch.first();
-        let (script, args, decode): (Script, usize, Decode) = match first {
-            Some(Command::Extend(_)) => (Script::Extend, 4, reply::extended),
-            Some(Command::Release(_)) => (Script::Release, 1, reply::released),
-            Some(Command::Enqueue(ask)) if ask.before.is_some() => {
-                (Script::TakeOver, 3, reply::enqueued)
+        let enqueued: Decode<_> = |_, answers, ttls| reply::enqueued(answers, ttls);
+        let (script, decode): (_, Decode<_>) = match first {
+            Some(Command::Extend(_)) => (Script::Extend, |_, answers, _| reply::extended(answers)),
+            Some(Command::Release(_)) => {
+                (Script::Release, |_, answers, _| reply::released(answers))
             }
-            _ => (Script::Enqueue, 5, reply::enqueued),
+            Some(Command::Enqueue(ask)) if ask.before.is_some() => (Script::TakeOver, enqueued),
+            _ => (Script::Enqueue, enqueued),
         };
         let has_deadline = first.is_some_and(|command| !command.has_no_deadline());
-        let deadline = if has_deadline { header.deadline } else { 0 };
-        let header = Header { deadline, ..header };
-        let resources = batch.iter().map(Command::resource);
-        let mut cmd = start(shas, script, header, resources, 6 + args * batch.len());
-        if script == Script::Enqueue {
-            cmd.arg(header.waiter_ttl);
-        }
-        for command in batch {
-            add(&mut cmd, command);
-        }
-        let (alone, ttl): (Alone<Vec<Reply>>, _) = match batch {
-            [Command::Enqueue(ask)] if ask.before.is_none() => {
-                (reply::granted_uncontended, ask.ttl)
+        let keys = batch.iter().map(Command::resource).flat_map(Resource::keys);
+        let mut cmd = shas.run(script, keys, 4 * batch.len(), 6 + 5 * batch.len());
+        let is_short = matches!(batch, [only] if add_short(&mut cmd, header, only));
+        if !is_short {
+            cmd.arg(if has_deadline { header.deadline } else { 0 });
+            cmd.arg(header.start).arg(header.floor).arg(header.keep).arg(header.unheard);
+            if script == Script::Enqueue {
+                cmd.arg(header.waiter_ttl);
             }
-            [Command::Release(_)] => (reply::released_uncontended, Duration::ZERO),
-            _ => (|_, _| None, Duration::ZERO),
-        };
-        Self { cmd, answers: Some(batch.len()), has_deadline, decode, alone, ttl }
+            batch.iter().for_each(|command| add(&mut cmd, command));
+        }
+        let ttls = batch.iter().map_while(|command| match command {
+            Command::Enqueue(ask) if script == Script::Enqueue => Some(ask.ttl),
+            _ => None,
+        });
+        Self {
+            cmd,
+            answers: Some(batch.len()),
+            has_deadline,
+            is_short,
+            ttls: ttls.collect(),
+            decode,
+        }
     }
+}
+
+/// Adds the arguments of the command's short form. Returns false if it has none.
+fn add_short(cmd: &mut Cmd, header: Header, command: &Command) -> bool {
+    let Header { deadline, start, floor, keep, unheard, waiter_ttl } = header;
+    match command {
+        Command::Enqueue(Enqueue {
+            id,
+            ttl,
+            room,
+            number: None,
+            gives_back: false,
+            before: None,
+            ..
+        }) if start > 0 && !is_shared(id.text()) => {
+            cmd.arg(&**id.text()).arg(millis_up(*ttl)).arg(deadline).arg(floor);
+            add_joined(cmd, [start, keep, unheard, waiter_ttl].into_iter().chain(*room));
+        }
+        Command::Release(Release { id, for_good: true, .. }) => {
+            add_joined(cmd.arg(&**id.text()), [start, floor, keep, unheard]);
+        }
+        _ => return false,
+    }
+    true
+}
+
+/// Adds numbers as a single argument, because the server pays for each argument even if the script never reads it.
+fn add_joined(cmd: &mut Cmd, numbers: impl IntoIterator<Item = u64>) {
+    let mut text = SmallVec::<[u8; 128]>::new();
+    for number in numbers {
+        text.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+        text.push(b' ');
+    }
+    cmd.arg(text.trim_ascii_end());
 }
 
 /// The arguments of one command.
@@ -195,7 +234,7 @@ impl Encoded<Report> {
         let keys = resource.keys();
         let mut cmd = shas.run(Script::Inspect, keys.into_iter(), keys.len(), 1);
         cmd.arg(MAX_REPORTED);
-        Self::by_itself(cmd, None, reply::report)
+        Self::by_itself(cmd, None, |clock, answers, _| reply::report(clock, answers))
     }
 }
 
@@ -203,7 +242,7 @@ impl Encoded<Option<Used>> {
     pub(super) fn resources(shas: &Shas, prefix: &str, from: u64) -> Self {
         let mut cmd = shas.run(Script::Resources, iter::empty(), 0, 2);
         cmd.arg(from).arg(prefix);
-        Self::by_itself(cmd, None, reply::used)
+        Self::by_itself(cmd, None, |_, answers, _| reply::used(answers))
     }
 }
 
@@ -212,7 +251,7 @@ impl Encoded<bool> {
         let [lock, _, waiters, _] = resource.keys();
         let mut cmd = shas.run(Script::TakeAway, [lock, waiters].into_iter(), 2, 2);
         cmd.arg(id).arg(u8::from(at_once));
-        Self::by_itself(cmd, Some(1), reply::taken_away)
+        Self::by_itself(cmd, Some(1), |_, answers, _| reply::taken_away(answers))
     }
 }
 
@@ -221,34 +260,19 @@ impl Encoded<u64> {
         let [.., counter] = resource.keys();
         let mut cmd = shas.run(Script::Permits, iter::once(counter), 1, 1);
         cmd.arg(permits);
-        Self::by_itself(cmd, Some(1), |_, answers| reply::number(answers.first()?))
+        Self::by_itself(cmd, Some(1), |_, answers, _| reply::number(answers.first()?))
     }
 }
 
 impl<T> Encoded<T> {
-    /// A command that is no part of a batch and has no deadline on the node.
-    fn by_itself(cmd: Cmd, answers: Option<usize>, decode: fn(u64, &[Value]) -> Option<T>) -> Self {
-        let alone: Alone<T> = |_, _| None;
-        Self { cmd, answers, has_deadline: false, decode, alone, ttl: Duration::ZERO }
+    /// A command that is not part of a batch and has no deadline on the node.
+    fn by_itself(cmd: Cmd, answers: Option<usize>, decode: Decode<T>) -> Self {
+        Self { cmd, answers, has_deadline: false, is_short: false, ttls: SmallVec::new(), decode }
     }
-}
 
-/// The command up to the header.
-fn start<'a>(
-    shas: &Shas,
-    script: Script,
-    header: Header,
-    resources: impl ExactSizeIterator<Item = &'a Resource>,
-    args: usize,
-) -> Cmd {
-    let count = 4 * resources.len();
-    let mut cmd = shas.run(script, resources.flat_map(Resource::keys), count, args);
-    cmd.arg(header.deadline)
-        .arg(header.start)
-        .arg(header.floor)
-        .arg(header.keep)
-        .arg(header.unheard);
-    cmd
+    pub(super) fn decode(&self, clock: u64, answers: &[Value]) -> Option<T> {
+        (self.decode)(clock, answers, &self.ttls)
+    }
 }
 
 fn optional(cmd: &mut Cmd, value: Option<u64>) {
@@ -267,7 +291,6 @@ mod tests {
     use super::*;
     use crate::{
         holder::{ClientId, HolderId},
-        message::Release,
         runtime::rng::Rng,
     };
 
@@ -313,12 +336,25 @@ mod tests {
     }
 
     #[test]
+    fn a_single_first_request_or_final_release_takes_the_short_form() {
+        let args = |command| words(&Encoded::call(&shas(), HEADER, &[command]).cmd).split_off(8);
+        for (room, rest) in [(Some(3), "12 14 15 16 3"), (None, "12 14 15 16")] {
+            assert_eq!(args(Command::Enqueue(enqueue("a", None, room))), ["2", "11", "13", rest]);
+        }
+        let Enqueue { resource, id, .. } = enqueue("a", None, None);
+        assert_eq!(
+            args(Command::Release(Release { resource, id, for_good: true })),
+            ["12 13 14 15"]
+        );
+    }
+
+    #[test]
     fn only_the_release_of_a_request_that_is_over_has_no_deadline() {
         for (for_good, deadline) in [(true, "0"), (false, "11")] {
             let Enqueue { resource, id, .. } = enqueue("a", None, None);
             let release = Release { resource, id, for_good };
-            let request = Encoded::call(&shas(), HEADER, &[Command::Release(release)]);
-            assert_eq!(words(&request.cmd)[7..12], [deadline, "12", "13", "14", "15"]);
+            let request = Encoded::call(&shas(), HEADER, &vec![Command::Release(release); 2]);
+            assert_eq!(words(&request.cmd)[11..16], [deadline, "12", "13", "14", "15"]);
         }
     }
 }

@@ -17,20 +17,9 @@ use crate::message::{
 /// Below this every whole number is exact in Lua.
 const EXACT: u64 = 1 << 53;
 
-/// The answer of `enqueue_uncontended.lua`: the vote, for the full ttl.
-pub(super) fn granted_uncontended(seq: u64, ttl: Duration) -> Option<Vec<Reply>> {
-    let granted = Enqueued::Voted { seq, left: ttl, outranked: false };
-    (seq >= LEAST_COUNTER).then(|| vec![Reply::Enqueued(granted)])
-}
-
 /// Whether `reply` is a bare counter value, even one that is too high to use.
 pub(super) fn is_counter(reply: &Value) -> bool {
     matches!(reply, Value::Int(seq) if u64::try_from(*seq).is_ok_and(|seq| seq >= LEAST_COUNTER))
-}
-
-/// The answer of `release_uncontended.lua`.
-pub(super) fn released_uncontended(had: u64, _: Duration) -> Option<Vec<Reply>> {
-    (had == 2).then(|| vec![Reply::Released(Released::Vote)])
 }
 
 /// Splits a reply into the server's clock, in milliseconds, and the remaining values.
@@ -40,12 +29,13 @@ pub(super) fn envelope(reply: &Value) -> Option<(u64, &[Value])> {
 }
 
 /// The answers of `enqueue.lua`.
-pub(super) fn enqueued(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
-    all(answers, |answer| one_enqueued(answer).map(Reply::Enqueued))
+pub(super) fn enqueued(answers: &[Value], ttls: &[Duration]) -> Option<Vec<Reply>> {
+    let mut ttls = ttls.iter().copied();
+    all(answers, |answer| one_enqueued(answer, ttls.next()).map(Reply::Enqueued))
 }
 
 /// The answers of `extend.lua`.
-pub(super) fn extended(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
+pub(super) fn extended(answers: &[Value]) -> Option<Vec<Reply>> {
     let one = |answer: &Value| match (number(answer), array(answer)) {
         (Some(0), _) => Some(Extended::Gone),
         (Some(seq @ LEAST_COUNTER..), _) => Some(Extended::Stands { seq }),
@@ -56,7 +46,7 @@ pub(super) fn extended(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
 }
 
 /// The answers of `release.lua`.
-pub(super) fn released(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
+pub(super) fn released(answers: &[Value]) -> Option<Vec<Reply>> {
     let one = |answer: &Value| match number(answer)? {
         2 => Some(Released::Vote),
         1 => Some(Released::Ticket),
@@ -67,7 +57,7 @@ pub(super) fn released(_clock: u64, answers: &[Value]) -> Option<Vec<Reply>> {
 }
 
 /// Parses all `answers`, or returns `None`. Most calls have one answer, and `collect` would allocate for four.
-fn all<T>(answers: &[Value], one: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
+fn all<T>(answers: &[Value], mut one: impl FnMut(&Value) -> Option<T>) -> Option<Vec<T>> {
     let mut read = Vec::with_capacity(answers.len());
     for answer in answers {
         read.push(one(answer)?);
@@ -122,7 +112,7 @@ fn readers(listed: &[Value]) -> Option<Vec<(String, Duration)>> {
 }
 
 /// The answer of `resources.lua`. Returns `Some(None)` if the user may not run `SCAN`.
-pub(super) fn used(_clock: u64, answers: &[Value]) -> Option<Option<Used>> {
+pub(super) fn used(answers: &[Value]) -> Option<Option<Used>> {
     let Some((next, locks)) = answers.split_first() else {
         return Some(None);
     };
@@ -133,7 +123,7 @@ pub(super) fn used(_clock: u64, answers: &[Value]) -> Option<Option<Used>> {
 }
 
 /// The answer of `take_away.lua`.
-pub(super) fn taken_away(_clock: u64, answers: &[Value]) -> Option<bool> {
+pub(super) fn taken_away(answers: &[Value]) -> Option<bool> {
     match answers {
         [Value::Int(taken @ (0 | 1))] => Some(*taken == 1),
         _ => None,
@@ -158,7 +148,10 @@ pub(super) fn text(value: &Value) -> Option<&str> {
     }
 }
 
-fn one_enqueued(answer: &Value) -> Option<Enqueued> {
+fn one_enqueued(answer: &Value, full_ttl: Option<Duration>) -> Option<Enqueued> {
+    if let Some(seq @ LEAST_COUNTER..) = number(answer) {
+        return Some(Enqueued::Voted { seq, left: full_ttl?, outranked: false });
+    }
     match array(answer)? {
         [Value::Int(1), seq, left, Value::Int(outranked @ (0 | 1))] => Some(Enqueued::Voted {
             seq: number(seq)?,
@@ -246,20 +239,24 @@ mod tests {
             (ints(&[2, 5, 1, 9, -1, 7]), waiting(None)),
             (ints(&[2, 5, 1, 9, -2, 7]), waiting(Some(Duration::ZERO))),
             (ints(&[64, 3]), full),
+            (
+                Value::Int(1 << 50),
+                Enqueued::Voted { seq: 1 << 50, left: millis(9), outranked: false },
+            ),
         ];
         for (answer, expected) in cases {
-            assert_eq!(enqueued(0, &[answer]), Some(vec![Reply::Enqueued(expected)]));
+            assert_eq!(enqueued(&[answer], &[millis(9)]), Some(vec![Reply::Enqueued(expected)]));
         }
         let seq = 1 << 50;
         let answers = [Value::Int(seq), ints(&[3]), Value::Int(0)];
         let in_line = Extended::InLine { taken_for: Some(millis(3)) };
         let expected = [Extended::Stands { seq: seq as u64 }, in_line, Extended::Gone];
         let expected = expected.into_iter().map(Reply::Extended).collect();
-        assert_eq!(extended(0, &answers), Some(expected));
+        assert_eq!(extended(&answers), Some(expected));
         let answers = [2, 1, 0].map(Value::Int);
         let expected = [Released::Vote, Released::Ticket, Released::Nothing];
         let expected = expected.into_iter().map(Reply::Released).collect();
-        assert_eq!(released(0, &answers), Some(expected));
+        assert_eq!(released(&answers), Some(expected));
     }
 
     #[test]
@@ -292,7 +289,11 @@ mod tests {
             Value::Push { kind: PushKind::Subscribe, data: vec![Value::Int(64), Value::Int(3)] },
         ];
         for answer in hostile {
-            assert_eq!(enqueued(0, std::slice::from_ref(&answer)), None, "{answer:?}");
+            assert_eq!(
+                enqueued(std::slice::from_ref(&answer), &[Duration::ZERO]),
+                None,
+                "{answer:?}"
+            );
         }
         for answer in [
             Value::Int(1),
@@ -303,10 +304,10 @@ mod tests {
             Value::Int(-1),
             Value::Nil,
         ] {
-            assert_eq!(extended(0, std::slice::from_ref(&answer)), None, "{answer:?}");
+            assert_eq!(extended(std::slice::from_ref(&answer)), None, "{answer:?}");
         }
         for answer in [Value::Int(3), Value::Int(-1), ints(&[0, 0]), ints(&[2])] {
-            assert_eq!(released(0, std::slice::from_ref(&answer)), None, "{answer:?}");
+            assert_eq!(released(std::slice::from_ref(&answer)), None, "{answer:?}");
         }
         for reply in [ints(&[]), ints(&[-1]), ints(&[TOO_MUCH]), Value::Nil, bulk("1")] {
             assert_eq!(envelope(&reply), None, "{reply:?}");
@@ -361,13 +362,13 @@ mod tests {
                 return Ok(());
             };
             prop_assert!(clock < EXACT);
-            let _ = released(clock, rest);
-            for answer in extended(clock, rest).into_iter().flatten() {
+            let _ = released(rest);
+            for answer in extended(rest).into_iter().flatten() {
                 if let Reply::Extended(Extended::Stands { seq }) = answer {
                     prop_assert!(seq < EXACT);
                 }
             }
-            for answer in enqueued(clock, rest).into_iter().flatten() {
+            for answer in enqueued(rest, &[Duration::ZERO; 8]).into_iter().flatten() {
                 let Reply::Enqueued(answer) = answer else {
                     panic!("{answer:?}");
                 };

@@ -8,6 +8,7 @@ use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     net::SocketAddr,
     pin::pin,
+    slice,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -285,9 +286,9 @@ impl Session {
         request: &Encoded<T>,
         reply: &Value,
     ) -> Result<Answer<T>, NodeError> {
-        let received = self.clock.now();
-        if let Some(value) =
-            reply::number(reply).and_then(|told| (request.alone)(told, request.ttl))
+        if request.is_short
+            && matches!(reply, Value::Int(2..))
+            && let Some(value) = request.decode(0, slice::from_ref(reply))
         {
             let incarnation = self.incarnation();
             return Ok(Answer { sent, incarnation, value });
@@ -301,7 +302,7 @@ impl Session {
             self.health.lose("an answer was not understood");
             return Err(NodeError::Garbled);
         };
-        let clock = &self.found.node_clock;
+        let (clock, received) = (&self.found.node_clock, self.clock.now());
         clock.learn(millis, sent, received);
         if request.has_deadline && answers.is_empty() {
             clock.correct(millis, sent, received);
@@ -311,7 +312,7 @@ impl Session {
             self.health.lose("an answer was not understood");
             return Err(NodeError::Garbled);
         }
-        let value = (request.decode)(millis, answers).ok_or(NodeError::Garbled)?;
+        let value = request.decode(millis, answers).ok_or(NodeError::Garbled)?;
         let incarnation = self.incarnation();
         Ok(Answer { sent, incarnation, value })
     }

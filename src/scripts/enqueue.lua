@@ -5,7 +5,8 @@
 --
 -- ARGV[6] waiter_ttl  ms                                                   (F2, F3)
 -- group:  id, number ('' if new), ttl ms, room (most waiters; '' unlimited), 1 to give back first
--- answer: {1, seq, ms left of the vote, 1 if an earlier waiter is here}      granted
+-- answer: the counter                                                       granted for the full ttl
+--         {1, seq, ms left of the vote, 1 if an earlier waiter is here}      granted
 --         {2, number, waiters ahead, ms clock when the waiter ttl ends, ms left of the holder, seq}  waiting
 --         {waiters, ms left of the holder}                                   full
 -- The forms differ in more than one value, so that a single corrupt value cannot turn another answer into a vote.
@@ -67,7 +68,7 @@ local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_b
       -- A reader that joins others leaves the counter alone, so that all nodes agree in whatever order readers arrive.
       local counter = count(seq, holder and 0)
       give(lock, waiters, holder, id, ttl)
-      return { 1, counter, ttl, 0 }
+      return counter
     end
     -- A give-back from outside the line leaves the freed place to the next request (L1).
     if gives_back or room and waiting >= room and not redis.call('ZSCORE', queue, id) then

@@ -1,22 +1,28 @@
--- The fast path for a lock with no holder or waiters. This is by far the most frequent call, so it runs before anything
--- else is defined. All other cases fall through to `enqueue`, which has the same KEYS and ARGV.
+-- The short form of `enqueue`: the first request for one exclusive lock. This is by far the most frequent call, so it
+-- runs before anything else is defined. Unless the lock is free, the call continues in the general form.
 --
--- answer: the counter; the vote is granted for the full ttl
+-- ARGV:   id, ttl ms, deadline, floor, 'start keep unheard waiter_ttl room' (read only when needed)
+-- answer: the counter, without the clock; the vote is granted for the full ttl
 -- Upholds F4, S2, S4.
 
-if #KEYS == 4 and ARGV[8] == '' and ARGV[11] == '0' and ARGV[2] ~= '0' and string.sub(ARGV[7], -7) ~= ':shared'
-  and redis.call('ZCARD', KEYS[2]) == 0 then
-  local clock = redis.call('TIME')
-  -- Use pcall, because running out of memory must not fail a request that already has the vote.
-  local set = clock[1] * 1000 + clock[2] / 1000 < ARGV[1] + 1
-    and redis.pcall('SET', KEYS[1], ARGV[7], 'NX', 'PX', ARGV[9])
-  if set and set.ok then
-    local seq = redis.call('INCR', KEYS[4])
-    if seq >= tonumber(ARGV[3]) then return seq end
+local KEYS, ARGV, redis = KEYS, ARGV, redis
+if #ARGV == 5 then
+  local seq
+  if redis.call('ZCARD', KEYS[2]) == 0 then
+    local clock = redis.call('TIME')
+    -- Use pcall, because running out of memory must not fail a request that already has the vote.
+    local set = clock[1] * 1000 + clock[2] / 1000 < ARGV[3] + 1
+      and redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
+    seq = set and set.ok and redis.call('INCR', KEYS[4])
+    if seq and seq >= tonumber(ARGV[4]) then return seq end
+  end
+  local start, keep, unheard, waiter_ttl, room = string.match(ARGV[5], '(%d+) (%d+) (%d+) (%d+) ?(%d*)')
+  if seq then
     local left = seq > 1 and redis.call('PTTL', KEYS[4]) or 0
-    seq = math.max(seq, ARGV[2])
-    redis.call('SET', KEYS[4], string.format('%.0f', seq), 'PX', math.max(ARGV[4], left))
+    seq = math.max(seq, start)
+    redis.call('SET', KEYS[4], string.format('%.0f', seq), 'PX', math.max(keep, left))
     return seq
   end
+  ARGV = { ARGV[3], start, ARGV[4], keep, unheard, waiter_ttl, ARGV[1], '', ARGV[2], room, '0' }
 end
 

@@ -72,6 +72,8 @@ impl Call {
     pub(crate) fn ids(&self) -> Vec<&str> {
         let keys: usize = self.words.get(2).map_or(0, |keys| keys.parse().unwrap());
         let (first, step) = match self.script {
+            // The short forms.
+            Some(Script::Enqueue | Script::Release) if self.words.len() <= 3 + keys + 5 => (0, 5),
             Some(Script::Enqueue) => (6, 5),
             Some(Script::Extend) => (5, 4),
             Some(Script::Release) => (5, 1),

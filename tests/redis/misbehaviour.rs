@@ -262,7 +262,7 @@ pub(crate) fn lines(answer: impl Fn(&Call) -> Vec<Act> + Send + Sync + 'static) 
 
 /// The number of the first ticket that it names, or some other.
 pub(crate) fn asked_number(call: &Call) -> u64 {
-    let number = call.words.iter().rev().nth(3).and_then(|number| number.parse().ok());
+    let number = call.words.iter().skip(13).rev().nth(3).and_then(|number| number.parse().ok());
     number.unwrap_or(5)
 }
 

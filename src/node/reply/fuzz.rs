@@ -41,6 +41,7 @@ fn enqueued() -> impl Strategy<Value = Vec<Vec<i64>>> {
     let n = || COUNTER..1_i64 << 53;
     let left = || prop_oneof![Just(-2), Just(-1), 0..100_000_i64];
     let answer = prop_oneof![
+        n().prop_map(|seq| vec![seq]),
         (n(), 0..100_000_i64, 0..2_i64).prop_map(|(seq, left, ranked)| vec![1, seq, left, ranked]),
         (n(), 0..4_i64, n(), left(), n())
             .prop_map(|(number, ahead, end, left, seq)| vec![2, number, ahead, end, left, seq]),
@@ -86,8 +87,9 @@ fn bytes_of(value: &Value) -> Vec<u8> {
 
 /// Returns which requests have a vote in `reply`, or `None` if the session would reject the reply.
 fn votes(reply: &Value, requests: usize) -> Option<Vec<bool>> {
-    let (clock, rest) = envelope(reply)?;
-    let enqueued = super::enqueued(clock, rest).filter(|all| all.len() == requests)?;
+    let (_, rest) = envelope(reply)?;
+    let enqueued =
+        super::enqueued(rest, &[Duration::ZERO; 8]).filter(|all| all.len() == requests)?;
     let vote = |reply: &Reply| match reply {
         Reply::Enqueued(Enqueued::Voted { seq, left, .. }) => {
             assert!(*seq < EXACT && left.as_millis() < u128::from(EXACT));
@@ -100,8 +102,8 @@ fn votes(reply: &Value, requests: usize) -> Option<Vec<bool>> {
 
 /// Like `votes`, for extend commands.
 fn stands(reply: &Value, requests: usize) -> Option<Vec<bool>> {
-    let (clock, rest) = envelope(reply)?;
-    let all = extended(clock, rest).filter(|all| all.len() == requests)?;
+    let (_, rest) = envelope(reply)?;
+    let all = extended(rest).filter(|all| all.len() == requests)?;
     Some(all.iter().map(|one| matches!(one, Reply::Extended(Extended::Stands { .. }))).collect())
 }
 
@@ -154,7 +156,7 @@ fn other_value() -> impl Strategy<Value = Value> {
     let is_vote = |new: &Value| {
         let one = std::slice::from_ref(new);
         votes(&Value::Array(vec![Value::Int(0), new.clone()]), 1) == Some(vec![true])
-            || extended(0, one)
+            || extended(one)
                 .is_some_and(|all| matches!(all[0], Reply::Extended(Extended::Stands { .. })))
     };
     prop_oneof![(-2..6_i64).prop_map(Value::Int), any_value()]
