@@ -6,11 +6,9 @@
 //! gets version 4 instead, so that it does not treat the unsubscribed client as dead. The name and time are only for
 //! human readers.
 
-use std::{
-    fmt::{self, Write},
-    sync::Arc,
-};
+use std::{fmt, sync::Arc};
 
+use smallvec::SmallVec;
 use uuid::Uuid;
 
 /// The parts that all holder ids of one client share.
@@ -63,10 +61,12 @@ impl HolderId {
     /// The id of a new request.
     pub(crate) fn new(random: Uuid, client: &ClientId, unix_millis: u64) -> Self {
         let uuid = client.uuid(random);
-        let mut text = String::with_capacity(64 + client.name.len());
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{uuid}:{}:{unix_millis}", client.name);
-        Self { uuid, text: text.into() }
+        let mut text = SmallVec::<[u8; 128]>::new();
+        text.extend_from_slice(uuid.hyphenated().encode_lower(&mut [0; 36]).as_bytes());
+        for part in [":", &client.name, ":", itoa::Buffer::new().format(unix_millis)] {
+            text.extend_from_slice(part.as_bytes());
+        }
+        Self { uuid, text: String::from_utf8_lossy(&text).into() }
     }
 
     /// The same id for a request that shares the lock with other readers.

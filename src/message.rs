@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use smallvec::SmallVec;
+
 use crate::{error::NodeError, holder::HolderId, resource::Resource, time::Time};
 
 /// The parameters shared by all commands in a call.
@@ -305,6 +307,9 @@ pub(crate) enum Reply {
     Extended(Extended),
     Released(Released),
 }
+
+/// The replies to one call, which usually carries one command.
+pub(crate) type Replies = SmallVec<[Reply; 1]>;
 
 impl Reply {
     pub(crate) fn enqueued(self) -> Option<Enqueued> {

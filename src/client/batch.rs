@@ -8,20 +8,25 @@ use std::{
     time::Duration,
 };
 
+use smallvec::SmallVec;
+
 use crate::{
     client::window::Lane,
     error::NodeError,
-    message::{Answer, CallTerms, Command, Enqueue, Release, Reply},
+    message::{Answer, CallTerms, Command, Enqueue, Release, Replies},
     node::{Call, Node},
     quorum::NodeIndex,
     request::Outgoing,
     time::Time,
 };
 
+/// Commands with the keys of their requests. Usually there is one.
+pub(super) type Commands = SmallVec<[(u64, Outgoing); 1]>;
+
 /// Commands of one kind to one node, each with the key of its request.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
-    pub(super) commands: Vec<(u64, Outgoing)>,
+    pub(super) commands: Commands,
     pub(super) node: NodeIndex,
     pub(super) lane: Lane,
     pub(super) sent: Time,
@@ -32,26 +37,27 @@ pub(super) struct Batch {
 
 pub(super) struct Answered {
     pub(super) batch: Batch,
-    pub(super) outcome: Result<Answer<Vec<Reply>>, NodeError>,
+    pub(super) outcome: Result<Answer<Replies>, NodeError>,
 }
 
 /// Groups the commands into batches by kind and timeout.
 pub(super) fn of(
     node: NodeIndex,
     lane: Lane,
-    mut commands: Vec<(u64, Outgoing)>,
+    mut commands: Commands,
     sent: Time,
 ) -> impl Iterator<Item = Batch> {
     std::iter::from_fn(move || {
         let (_, first) = commands.first()?;
         let (kind, timeout) = (kind(first), first.timeout);
-        let is_like = |(_, other): &mut (u64, Outgoing)| {
-            (self::kind(other), other.timeout) == (kind, timeout)
-        };
-        let commands = if commands.iter_mut().all(is_like) {
+        let is_like =
+            |(_, other): &(u64, Outgoing)| (self::kind(other), other.timeout) == (kind, timeout);
+        let commands = if commands.iter().all(is_like) {
             std::mem::take(&mut commands)
         } else {
-            commands.extract_if(.., is_like).collect()
+            let like;
+            (like, commands) = commands.drain(..).partition(is_like);
+            like
         };
         Some(Batch { commands, node, lane, sent, deadline: sent.plus(timeout), late: 0 })
     })
@@ -95,7 +101,7 @@ impl Batch {
 /// A batch in flight. It has no timer, so it must be [woken](Self::wake) at its deadline.
 pub(super) struct OpenCall {
     batch: Batch,
-    call: Call<Vec<Reply>>,
+    call: Call<Replies>,
     waker: Option<Waker>,
 }
 

@@ -19,13 +19,14 @@ use uuid::Uuid;
 
 use crate::{
     client::{
+        batch::Commands,
         nodes::Nodes,
         notifier::Notifier,
         rows::{Effects, Row, Rows},
     },
     error::ClientStopped,
     quorum::NodeIndex,
-    request::{Cx, End, Outgoing, Request, Urgency},
+    request::{Cx, End, Request, Urgency},
     telemetry::{self, meter},
     time::Time,
 };
@@ -276,11 +277,13 @@ impl Requests {
     }
 
     /// Builds the commands that the requests in `keys` send to node `index` now.
-    pub(crate) fn next_commands(&self, keys: &[u64], index: NodeIndex) -> Vec<(u64, Outgoing)> {
-        let mut asked = Vec::with_capacity(keys.len());
+    pub(super) fn next_commands(&self, keys: &[u64], index: NodeIndex) -> Commands {
+        let mut asked = Commands::with_capacity(keys.len());
         let items = keys.iter().map(|key| (*key, *key));
         self.each_on(index, items, |request, cx, key| {
-            asked.extend(request.next_command(index, cx).map(|outgoing| (key, outgoing)));
+            if let Some(outgoing) = request.next_command(index, cx) {
+                asked.push((key, outgoing));
+            }
         });
         asked
     }

@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use smallvec::SmallVec;
 use uuid::Uuid;
 
 use crate::{
@@ -63,7 +64,7 @@ pub(super) struct Row {
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     pub(super) interest: Interest,
-    pub(super) notifiers: Vec<Arc<Notifier>>,
+    pub(super) notifiers: SmallVec<[Arc<Notifier>; 2]>,
     pub(super) events: Vec<Event>,
     pub(super) waiters: i32,
     pub(super) bare: i32,

@@ -31,7 +31,7 @@ use crate::{
     },
     error::{ClientStopped, NodeError},
     holder::Parts,
-    message::{Answer, CallTerms, Reply},
+    message::{Answer, CallTerms, Replies},
     node::{Node, NodeEvent},
     quorum::NodeIndex,
     telemetry,
@@ -316,7 +316,7 @@ impl Ticker {
     }
 
     /// Gives each request its part of a batch's answer.
-    fn deal_out(&self, batch: &Batch, outcome: Result<Answer<Vec<Reply>>, NodeError>) {
+    fn deal_out(&self, batch: &Batch, outcome: Result<Answer<Replies>, NodeError>) {
         let (node, clock) = (self.nodes.name(batch.node), self.nodes.clock);
         match &outcome {
             Err(error @ NodeError::Late) => telemetry::node_failed(node, error),

@@ -1,17 +1,24 @@
 //! Encodes each batch as one `EVALSHA`, in the format that the headers of `scripts/*.lua` describe.
 
-use std::{iter, time::Duration};
+use std::{
+    iter,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use redis::{Cmd, Value, cmd};
 use smallvec::SmallVec;
 
 use super::reply;
 use crate::holder::is_shared;
-use crate::message::{Command, Enqueue, MAX_REPORTED, Release, Reply, Report, Used, millis_up};
+use crate::message::{Command, Enqueue, MAX_REPORTED, Release, Replies, Report, Used, millis_up};
 use crate::resource::Resource;
 
 /// How many scripts there are.
 pub(super) const SCRIPTS: usize = 9;
+
+/// How many command buffers are kept per connection. A node that lags has several calls in flight.
+const MOST_SPARE: usize = 8;
 
 /// The scripts that a node must know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,14 +77,27 @@ impl Script {
     }
 }
 
-/// The names that a server gave the scripts.
-#[derive(Clone, Debug)]
-pub(super) struct Shas([Box<str>; SCRIPTS]);
+/// Builds the commands that run the scripts on one server.
+#[derive(Debug)]
+pub(super) struct Shas {
+    names: [Box<str>; SCRIPTS],
+    /// The buffers of answered calls, for later calls to use.
+    spare: Mutex<Vec<Cmd>>,
+}
 
 impl Shas {
     /// The names of [`Script::ALL`], in that order.
     pub(super) fn new(names: [Box<str>; SCRIPTS]) -> Self {
-        Self(names)
+        Self { names, spare: Mutex::default() }
+    }
+
+    /// Keeps the buffers of an answered call, unless they are large.
+    pub(super) fn recycle<T>(&self, Encoded { mut cmd, is_short, .. }: Encoded<T>) {
+        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_short && spare.len() < MOST_SPARE {
+            cmd.clear();
+            spare.push(cmd);
+        }
     }
 
     /// The command that runs `script` on `keys`; its arguments are still to come.
@@ -88,10 +108,11 @@ impl Shas {
         count: usize,
         args: usize,
     ) -> Cmd {
-        let sha = &self.0[script as usize];
+        let sha = &self.names[script as usize];
         let parts = 3 + count + args;
-        // The name of the script and an id are longer, the rest is shorter.
-        let mut run = Cmd::with_capacity(parts, 24 * parts);
+        let spare = || self.spare.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let spare = if count <= 4 { spare() } else { None };
+        let mut run = spare.unwrap_or_else(|| Cmd::with_capacity(parts, 24 * parts));
         run.arg("EVALSHA").arg(&**sha).arg(count);
         for key in keys {
             run.arg(key);
@@ -130,7 +151,7 @@ pub(super) struct Encoded<T> {
 /// Reads the answers of a call, given the node's clock and the requested ttls.
 type Decode<T> = fn(u64, &[Value], &[Duration]) -> Option<T>;
 
-impl Encoded<Vec<Reply>> {
+impl Encoded<Replies> {
     /// Encodes commands of one kind.
     pub(super) fn call(shas: &Shas, header: Header, batch: &[Command]) -> Self {
         let first = batch.first();

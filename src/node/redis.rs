@@ -18,7 +18,9 @@ use super::{
     roster::Roster,
     session::Session,
 };
-use crate::message::{Answer, CallTerms, Command, Enqueued, Incarnation, Reply, Report, Used};
+use crate::message::{
+    Answer, CallTerms, Command, Enqueued, Incarnation, Replies, Reply, Report, Used,
+};
 use crate::{error::NodeError, resource::Resource, telemetry, time::Time};
 
 /// One Redis server.
@@ -106,7 +108,7 @@ impl Node for RedisNode {
         &self.name
     }
 
-    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Vec<Reply>> {
+    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Replies> {
         match self.link.session() {
             Err(error) => self.down(error),
             Ok(session) => {
@@ -173,7 +175,7 @@ impl fmt::Debug for RedisNode {
 }
 
 /// Notes if a waiter had to ask for a vote that the server should have pushed.
-fn note_votes(session: &Session, answer: &Answer<Vec<Reply>>) {
+fn note_votes(session: &Session, answer: &Answer<Replies>) {
     let is_vote = |reply: &Reply| matches!(reply, Reply::Enqueued(Enqueued::Voted { .. }));
     if answer.incarnation.pushes && answer.value.iter().any(is_vote) {
         session.health().vote_polled();

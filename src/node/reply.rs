@@ -11,7 +11,8 @@ use redis::Value;
 use super::foreign;
 use crate::holder::SHARED;
 use crate::message::{
-    Enqueued, Extended, LEAST_COUNTER, MAX_REPORTED, Released, Reply, Report, Used, Waiting,
+    Enqueued, Extended, LEAST_COUNTER, MAX_REPORTED, Released, Replies, Reply, Report, Used,
+    Waiting,
 };
 
 /// Below this every whole number is exact in Lua.
@@ -29,40 +30,31 @@ pub(super) fn envelope(reply: &Value) -> Option<(u64, &[Value])> {
 }
 
 /// The answers of `enqueue.lua`.
-pub(super) fn enqueued(answers: &[Value], ttls: &[Duration]) -> Option<Vec<Reply>> {
+pub(super) fn enqueued(answers: &[Value], ttls: &[Duration]) -> Option<Replies> {
     let mut ttls = ttls.iter().copied();
-    all(answers, |answer| one_enqueued(answer, ttls.next()).map(Reply::Enqueued))
+    answers.iter().map(|answer| one_enqueued(answer, ttls.next()).map(Reply::Enqueued)).collect()
 }
 
 /// The answers of `extend.lua`.
-pub(super) fn extended(answers: &[Value]) -> Option<Vec<Reply>> {
+pub(super) fn extended(answers: &[Value]) -> Option<Replies> {
     let one = |answer: &Value| match (number(answer), array(answer)) {
         (Some(0), _) => Some(Extended::Gone),
         (Some(seq @ LEAST_COUNTER..), _) => Some(Extended::Stands { seq }),
         (_, Some([left])) => Some(Extended::InLine { taken_for: ttl(left)? }),
         _ => None,
     };
-    all(answers, |answer| one(answer).map(Reply::Extended))
+    answers.iter().map(|answer| one(answer).map(Reply::Extended)).collect()
 }
 
 /// The answers of `release.lua`.
-pub(super) fn released(answers: &[Value]) -> Option<Vec<Reply>> {
+pub(super) fn released(answers: &[Value]) -> Option<Replies> {
     let one = |answer: &Value| match number(answer)? {
         2 => Some(Released::Vote),
         1 => Some(Released::Ticket),
         0 => Some(Released::Nothing),
         _ => None,
     };
-    all(answers, |answer| one(answer).map(Reply::Released))
-}
-
-/// Parses all `answers`, or returns `None`. Most calls have one answer, and `collect` would allocate for four.
-fn all<T>(answers: &[Value], mut one: impl FnMut(&Value) -> Option<T>) -> Option<Vec<T>> {
-    let mut read = Vec::with_capacity(answers.len());
-    for answer in answers {
-        read.push(one(answer)?);
-    }
-    Some(read)
+    answers.iter().map(|answer| one(answer).map(Reply::Released)).collect()
 }
 
 /// The answer of `inspect.lua`.
@@ -245,7 +237,7 @@ mod tests {
             ),
         ];
         for (answer, expected) in cases {
-            assert_eq!(enqueued(&[answer], &[millis(9)]), Some(vec![Reply::Enqueued(expected)]));
+            assert_eq!(enqueued(&[answer], &[millis(9)]), Some([Reply::Enqueued(expected)].into()));
         }
         let seq = 1 << 50;
         let answers = [Value::Int(seq), ints(&[3]), Value::Int(0)];

@@ -186,8 +186,9 @@ impl Session {
         deadline: Time,
     ) -> Result<Answer<T>, NodeError> {
         let started = self.clock.now();
-        let attempt = pin!(self.attempt(&request));
-        let error = match unless_overdue(self.clock, deadline, attempt).await {
+        let outcome = unless_overdue(self.clock, deadline, pin!(self.attempt(&request))).await;
+        self.shas().recycle(request);
+        let error = match outcome {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };

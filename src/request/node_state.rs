@@ -71,7 +71,7 @@ pub(crate) struct NodeState {
     pending: Pending,
     give_ups: GiveUps,
     /// The state of the release, once the request has ended or is parked.
-    release: Option<Box<Releasing>>,
+    release: Option<Releasing>,
 }
 
 /// A vote announced by a push.

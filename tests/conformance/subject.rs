@@ -13,8 +13,8 @@ use crate::{
     error::NodeError,
     holder::{ClientId, HolderId},
     message::{
-        Answer, CallTerms, Command, Enqueue, Enqueued, Extend, Extended, Release, Released, Reply,
-        Report,
+        Answer, CallTerms, Command, Enqueue, Enqueued, Extend, Extended, Release, Released,
+        Replies, Reply, Report,
     },
     node::{
         Call, Context, EventSender, Node, NodeEvent,
@@ -58,8 +58,8 @@ impl<N: Node + ?Sized> Scripts for N {
 }
 
 /// A call whose answers are all of one kind.
-fn read<T: 'static>(call: Call<Vec<Reply>>, read: fn(Reply) -> Option<T>) -> Call<Vec<T>> {
-    let all = move |replies: Vec<Reply>| replies.into_iter().map(read).collect::<Option<_>>();
+fn read<T: 'static>(call: Call<Replies>, read: fn(Reply) -> Option<T>) -> Call<Vec<T>> {
+    let all = move |replies: Replies| replies.into_iter().map(read).collect::<Option<_>>();
     call.map(move |outcome| outcome.and_then(|answer| answer.read(all))).boxed()
 }
 

@@ -33,7 +33,7 @@ impl Node for Wire {
         &self.name
     }
 
-    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Vec<message::Reply>> {
+    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<message::Replies> {
         let ask = match batch {
             [Command::Release(_), ..] => Ask::Release(of(batch, release), terms),
             [Command::Extend(_), ..] => Ask::Extend(of(batch, extend), terms),

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::{Condition, Header, Server, State};
 use crate::{
     error::NodeError,
-    message::{Answer, CallTerms, Command, Incarnation, Reply, Report, Used},
+    message::{Answer, CallTerms, Command, Incarnation, Replies, Report, Used},
     node::{BATCH, Call, Context, Node, node_clock::NodeClock, unless_overdue},
     resource::Resource,
     runtime::clock::Clock,
@@ -78,7 +78,7 @@ impl Node for MemoryLink {
         &self.server.name
     }
 
-    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Vec<Reply>> {
+    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Replies> {
         let harmless = batch.first().is_some_and(Command::has_no_deadline);
         let refused_after = (!harmless).then_some(terms.deadline);
         let batch = batch.to_vec();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    message::{CallTerms, Command, Incarnation, Reply},
+    message::{CallTerms, Command, Incarnation, Replies},
     node::{
         Context, EventSender, NodeEvent,
         table::{Header, Push, Table},
@@ -155,7 +155,7 @@ impl State {
     }
 
     /// Runs a batch, and publishes any votes that it hands to other requests.
-    pub(super) fn each(&mut self, header: Header, batch: &[Command]) -> Vec<Reply> {
+    pub(super) fn each(&mut self, header: Header, batch: &[Command]) -> Replies {
         let Self { table, clients, deaf, .. } = self;
         let mut publish = |push: &Push| {
             let listening = clients.iter().filter(|(channel, _)| **channel == *push.channel);

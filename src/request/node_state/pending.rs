@@ -52,7 +52,7 @@ impl Pending {
         Self { before_first: Some(Time::default()), ..Self::default() }
     }
 
-    /// Records a command sent on `connection`. `takes_until` is its deadline, if it can take a vote or a place.
+    /// Records a command sent on the route `answered`. `takes_until` is its deadline, if it can take a vote or a place.
     pub(super) fn send(
         &mut self,
         serial: u32,
@@ -126,12 +126,11 @@ impl Pending {
         self.ended
     }
 
-    /// Whether an earlier command can still take the vote after a release was answered on `connection`. Commands on the
+    /// Whether an earlier command can still take the vote after a release was answered on the route `answered`. Commands on the
     /// same connection ran before the release, and commands sent to an earlier server run can no longer execute.
-    pub(super) fn may_take(&self, connection: Incarnation, now: Time) -> bool {
-        let answered = Route::of(Some(connection));
+    pub(super) fn may_take(&self, answered: Route, pushes: bool, now: Time) -> bool {
         // A user-supplied connection may have reconnected silently.
-        let other = self.takes_over != answered || !connection.pushes;
+        let other = self.takes_over != answered || !pushes;
         let other = other && self.takes_over.same_run(answered);
         self.takes_until > now && other
     }
@@ -148,7 +147,7 @@ impl Pending {
 
 /// A compact id of the connection that commands were sent on, used to decide whether they ran before a later release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Route {
+pub(super) struct Route {
     /// The run of the server; 0 matches any run.
     run: u16,
     /// The connection; 0 if unknown or if there were several.
@@ -156,7 +155,7 @@ struct Route {
 }
 
 impl Route {
-    fn of(incarnation: Option<Incarnation>) -> Self {
+    pub(super) fn of(incarnation: Option<Incarnation>) -> Self {
         incarnation.map_or(Self::default(), |Incarnation { run, epoch, .. }| Self {
             run: run as u16,
             // Never 0, which stands for several connections.
@@ -198,18 +197,19 @@ mod tests {
             }
             pending
         };
+        let over = |run, epoch| Route::of(Some(route(run, epoch)));
         let one = sent(&[Some(route(3, 1))]);
-        assert!(!one.may_take(route(3, 1), now));
-        assert!(one.may_take(route(3, 2), now));
-        assert!(!one.may_take(route(4, 2), now));
-        assert!(!one.may_take(route(3, 2), later));
-        assert!(one.may_take(route(0, 2), now), "the run is not known");
+        assert!(!one.may_take(over(3, 1), true, now));
+        assert!(one.may_take(over(3, 2), true, now));
+        assert!(!one.may_take(over(4, 2), true, now));
+        assert!(!one.may_take(over(3, 2), true, later));
+        assert!(one.may_take(over(0, 2), true, now), "the run is not known");
         let two = sent(&[Some(route(3, 1)), Some(route(3, 2))]);
-        assert!(two.may_take(route(3, 2), now), "the first went connection another");
-        assert!(!two.may_take(route(4, 3), now));
+        assert!(two.may_take(over(3, 2), true, now), "the first went connection another");
+        assert!(!two.may_take(over(4, 3), true, now));
         let restarted = sent(&[Some(route(3, 1)), Some(route(4, 2))]);
-        assert!(!restarted.may_take(route(4, 2), now));
+        assert!(!restarted.may_take(over(4, 2), true, now));
         let unknown = sent(&[Some(route(3, 1)), None]);
-        assert!(unknown.may_take(route(3, 1), now) && unknown.may_take(route(4, 2), now));
+        assert!(unknown.may_take(over(3, 1), true, now) && unknown.may_take(over(4, 2), true, now));
     }
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Belief, NodeState, may_have_run};
+use super::{Belief, NodeState, may_have_run, pending::Route};
 use crate::{
     error::NodeError,
-    message::{Answer, Incarnation, Released},
+    message::{Answer, Released},
     time::Time,
 };
 
@@ -16,7 +16,7 @@ pub(super) struct Releasing {
     confirmed: Option<Confirmed>,
     /// Whether the node may have carried out a release without confirming it.
     perhaps: bool,
-    failure: Option<NodeError>,
+    failure: Option<Box<NodeError>>,
     /// When the release failed last, and how many times in a row.
     failed_at: Time,
     failures: u32,
@@ -40,7 +40,9 @@ struct Confirmed {
     had: Option<Released>,
     /// What the last release found.
     found: Released,
-    connection: Incarnation,
+    route: Route,
+    /// Whether the connection is the crate's own, so that it keeps commands in order.
+    pushes: bool,
 }
 
 /// The outcome of a release on one node.
@@ -113,7 +115,8 @@ impl NodeState {
                     after,
                     had: first.unwrap_or(known.then_some(value)),
                     found: value,
-                    connection: incarnation,
+                    route: Route::of(Some(incarnation)),
+                    pushes: incarnation.pushes,
                 });
                 release.failure = None;
                 release.failures = 0;
@@ -123,7 +126,7 @@ impl NodeState {
             }
             Err(error) => {
                 release.perhaps |= may_have_run(&error);
-                release.failure = Some(error);
+                release.failure = Some(Box::new(error));
                 release.failed_at = now;
                 release.failures = release.failures.saturating_add(1);
             }
@@ -163,9 +166,8 @@ impl NodeState {
         let Some(confirmed) = release.and_then(|release| release.confirmed) else {
             return false;
         };
-        let Confirmed { sent, after, found, connection, .. } = confirmed;
-        let all_ran =
-            all.after <= sent || connection.pushes && !self.pending.may_take(connection, sent);
+        let Confirmed { sent, after, found, route, pushes, .. } = confirmed;
+        let all_ran = all.after <= sent || pushes && !self.pending.may_take(route, pushes, sent);
         let in_order = all.ended == after && all_ran;
         let first = all.after_find.is_some_and(|after| after <= sent);
         in_order || found != Released::Nothing && first
@@ -180,18 +182,18 @@ impl NodeState {
     /// Whether the node rejects every command for this resource, because a key has the wrong type or the user lacks
     /// permission. Any vote or place there is left to expire.
     fn is_out_of_reach(&self) -> bool {
-        let refuses = |release: &Releasing| match &release.failure {
+        let refuses = |release: &Releasing| match release.failure.as_deref() {
             Some(NodeError::NotALock) => true,
             Some(NodeError::Refused(code)) => code == "NOPERM",
             _ => false,
         };
-        self.release_fails() && self.release.as_deref().is_some_and(refuses)
+        self.release_fails() && self.release.as_ref().is_some_and(refuses)
     }
 
     /// Whether the last command or release was not answered in time.
     pub(crate) fn timed_out(&self) -> bool {
         let release = self.release.as_ref();
-        let release = release.and_then(|release| release.failure.as_ref());
+        let release = release.and_then(|release| release.failure.as_deref());
         [self.failure.as_deref(), release].contains(&Some(&NodeError::TimedOut))
     }
 
@@ -199,12 +201,12 @@ impl NodeState {
         let Some(release) = &self.release else {
             return Outcome::Open;
         };
-        match (release.confirmed, &release.failure) {
+        match (release.confirmed, release.failure.as_deref()) {
             // The release is repeated once the stray command has expired, and only that answer is final.
-            (Some(Confirmed { connection, sent, .. }), failure)
-                if self.pending.may_take(connection, sent) =>
+            (Some(Confirmed { route, pushes, sent, .. }), failure)
+                if self.pending.may_take(route, pushes, sent) =>
             {
-                failure.clone().map_or(Outcome::Shaky, Outcome::Failed)
+                failure.cloned().map_or(Outcome::Shaky, Outcome::Failed)
             }
             (Some(Confirmed { had, .. }), _) => Outcome::Confirmed(had),
             (None, Some(error)) => Outcome::Failed(error.clone()),
