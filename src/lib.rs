@@ -78,7 +78,6 @@ mod config;
 mod error;
 mod event;
 mod guard;
-mod handover;
 mod holder;
 mod inspection;
 mod message;
@@ -88,8 +87,6 @@ mod redlock;
 mod request;
 mod resource;
 mod runtime;
-mod servers;
-mod take_away;
 mod telemetry;
 mod time;
 
@@ -110,10 +107,9 @@ pub use error::{
     NodeError, NodeFailure, ReleaseError, WrongServer,
 };
 pub use guard::{LockGuard, Lost, MultiGuard, Permit};
-pub use inspection::{Holder, Inspection, NodeInspection, Resources, Waiter};
+pub use inspection::{Holder, Inspection, NodeInspection, Resources, TakeAway, TakenAway, Waiter};
 pub use node::memory::{MemoryCluster, MemoryNode};
 pub use redlock::FifoRedlock;
-pub use take_away::{TakeAway, TakenAway};
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file links at the end of
 // the page, which are for reading the repository. Some pages' examples need crates that only `_tests` brings.

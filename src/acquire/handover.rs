@@ -10,8 +10,7 @@ use crate::{
     client::Client,
     error::LockError,
     guard::LockGuard,
-    handover::Handover,
-    holder::is_shared,
+    holder::{Handover, is_shared},
     request::NEVER_WAITS,
 };
 

@@ -8,8 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     acquire::policy::WaitPolicy,
-    client::requeue::CallerTask,
-    client::{Client, entry::Entry, notifier::Look},
+    client::{Client, entry::Entry, notifier::Look, requeue::CallerTask},
     error::{LockError, ReleaseError},
     guard::LockGuard,
     request::{Cx, End, HoldOptions, Phase, Request, Taken},

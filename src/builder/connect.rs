@@ -8,8 +8,7 @@ use tokio::{sync::mpsc, time::sleep};
 #[cfg(feature = "tls")]
 use crate::node::tls::Tls;
 use crate::{
-    client::Client,
-    client::nodes::Nodes,
+    client::{Client, nodes::Nodes},
     config::Config,
     error::{BuildError, NoQuorum, NodeError, NodeFailure},
     holder::ClientId,
@@ -18,9 +17,7 @@ use crate::{
         redis::RedisNode, roster::Roster,
     },
     quorum::Quorum,
-    runtime::clock::Clock,
-    runtime::rng::Rng,
-    runtime::task,
+    runtime::{clock::Clock, rng::Rng, task},
 };
 
 /// The capacity of the node event channel. Excess events are dropped, and polling makes up for them.

@@ -24,10 +24,9 @@ use std::{
 use tokio::{runtime::Handle, sync::oneshot};
 
 use crate::{
-    client::nodes::Nodes,
-    client::requests::Requests,
-    client::requeue::RequeueDetector,
-    client::{entry::Entry, notifier::Look},
+    client::{
+        entry::Entry, nodes::Nodes, notifier::Look, requests::Requests, requeue::RequeueDetector,
+    },
     error::{ClientStopped, LockError, ReleaseError},
     request::{Cx, End, Request, Tally},
     resource::{Resource, Ttl},

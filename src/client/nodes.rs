@@ -15,11 +15,12 @@ use crate::{
     message::CallTerms,
     node::Node,
     quorum::{NodeIndex, Quorum},
-    request::{Cx, Request},
+    request::{
+        Cx, Request,
+        servers::{self, Servers},
+    },
     resource::Ttl,
-    runtime::clock::Clock,
-    runtime::rng::Rng,
-    servers::{self, Servers},
+    runtime::{clock::Clock, rng::Rng},
     telemetry::{self, Limits},
     time::Time,
 };

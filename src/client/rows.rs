@@ -12,8 +12,7 @@ use uuid::Uuid;
 use crate::{
     client::notifier::Notifier,
     event::{Event, Interest},
-    request::{Cx, Phase, Request},
-    servers::Servers,
+    request::{Cx, Phase, Request, servers::Servers},
     time::Time,
 };
 

@@ -6,7 +6,7 @@ use super::LockGuard;
 use crate::{
     client::{entry::Entry, notifier::Look},
     error::{ExtendError, LeaseLost},
-    handover::Handover,
+    holder::Handover,
     request::{Cx, Extension, Request},
     resource::Ttl,
 };

@@ -10,9 +10,11 @@ use redis::{Cmd, Value, cmd};
 use smallvec::SmallVec;
 
 use super::reply;
-use crate::holder::is_shared;
-use crate::message::{Command, Enqueue, MAX_REPORTED, Release, Replies, Report, Used, millis_up};
-use crate::resource::Resource;
+use crate::{
+    holder::is_shared,
+    message::{Command, Enqueue, MAX_REPORTED, Release, Replies, Report, Used, millis_up},
+    resource::Resource,
+};
 
 /// How many scripts there are.
 pub(super) const SCRIPTS: usize = 9;

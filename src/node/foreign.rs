@@ -4,15 +4,14 @@ use std::ascii;
 
 use redis::Value;
 
-use super::reply;
-
 /// Returns the value as text, escaped if necessary.
 pub(super) fn shown(value: &Value) -> Option<String> {
     match value {
-        Value::BulkString(bytes) if reply::text(value).is_none() => {
-            Some(bytes.escape_ascii().to_string())
-        }
-        value => reply::text(value).map(str::to_owned),
+        Value::BulkString(bytes) => Some(
+            str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned),
+        ),
+        Value::SimpleString(text) => Some(text.clone()),
+        _ => None,
     }
 }
 

@@ -18,8 +18,7 @@ use super::{
 };
 use crate::{
     error::{NodeError, WrongServer},
-    runtime::rng::Rng,
-    runtime::task::Owned,
+    runtime::{rng::Rng, task::Owned},
     telemetry::{self, Connected},
     time::Time,
 };

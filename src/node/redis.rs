@@ -18,10 +18,13 @@ use super::{
     roster::Roster,
     session::Session,
 };
-use crate::message::{
-    Answer, CallTerms, Command, Enqueued, Incarnation, Replies, Reply, Report, Used,
+use crate::{
+    error::NodeError,
+    message::{Answer, CallTerms, Command, Enqueued, Incarnation, Replies, Reply, Report, Used},
+    resource::Resource,
+    telemetry,
+    time::Time,
 };
-use crate::{error::NodeError, resource::Resource, telemetry, time::Time};
 
 /// One Redis server.
 pub(crate) struct RedisNode {

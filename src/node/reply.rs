@@ -9,10 +9,12 @@ use std::time::Duration;
 use redis::Value;
 
 use super::foreign;
-use crate::holder::SHARED;
-use crate::message::{
-    Enqueued, Extended, LEAST_COUNTER, MAX_REPORTED, Released, Replies, Reply, Report, Used,
-    Waiting,
+use crate::{
+    holder::SHARED,
+    message::{
+        Enqueued, Extended, LEAST_COUNTER, MAX_REPORTED, Released, Replies, Reply, Report, Used,
+        Waiting,
+    },
 };
 
 /// Below this every whole number is exact in Lua.

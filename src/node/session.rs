@@ -33,9 +33,9 @@ use super::{
     reply::{self, envelope},
     unless_overdue,
 };
-use crate::message::{Answer, CallTerms, Incarnation, millis_up};
 use crate::{
     error::{NodeError, WrongServer},
+    message::{Answer, CallTerms, Incarnation, millis_up},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,

@@ -3,8 +3,7 @@
 use super::FifoRedlock;
 use crate::{
     error::{LockError, NodeFailure},
-    inspection::{Inspection, NodeInspection, Resources},
-    take_away::{TakeAway, TakenAway},
+    inspection::{Inspection, NodeInspection, Resources, TakeAway, TakenAway},
 };
 
 impl FifoRedlock {

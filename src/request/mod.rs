@@ -49,6 +49,7 @@ mod phase;
 mod probation;
 mod reply;
 mod reserve;
+pub(crate) mod servers;
 
 pub(crate) use cleanup::Tally;
 pub(crate) use grant::Taken;

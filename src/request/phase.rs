@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use crate::{
-    error::LeaseLost, event::Event, message::Command, quorum::NodeIndex, request::Lease,
-    servers::Servers, time::Time,
+    error::LeaseLost,
+    event::Event,
+    message::Command,
+    quorum::NodeIndex,
+    request::{Lease, servers::Servers},
+    time::Time,
 };
 
 /// The context of a step: the time and the known state of the servers. No step reads a clock or contacts a node.

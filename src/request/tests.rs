@@ -1,5 +1,7 @@
 //! Step-by-step tests of the commands that the core sends for a given sequence of answers, reconnects and times.
 
+mod restarts;
+
 use std::{sync::Arc, time::Duration};
 
 use super::*;
@@ -8,7 +10,7 @@ use crate::{
     holder::ClientId,
     message::{Answer, Command, Enqueued, Extended, Incarnation, Released, Reply},
     quorum::NodeIndex,
-    servers::Servers,
+    request::servers::Servers,
 };
 
 fn request(nodes: usize) -> Request {
@@ -301,139 +303,6 @@ fn s1_a_give_back_that_is_sent_again_in_vain_does_not_hide_the_first() {
 #[test]
 fn s1_a_give_back_that_is_sent_again_and_answered_does_not_hide_the_first() {
     assert!(!resent(Ok(())), "a vote counts at 1031, the first give-back runs until 1520");
-}
-
-fn started(run: u64, epoch: u64, millis: u64) -> Incarnation {
-    Incarnation {
-        up_since: at(millis),
-        up_before: at(millis).minus(Duration::from_secs(1)),
-        ..Incarnation::test(run, epoch)
-    }
-}
-
-fn extended(over: Incarnation, sent: Time, value: Extended) -> Result<Answer<Reply>, NodeError> {
-    Ok(Answer { sent, incarnation: over, value: Reply::Extended(value) })
-}
-
-fn holder(servers: &Servers, renewal: Renewal) -> Request {
-    let mut request = request(3);
-    let cx = Cx { now: at(100_000), servers };
-    let granted = Enqueued::Voted { seq: 7, left: Duration::from_secs(10), outranked: false };
-    round(&mut request, cx, |_| Some(granted));
-    assert!(matches!(
-        request.take(cx, HoldOptions { renewal, ..HoldOptions::default() }),
-        Taken::Lease(_)
-    ));
-    request
-}
-
-fn graced(cold: bool) -> Servers {
-    let mut servers = Servers::new(Quorum::of(3), Duration::from_secs(30), cold);
-    (0..3).for_each(|node| servers.see(node, Some(Incarnation::test(1, 1))));
-    servers
-}
-
-/// All three nodes restart together without data. This client has reached two of them, and another client all three.
-#[test]
-fn s3_a_holder_is_told_at_its_next_renewal_that_all_nodes_have_started_anew() {
-    let mut servers = graced(false);
-    let mut request = holder(&servers, Renewal::Third);
-    let fresh = started(2, 2, 101_000);
-    let mut others = Servers::new(Quorum::of(3), Duration::from_secs(30), false);
-    (0..3).for_each(|node| others.see(node, Some(fresh)));
-    assert!(
-        others.grace_left(fresh.up_since, at(101_500)).is_zero(),
-        "the other's votes count at once"
-    );
-    servers.see(2, None);
-    for node in 0..2 {
-        servers.see(node, Some(fresh));
-        request.on_reconnect(node);
-    }
-    let mut lost_at = None;
-    for millis in (101_600..112_000).step_by(10) {
-        let cx = Cx { now: at(millis), servers: &servers };
-        let due = queued(&mut request, cx);
-        for (node, _) in due {
-            let Some(asked) = request.next_command(node, cx) else {
-                continue;
-            };
-            let Command::Extend(extend) = &asked.command else {
-                continue;
-            };
-            let value =
-                if extend.repair { Extended::InLine { taken_for: None } } else { Extended::Gone };
-            let answer = if node == 2 {
-                Err(NodeError::Down("away".to_owned()))
-            } else {
-                extended(fresh, cx.now, value)
-            };
-            request.on_reply(&asked, cx, answer);
-        }
-        if !request.is_held(at(millis)) {
-            lost_at = Some(millis);
-            break;
-        }
-    }
-    assert!(
-        lost_at.is_some_and(|at| at < 102_000),
-        "the other holds from 101500, ours is told at {lost_at:?}"
-    );
-}
-
-/// The user calls `extend` while a restarted node awaits repair and another node is down.
-#[test]
-fn l5_extend_does_not_say_lost_of_a_lease_that_is_being_repaired() {
-    let mut servers = graced(false);
-    let mut request = holder(&servers, Renewal::Third);
-    let runs = [started(2, 2, 101_000)];
-    for (node, run) in runs.iter().enumerate() {
-        servers.see(node, Some(*run));
-        request.on_reconnect(node);
-    }
-    let cx = Cx { now: at(107_500), servers: &servers };
-    let asked = request.ask_to_extend(Ttl::new(Duration::from_secs(10)).expect("a ttl"), cx.now);
-    let mut verdict = None;
-    for _ in 0..3 {
-        let due = queued(&mut request, cx);
-        for (node, _) in due {
-            let Some(sent) = request.next_command(node, cx) else {
-                continue;
-            };
-            let Command::Extend(extend) = &sent.command else {
-                continue;
-            };
-            let (over, value) = match runs.get(node) {
-                Some(run) if !extend.repair => (*run, Extended::Gone),
-                Some(run) => (*run, Extended::Stands { seq: 1 << 50 }),
-                None => (Incarnation::test(1, 1), Extended::Stands { seq: 1 << 50 }),
-            };
-            let answer = match node {
-                2 => Err(NodeError::Down("away".to_owned())),
-                _ => extended(over, cx.now, value),
-            };
-            request.on_reply(&sent, cx, answer);
-            verdict = verdict.or(request.verdict(asked, true, cx.now));
-        }
-    }
-    let held = request.is_held(at(115_000));
-    assert!(
-        held && verdict == Some(Verdict::Stands),
-        "held at 115000: {held}, extend says {verdict:?}"
-    );
-}
-
-/// The connection hangs with a renewal in flight, and is replaced.
-#[test]
-fn l6_a_new_connection_is_asked_at_once_for_what_the_old_one_left_open() {
-    let mut servers = servers(3, 1);
-    let mut request = holder(&servers, Renewal::Third);
-    let asked = round(&mut request, Cx { now: at(104_000), servers: &servers }, |_| None);
-    assert_eq!(asked.len(), 3);
-    servers.see(0, Some(Incarnation::test(1, 2)));
-    request.on_reconnect(0);
-    let due = queued(&mut request, Cx { now: at(104_100), servers: &servers });
-    assert_eq!(due.into_iter().map(|(node, _)| node).collect::<Vec<_>>(), [0]);
 }
 
 /// All connections break during a give-back round, and reconnect immediately.

@@ -13,12 +13,11 @@ const LAYERS: &[&[&str]] = &[
     &["acquire"],
     &["guard"],
     &["client"],
-    &["inspection", "node", "take_away"],
+    &["inspection", "node"],
     &["telemetry"],
     // The core: it names no node, no clock, no telemetry, and nothing of tokio's.
     &["request"],
-    &["servers"],
-    &["config", "event", "handover", "message"],
+    &["config", "event", "message"],
     &["holder", "quorum", "resource", "runtime"],
     &["error", "time"],
 ];
@@ -43,7 +42,7 @@ fn sources() -> Vec<(String, String)> {
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
                 // Tests may use what they like.
-                if name.ends_with("tests.rs") {
+                if name.ends_with("tests.rs") || name.contains("/tests/") {
                     continue;
                 }
                 let text = fs::read_to_string(&path).unwrap();
@@ -116,8 +115,7 @@ fn only_the_redis_nodes_name_the_driver() {
 /// The core decides, and does nothing: it can be run without a runtime.
 #[test]
 fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
-    let core =
-        ["request/", "servers/", "config/", "quorum.rs", "message.rs", "event.rs", "time.rs"];
+    let core = ["request/", "config/", "quorum.rs", "message.rs", "event.rs", "time.rs"];
     for (file, text) in sources() {
         if core.iter().any(|of| file.starts_with(of)) {
             for outside in ["tokio", "tracing", "Mutex", "Atomic", "async", "Clock", "Instant"] {

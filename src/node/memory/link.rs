@@ -15,8 +15,7 @@ use crate::{
     message::{Answer, CallTerms, Command, Incarnation, Replies, Report, Used},
     node::{BATCH, Call, Context, Node, node_clock::NodeClock, unless_overdue},
     resource::Resource,
-    runtime::clock::Clock,
-    runtime::task,
+    runtime::{clock::Clock, task},
     telemetry::watched,
     time::Time,
 };

@@ -11,9 +11,11 @@ use super::{
     ids::{channel, tell},
     votes::Votes,
 };
-use crate::holder::{is_shared, sibling};
-use crate::message::{
-    Enqueue, Enqueued, Extend, Extended, MAX_REPORTED, Released, Report, Waiting, millis_up,
+use crate::{
+    holder::{is_shared, sibling},
+    message::{
+        Enqueue, Enqueued, Extend, Extended, MAX_REPORTED, Released, Report, Waiting, millis_up,
+    },
 };
 
 /// The longest that a vote from the queue lasts, in milliseconds.

@@ -13,7 +13,7 @@ use crate::{
     request::{Cx, End, Outgoing, HoldOptions, Request, Taken},
     resource::{Resource, Ttl},
     runtime::rng::{Rng, draw_for},
-    servers::Servers,
+    request::servers::Servers,
     time::Time,
 };
 

@@ -19,7 +19,7 @@ mod config;
 mod error;
 #[path = "../../../src/event.rs"]
 mod event;
-#[path = "../../../src/holder.rs"]
+#[path = "../../../src/holder/mod.rs"]
 mod holder;
 #[path = "../../../src/message.rs"]
 mod message;
@@ -29,8 +29,6 @@ mod quorum;
 mod request;
 #[path = "../../../src/resource.rs"]
 mod resource;
-#[path = "../../../src/servers/mod.rs"]
-mod servers;
 #[path = "../../../src/node/table/mod.rs"]
 mod table;
 #[path = "../../../src/time.rs"]

@@ -1,10 +1,14 @@
 //! The results of [`FifoRedlock::inspect`](crate::FifoRedlock::inspect) and
 //! [`resources`](crate::FifoRedlock::resources).
 
+mod take_away;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, SystemTime},
 };
+
+pub use take_away::{TakeAway, TakenAway};
 
 use crate::{
     error::NodeError,

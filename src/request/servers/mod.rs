@@ -8,7 +8,7 @@ use crate::{
     config::Config,
     message::{CallTerms, Incarnation, LEAST_COUNTER},
     quorum::{NodeIndex, PerNode, Quorum},
-    servers::grace::Grace,
+    request::servers::grace::Grace,
     time::Time,
 };
 
