@@ -70,11 +70,11 @@ pub(crate) struct Incarnation {
     /// The latest time at which the server may have started, on the client's clock.
     pub(crate) up_since: Time,
     /// The earliest time at which the server may have started.
-    pub(crate) up_before: Time,
+    pub(crate) earliest_start: Time,
     /// The server's clock, in microseconds, at the origin of the client's.
     pub(crate) clock_offset: i64,
     /// The maximum error of `clock_offset`.
-    pub(crate) clock_doubt: Duration,
+    pub(crate) clock_uncertainty: Duration,
     /// Whether the node pushes votes to this client. If not, the client must poll.
     pub(crate) pushes: bool,
 }
@@ -114,9 +114,9 @@ impl Incarnation {
             epoch,
             run,
             up_since: Time::ORIGIN,
-            up_before: Time::ORIGIN,
+            earliest_start: Time::ORIGIN,
             clock_offset: 0,
-            clock_doubt: Duration::from_millis(500),
+            clock_uncertainty: Duration::from_millis(500),
             pushes: true,
         }
     }
@@ -248,7 +248,7 @@ pub(crate) struct Release {
     pub(crate) id: HolderId,
     /// Whether the request has ended. If not, it may rejoin the line, and a late release must not remove its new vote
     /// or place.
-    pub(crate) for_good: bool,
+    pub(crate) is_final: bool,
 }
 
 /// What a release removed.
@@ -270,7 +270,7 @@ pub(crate) enum Command {
 impl Command {
     /// Whether the command is harmless however late it runs.
     pub(crate) fn has_no_deadline(&self) -> bool {
-        matches!(self, Self::Release(release) if release.for_good)
+        matches!(self, Self::Release(release) if release.is_final)
     }
 
     /// Whether the command removes an active request's vote or place. A late one could remove a newer vote (S1).
@@ -278,7 +278,7 @@ impl Command {
         match self {
             Self::Enqueue(enqueue) => enqueue.gives_back,
             Self::Extend(_) => false,
-            Self::Release(release) => !release.for_good,
+            Self::Release(release) => !release.is_final,
         }
     }
 

@@ -49,7 +49,7 @@ impl Place {
         place.first_rounds(patience).await?;
         let refused = |request: &Request, cx: Cx<'_>| match request.phase() {
             Phase::Ended(end @ (End::ShutDown | End::Lost(_))) => Some(ended(*end)),
-            _ => request.is_hopeless().then(|| client.nodes.unanswered(request, cx)),
+            _ => request.first_round_failed().then(|| client.nodes.unanswered(request, cx)),
         };
         match place.look(refused) {
             Some(error) => Err(error),
@@ -67,7 +67,7 @@ impl Place {
             if !self.first_round(patience).await? {
                 return Err(self.timeout_error());
             }
-            if !self.look(|request, _| request.is_hopeless()) || round == retry_count {
+            if !self.look(|request, _| request.first_round_failed()) || round == retry_count {
                 break;
             }
             self.change(|request, _| request.end_round());
@@ -98,8 +98,9 @@ impl Place {
 
     /// Waits until the round is decided. Returns false if `patience` runs out first.
     async fn first_round(&self, patience: WaitPolicy) -> Result<bool, LockError> {
-        let has_verdict =
-            |request: &Request| !matches!(request.phase(), Phase::Asking) || request.is_hopeless();
+        let has_verdict = |request: &Request| {
+            !matches!(request.phase(), Phase::Asking) || request.first_round_failed()
+        };
         let WaitPolicy::WhileMoving(span) = patience else {
             return self.wait_for(has_verdict, self.deadline(patience, Time::ORIGIN)).await;
         };
@@ -232,7 +233,9 @@ impl Place {
         let verdict = |request: &mut Request, cx: Cx<'_>| match request.phase() {
             Phase::Ended(End::NotFree) => Some(Ok(None)),
             Phase::Ended(End::Unanswered) => Some(Err(nodes.unanswered(request, cx))),
-            Phase::Asking if request.is_hopeless() => Some(Err(nodes.unanswered(request, cx))),
+            Phase::Asking if request.first_round_failed() => {
+                Some(Err(nodes.unanswered(request, cx)))
+            }
             Phase::NoRoom | Phase::Waiting => None,
             _ => take(request, cx).map(|taken| Ok(Some(taken))),
         };

@@ -66,9 +66,9 @@ impl Place {
     }
 
     /// Waits until the reserved lease has been extended to `ttl`.
-    async fn make_whole(&self, ttl: Ttl, limit: Option<Time>) -> Result<(), Unmade> {
+    async fn make_whole(&self, ttl: Ttl, limit: Option<Time>) -> Result<(), ExtendFailure> {
         let Some(entry) = self.entry() else {
-            return Err(Unmade::Failed(LockError::TicketSpent));
+            return Err(ExtendFailure::Failed(LockError::TicketSpent));
         };
         let look = |request: &mut Request, cx: Cx<'_>| match request.reserve(cx) {
             Ok(true) if request.make_whole(ttl, cx.now) => Look::Done(Awaited::Whole),
@@ -81,9 +81,9 @@ impl Place {
         };
         match self.attended(entry.wait(look)).await {
             Ok(Awaited::Whole) => Ok(()),
-            Ok(Awaited::Lost) => Err(Unmade::Lost),
-            Ok(Awaited::TimedOut) => Err(Unmade::Failed(self.timeout_error())),
-            Err(stopped) => Err(Unmade::Failed(LockError::Stopped(stopped))),
+            Ok(Awaited::Lost) => Err(ExtendFailure::Lost),
+            Ok(Awaited::TimedOut) => Err(ExtendFailure::Failed(self.timeout_error())),
+            Err(stopped) => Err(ExtendFailure::Failed(LockError::Stopped(stopped))),
         }
     }
 
@@ -116,7 +116,7 @@ enum Awaited {
 }
 
 /// Why a reserved lease was not extended to its full ttl.
-enum Unmade {
+enum ExtendFailure {
     Lost,
     Failed(LockError),
 }
@@ -145,8 +145,8 @@ impl<W> LockOptions<W> {
             let whole = places.iter().map(|place| place.make_whole(ttl, limit));
             match try_join_all(whole).await {
                 Ok(_) => {}
-                Err(Unmade::Lost) => return Ok(None),
-                Err(Unmade::Failed(error)) => return Err(error),
+                Err(ExtendFailure::Lost) => return Ok(None),
+                Err(ExtendFailure::Failed(error)) => return Err(error),
             }
         }
         let is_reserved = |place: &Place| {

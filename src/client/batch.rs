@@ -69,7 +69,7 @@ fn kind(outgoing: &Outgoing) -> (u8, Duration) {
         Command::Enqueue(Enqueue { before: Some(_), .. }) => (4, Duration::ZERO),
         Command::Enqueue(_) => (0, outgoing.waiter_ttl),
         Command::Extend(_) => (1, Duration::ZERO),
-        Command::Release(Release { for_good: true, .. }) => (2, Duration::ZERO),
+        Command::Release(Release { is_final: true, .. }) => (2, Duration::ZERO),
         Command::Release(_) => (3, Duration::ZERO),
     }
 }

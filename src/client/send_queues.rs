@@ -86,11 +86,11 @@ impl Queues {
     /// How many renewals and keep-alives must be in flight for each to be sent in time, even if every answer takes the
     /// full timeout. Sending some of them does not change the result, so it is cached.
     fn needed(&mut self, now: Time) -> usize {
-        let (under_way, timeout) = (self.keeping.under_way, self.timeout.as_millis().max(1));
+        let (in_flight, timeout) = (self.keeping.in_flight, self.timeout.as_millis().max(1));
         let needed = |(ahead, (by, _)): (usize, &(Time, u64))| {
             // One round can go out now, and one more per timeout until this command's send deadline.
             let rounds = 1 + by.since(now).as_millis() / timeout;
-            (under_way + ahead + 1).div_ceil(usize::try_from(rounds).unwrap_or(usize::MAX))
+            (in_flight + ahead + 1).div_ceil(usize::try_from(rounds).unwrap_or(usize::MAX))
         };
         let all = self.keep.keys().take(MOST_COUNTED).enumerate();
         *self.needed.get_or_insert_with(|| all.map(needed).max().unwrap_or(0))
@@ -108,7 +108,7 @@ impl Queues {
         self.next.clear();
         if !self.keep.is_empty() {
             let needed = self.needed(now);
-            let room = self.keeping.room(needed, self.asking.under_way);
+            let room = self.keeping.room(needed, self.asking.in_flight);
             let most = limit.max(1).min(room);
             let first = std::iter::from_fn(|| self.keep.pop_first());
             self.next.extend(first.take(most).map(|(_, key)| key));
@@ -116,7 +116,7 @@ impl Queues {
                 return Some(Lane::Keeping);
             }
         }
-        let room = self.asking.room(0, self.keeping.under_way);
+        let room = self.asking.room(0, self.keeping.in_flight);
         if room == 0 {
             return None;
         }
@@ -165,12 +165,12 @@ impl SendQueues {
     /// Notes that `size` commands are sent to a node.
     pub(crate) fn sent(&mut self, node: NodeIndex, lane: Lane, size: usize) {
         if let Some(queues) = self.queues.get_mut(node) {
-            queues.window(lane).under_way += size;
+            queues.window(lane).in_flight += size;
         }
     }
 
     /// Records the end of a call, and adjusts the node's window from `sample`.
-    pub(crate) fn over(
+    pub(crate) fn on_call_ended(
         &mut self,
         node: NodeIndex,
         lane: Lane,
@@ -259,7 +259,7 @@ mod tests {
         send_queues.sent(0, lane, size);
         let (of, at) = (OF, now);
         let took = Sample { answer, timeout: of, at };
-        send_queues.over(0, lane, size, Some(took));
+        send_queues.on_call_ended(0, lane, size, Some(took));
     }
 
     #[test]
@@ -271,7 +271,7 @@ mod tests {
         send_queues.sent(0, Lane::Asking, AT_FIRST);
         assert_eq!(next(&mut send_queues), Some((1, vec![9])));
         assert_eq!(next(&mut send_queues), None);
-        send_queues.over(0, Lane::Asking, AT_FIRST, None);
+        send_queues.on_call_ended(0, Lane::Asking, AT_FIRST, None);
         assert_eq!(next(&mut send_queues), Some((0, vec![2, 3])));
     }
 
@@ -334,7 +334,7 @@ mod tests {
         let before = (send_queues.queues[0].asking.size, send_queues.queues[0].rtt.get());
         let (of, answer) = (OF / 2, None);
         let short = Sample { answer, timeout: of, at: at(1) };
-        send_queues.over(0, Lane::Asking, 0, Some(short));
+        send_queues.on_call_ended(0, Lane::Asking, 0, Some(short));
         assert_eq!((send_queues.queues[0].asking.size, send_queues.queues[0].rtt.get()), before);
     }
 
@@ -345,7 +345,7 @@ mod tests {
         send_queues.sent(0, Lane::Asking, 64);
         for _ in 0..8 {
             let took = Sample { answer: None, timeout: OF, at: at(1) };
-            send_queues.over(0, Lane::Asking, 8, Some(took));
+            send_queues.on_call_ended(0, Lane::Asking, 8, Some(took));
         }
         assert_eq!(send_queues.queues[0].asking.size, 32);
     }
@@ -363,7 +363,7 @@ mod tests {
         assert_eq!(keys.len(), 91);
         send_queues.sent(0, Lane::Keeping, 91);
         // An answer comes, and only one more round would be in time.
-        send_queues.over(0, Lane::Keeping, 1, None);
+        send_queues.on_call_ended(0, Lane::Keeping, 1, None);
         let (_, _, keys) = send_queues.next(at(950), |_| usize::MAX).expect("some");
         assert_eq!(keys.len(), 909);
     }
@@ -385,7 +385,7 @@ mod tests {
         send_queues.sent(0, Lane::Asking, MOST);
         send_queues.push(0, keep(1), 21);
         assert_eq!(next(&mut send_queues), Some((0, vec![21])));
-        send_queues.over(0, Lane::Asking, MOST, None);
+        send_queues.on_call_ended(0, Lane::Asking, MOST, None);
         send_queues.sent(0, Lane::Keeping, MOST);
         send_queues.push(0, keep(1), 22);
         send_queues.push(0, Urgency::Release, 23);

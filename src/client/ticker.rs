@@ -57,14 +57,14 @@ const TURNS_AT_ONCE: u64 = 16;
 const LONGEST_AT_ONCE: Duration = Duration::from_millis(1);
 
 /// A deadline that is noticed later than this was missed because this process stalled, not because the node was slow.
-const STOOD_STILL: Duration = Duration::from_millis(3);
+const STALL: Duration = Duration::from_millis(3);
 
 /// The minimum extra time for reading answers that arrived during a stall.
-const TO_READ: Duration = Duration::from_millis(10);
+const CATCH_UP: Duration = Duration::from_millis(10);
 
 /// The total extra time allowed for repeated stalls, since thousands of tasks may run before the connection tasks.
 /// Detecting a silent node is delayed by at most this much, plus the stalls themselves.
-const MOST_TO_READ: Duration = Duration::from_millis(200);
+const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
 /// Receives pushes and connection events from the nodes.
 pub(crate) type EventReceiver = mpsc::Receiver<(NodeIndex, NodeEvent)>;
@@ -201,8 +201,8 @@ impl Ticker {
             return;
         }
         let late = now.since(self.first_deadline);
-        if late > STOOD_STILL && self.given < MOST_TO_READ {
-            let more = late.max(TO_READ).min(MOST_TO_READ - self.given);
+        if late > STALL && self.given < MAX_CATCH_UP {
+            let more = late.max(CATCH_UP).min(MAX_CATCH_UP - self.given);
             self.given += more;
             self.first_deadline = now.plus(more);
             return;
@@ -213,7 +213,7 @@ impl Ticker {
             let again = if call.deadline() <= now {
                 call.wake();
                 // A call that has not been polled yet has no waker, so check it again later.
-                now.plus(TO_READ)
+                now.plus(CATCH_UP)
             } else {
                 call.deadline()
             };
@@ -262,7 +262,7 @@ impl Ticker {
         let took = now.since(batch.sent);
         let size = batch.commands.len();
         let sample = Sample::of(&outcome, took, batch.timeout(), now);
-        self.send_queues.over(batch.node, batch.lane, size, sample);
+        self.send_queues.on_call_ended(batch.node, batch.lane, size, sample);
         match outcome {
             Err(error @ NodeError::Late) if batch.late < MOST_LATE => {
                 self.resend(batch, &error, size, now);
@@ -270,7 +270,7 @@ impl Ticker {
             Err(error) if size > 1 && error.may_be_of_one_key() => {
                 self.resend(batch, &error, 1, now);
             }
-            outcome => self.deal_out(&batch, outcome),
+            outcome => self.deliver(&batch, outcome),
         }
     }
 
@@ -316,7 +316,7 @@ impl Ticker {
     }
 
     /// Gives each request its part of a batch's answer.
-    fn deal_out(&self, batch: &Batch, outcome: Result<Answer<Replies>, NodeError>) {
+    fn deliver(&self, batch: &Batch, outcome: Result<Answer<Replies>, NodeError>) {
         let (node, clock) = (self.nodes.name(batch.node), self.nodes.clock);
         match &outcome {
             Err(error @ NodeError::Late) => telemetry::node_failed(node, error),

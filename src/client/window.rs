@@ -56,7 +56,7 @@ impl Sample {
 pub(super) struct Window {
     lane: Lane,
     pub(super) size: usize,
-    pub(super) under_way: usize,
+    pub(super) in_flight: usize,
     /// How many commands from before the last shrink are still in flight. They reflect the same congestion, so they
     /// must not shrink the window again.
     before_shrink: usize,
@@ -64,14 +64,14 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(lane: Lane) -> Self {
-        Self { lane, size: AT_FIRST, under_way: 0, before_shrink: 0 }
+        Self { lane, size: AT_FIRST, in_flight: 0, before_shrink: 0 }
     }
 
     /// How many more commands may be sent, given a minimum window size of `least`. The `others` in flight in the other
     /// window count too, because both windows compete for the node.
     pub(super) fn room(&self, least: usize, others: usize) -> usize {
         let size = self.size.saturating_sub(others).max(least.clamp(LEAST, MOST));
-        size.saturating_sub(self.under_way)
+        size.saturating_sub(self.in_flight)
     }
 
     /// Records that `size` commands have ended, and resizes the window from `sample` and the minimum round trip `rtt`.
@@ -85,7 +85,7 @@ impl Window {
         holds_back: bool,
     ) {
         let before_shrink = self.before_shrink > 0;
-        self.under_way = self.under_way.saturating_sub(size);
+        self.in_flight = self.in_flight.saturating_sub(size);
         self.before_shrink = self.before_shrink.saturating_sub(size);
         let Some(sample) = sample else {
             return;
@@ -111,7 +111,7 @@ impl Window {
     /// Halves the window, at most once per round trip.
     fn shrink(&mut self, before_shrink: bool) {
         if !before_shrink {
-            self.before_shrink = self.under_way;
+            self.before_shrink = self.in_flight;
             self.size = (self.size / 2).max(LEAST);
         }
     }

@@ -31,7 +31,7 @@ impl Copies {
     }
 
     /// Whether a received greeting came from another copy.
-    pub(super) fn betrays(&self, greeting: &str) -> bool {
+    pub(super) fn is_from_copy(&self, greeting: &str) -> bool {
         let sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         !sent.iter().any(|own| own == greeting)
     }
@@ -45,7 +45,7 @@ mod tests {
     fn another_copy_is_told_by_what_this_one_has_not_sent() {
         let copies = Copies::default();
         let own = copies.greeting();
-        assert!(!copies.betrays(&own));
-        assert!(copies.betrays("another"));
+        assert!(!copies.is_from_copy(&own));
+        assert!(copies.is_from_copy("another"));
     }
 }

@@ -81,13 +81,13 @@ impl Script {
 
 /// Builds the commands that run the scripts on one server.
 #[derive(Debug)]
-pub(super) struct Shas {
+pub(super) struct Scripts {
     names: [Box<str>; SCRIPTS],
     /// The buffers of answered calls, for later calls to use.
     spare: Mutex<Vec<Cmd>>,
 }
 
-impl Shas {
+impl Scripts {
     /// The names of [`Script::ALL`], in that order.
     pub(super) fn new(names: [Box<str>; SCRIPTS]) -> Self {
         Self { names, spare: Mutex::default() }
@@ -155,7 +155,7 @@ type Decode<T> = fn(u64, &[Value], &[Duration]) -> Option<T>;
 
 impl Encoded<Replies> {
     /// Encodes commands of one kind.
-    pub(super) fn call(shas: &Shas, header: Header, batch: &[Command]) -> Self {
+    pub(super) fn call(scripts: &Scripts, header: Header, batch: &[Command]) -> Self {
         let first = batch.first();
         let enqueued: Decode<_> = |_, answers, ttls| reply::enqueued(answers, ttls);
         let (script, decode): (_, Decode<_>) = match first {
@@ -168,7 +168,7 @@ impl Encoded<Replies> {
         };
         let has_deadline = first.is_some_and(|command| !command.has_no_deadline());
         let keys = batch.iter().map(Command::resource).flat_map(Resource::keys);
-        let mut cmd = shas.run(script, keys, 4 * batch.len(), 6 + 5 * batch.len());
+        let mut cmd = scripts.run(script, keys, 4 * batch.len(), 6 + 5 * batch.len());
         let is_short = matches!(batch, [only] if add_short(&mut cmd, header, only));
         if !is_short {
             cmd.arg(if has_deadline { header.deadline } else { 0 });
@@ -209,7 +209,7 @@ fn add_short(cmd: &mut Cmd, header: Header, command: &Command) -> bool {
             cmd.arg(&**id.text()).arg(millis_up(*ttl)).arg(deadline).arg(floor);
             add_joined(cmd, [start, keep, unheard, waiter_ttl].into_iter().chain(*room));
         }
-        Command::Release(Release { id, for_good: true, .. }) => {
+        Command::Release(Release { id, is_final: true, .. }) => {
             add_joined(cmd.arg(&**id.text()), [start, floor, keep, unheard]);
         }
         _ => return false,
@@ -253,35 +253,40 @@ fn add(cmd: &mut Cmd, command: &Command) {
 }
 
 impl Encoded<Report> {
-    pub(super) fn inspect(shas: &Shas, resource: &Resource) -> Self {
+    pub(super) fn inspect(scripts: &Scripts, resource: &Resource) -> Self {
         let keys = resource.keys();
-        let mut cmd = shas.run(Script::Inspect, keys.into_iter(), keys.len(), 1);
+        let mut cmd = scripts.run(Script::Inspect, keys.into_iter(), keys.len(), 1);
         cmd.arg(MAX_REPORTED);
         Self::by_itself(cmd, None, |clock, answers, _| reply::report(clock, answers))
     }
 }
 
 impl Encoded<Option<Used>> {
-    pub(super) fn resources(shas: &Shas, prefix: &str, from: u64) -> Self {
-        let mut cmd = shas.run(Script::Resources, iter::empty(), 0, 2);
+    pub(super) fn resources(scripts: &Scripts, prefix: &str, from: u64) -> Self {
+        let mut cmd = scripts.run(Script::Resources, iter::empty(), 0, 2);
         cmd.arg(from).arg(prefix);
         Self::by_itself(cmd, None, |_, answers, _| reply::used(answers))
     }
 }
 
 impl Encoded<bool> {
-    pub(super) fn take_away(shas: &Shas, resource: &Resource, id: &[u8], at_once: bool) -> Self {
+    pub(super) fn take_away(
+        scripts: &Scripts,
+        resource: &Resource,
+        id: &[u8],
+        at_once: bool,
+    ) -> Self {
         let [lock, _, waiters, _] = resource.keys();
-        let mut cmd = shas.run(Script::TakeAway, [lock, waiters].into_iter(), 2, 2);
+        let mut cmd = scripts.run(Script::TakeAway, [lock, waiters].into_iter(), 2, 2);
         cmd.arg(id).arg(u8::from(at_once));
         Self::by_itself(cmd, Some(1), |_, answers, _| reply::taken_away(answers))
     }
 }
 
 impl Encoded<u64> {
-    pub(super) fn permits(shas: &Shas, resource: &Resource, permits: u32) -> Self {
+    pub(super) fn permits(scripts: &Scripts, resource: &Resource, permits: u32) -> Self {
         let [.., counter] = resource.keys();
-        let mut cmd = shas.run(Script::Permits, iter::once(counter), 1, 1);
+        let mut cmd = scripts.run(Script::Permits, iter::once(counter), 1, 1);
         cmd.arg(permits);
         Self::by_itself(cmd, Some(1), |_, answers, _| reply::number(answers.first()?))
     }
@@ -320,8 +325,8 @@ mod tests {
     const HEADER: Header =
         Header { deadline: 11, start: 12, floor: 13, keep: 14, unheard: 15, waiter_ttl: 16 };
 
-    fn shas() -> Shas {
-        Shas::new(["en", "ex", "re", "in", "ha", "us", "ta", "to", "p"].map(Into::into))
+    fn scripts() -> Scripts {
+        Scripts::new(["en", "ex", "re", "in", "ha", "us", "ta", "to", "p"].map(Into::into))
     }
 
     fn words(cmd: &Cmd) -> Vec<String> {
@@ -348,7 +353,7 @@ mod tests {
     fn a_batch_is_one_command_with_a_group_a_request() {
         let batch = [enqueue("a", None, Some(3)), enqueue("b", Some(9), None)];
         let commands = batch.clone().map(Command::Enqueue);
-        let request = Encoded::call(&shas(), HEADER, &commands);
+        let request = Encoded::call(&scripts(), HEADER, &commands);
         let words = words(&request.cmd);
         assert_eq!(words[..3], ["EVALSHA", "en", "8"]);
         assert_eq!(words[3..7], batch[0].resource.keys()[..]);
@@ -360,23 +365,23 @@ mod tests {
 
     #[test]
     fn a_single_first_request_or_final_release_takes_the_short_form() {
-        let args = |command| words(&Encoded::call(&shas(), HEADER, &[command]).cmd).split_off(8);
+        let args = |command| words(&Encoded::call(&scripts(), HEADER, &[command]).cmd).split_off(8);
         for (room, rest) in [(Some(3), "12 14 15 16 3"), (None, "12 14 15 16")] {
             assert_eq!(args(Command::Enqueue(enqueue("a", None, room))), ["2", "11", "13", rest]);
         }
         let Enqueue { resource, id, .. } = enqueue("a", None, None);
         assert_eq!(
-            args(Command::Release(Release { resource, id, for_good: true })),
+            args(Command::Release(Release { resource, id, is_final: true })),
             ["12 13 14 15"]
         );
     }
 
     #[test]
     fn only_the_release_of_a_request_that_is_over_has_no_deadline() {
-        for (for_good, deadline) in [(true, "0"), (false, "11")] {
+        for (is_final, deadline) in [(true, "0"), (false, "11")] {
             let Enqueue { resource, id, .. } = enqueue("a", None, None);
-            let release = Release { resource, id, for_good };
-            let request = Encoded::call(&shas(), HEADER, &vec![Command::Release(release); 2]);
+            let release = Release { resource, id, is_final };
+            let request = Encoded::call(&scripts(), HEADER, &vec![Command::Release(release); 2]);
             assert_eq!(words(&request.cmd)[11..16], [deadline, "12", "13", "14", "15"]);
         }
     }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{
     Context,
     connection::Connection,
-    encode::{SCRIPTS, Script, Shas},
+    encode::{SCRIPTS, Script, Scripts},
     fault,
     node_clock::NodeClock,
     reply,
@@ -35,8 +35,8 @@ pub(super) struct ServerInfo {
     /// Identifies this run of the server; `None` if the connection may lead to several servers.
     pub(super) run_id: Option<String>,
     pub(super) up_since: Time,
-    pub(super) up_before: Time,
-    pub(super) shas: Shas,
+    pub(super) earliest_start: Time,
+    pub(super) scripts: Scripts,
     /// Shared with the roster, which compares the nodes' clocks.
     pub(super) node_clock: Arc<NodeClock>,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
@@ -82,15 +82,15 @@ pub(super) async fn shake(
     let Ok(names) = <[Box<str>; SCRIPTS]>::try_from(names) else {
         return Err(WrongServer::NotRedis.into());
     };
-    let shas = Shas::new(names);
+    let scripts = Scripts::new(names);
     let subscribe = async { listen && subscribe(connection, context).await };
-    let (probed, listens) = join(probe(connection, context, &shas), subscribe).await;
+    let (probed, listens) = join(probe(connection, context, &scripts), subscribe).await;
     probed?;
     Ok(ServerInfo {
         up_since: identity.up_since(received, into),
-        up_before: identity.up_before(sent, received, into),
+        earliest_start: identity.earliest_start(sent, received, into),
         run_id: identity.run_id,
-        shas,
+        scripts,
         node_clock: Arc::new(node_clock),
         eviction: Eviction::of(memory),
         listens,
@@ -109,11 +109,11 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
 pub(super) async fn probe(
     connection: &Connection,
     context: &Context,
-    shas: &Shas,
+    scripts: &Scripts,
 ) -> Result<(), NodeError> {
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.config.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
-    let mut run = shas.run(Script::Handshake, keys.iter().map(String::as_str), keys.len(), 2);
+    let mut run = scripts.run(Script::Handshake, keys.iter().map(String::as_str), keys.len(), 2);
     run.arg(&*context.channel).arg(context.copies.greeting());
     let mut reply = connection.request(&run).await;
     if matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {

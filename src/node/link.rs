@@ -136,9 +136,9 @@ struct Former {
 }
 
 impl Former {
-    /// Whether a server whose earliest start is `up_before` certainly ran at the same time as this one.
-    fn was_beside(&self, up_before: Time) -> bool {
-        self.moved || up_before.plus(UPTIME_DOUBT) <= self.heard
+    /// Whether a server whose earliest start is `earliest_start` certainly ran at the same time as this one.
+    fn was_beside(&self, earliest_start: Time) -> bool {
+        self.moved || earliest_start.plus(UPTIME_DOUBT) <= self.heard
     }
 }
 
@@ -217,7 +217,7 @@ impl Supervisor {
             // same time, the predecessor may have served other clients until now.
             found.up_since = match &self.former {
                 Some(former) if former.run_id == *run_id => found.up_since.max(former.up_since),
-                Some(former) if former.was_beside(found.up_before) => self.context.clock.now(),
+                Some(former) if former.was_beside(found.earliest_start) => self.context.clock.now(),
                 Some(former) => found.up_since.max(former.ended),
                 None => found.up_since,
             };
@@ -294,7 +294,7 @@ impl Supervisor {
             self.left.truncate(MOST_LEFT - 1);
             self.left.push_front(former.run_id.clone());
         }
-        if former.was_beside(session.found().up_before) { "another" } else { "restarted" }
+        if former.was_beside(session.found().earliest_start) { "another" } else { "restarted" }
     }
 
     /// Warns about risks that only matter after another fault: key eviction and clock skew.

@@ -12,7 +12,7 @@ use super::{
     BATCH, Call, Context, Node,
     address::Address,
     dial::Source,
-    encode::{Encoded, Shas},
+    encode::{Encoded, Scripts},
     fault, foreign,
     link::Link,
     roster::Roster,
@@ -81,12 +81,12 @@ impl RedisNode {
         &self,
         about: Option<Arc<Resource>>,
         deadline: Time,
-        encode: impl FnOnce(&Shas) -> Encoded<T>,
+        encode: impl FnOnce(&Scripts) -> Encoded<T>,
     ) -> Call<T> {
         match self.link.session() {
             Err(error) => self.down(error),
             Ok(session) => {
-                let request = encode(session.shas());
+                let request = encode(session.scripts());
                 telemetry::watched(self.name.clone(), session.call(request, about, deadline))
                     .boxed()
             }
@@ -115,7 +115,7 @@ impl Node for RedisNode {
         match self.link.session() {
             Err(error) => self.down(error),
             Ok(session) => {
-                let request = Encoded::call(session.shas(), session.header(&terms), batch);
+                let request = Encoded::call(session.scripts(), session.header(&terms), batch);
                 let waits =
                     |it: &Command| matches!(it, Command::Enqueue(it) if it.number.is_some());
                 let polls = batch.iter().any(waits).then(|| session.clone());
@@ -135,11 +135,11 @@ impl Node for RedisNode {
     }
 
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report> {
-        self.ask(Some(resource.clone()), deadline, |shas| Encoded::inspect(shas, resource))
+        self.ask(Some(resource.clone()), deadline, |scripts| Encoded::inspect(scripts, resource))
     }
 
     fn resources(&self, prefix: &str, from: u64, deadline: Time) -> Call<Used> {
-        let found = self.ask(None, deadline, |shas| Encoded::resources(shas, prefix, from));
+        let found = self.ask(None, deadline, |scripts| Encoded::resources(scripts, prefix, from));
         let allowed = |answer: Answer<Option<Used>>| match answer {
             Answer { value: None, .. } => Err(fault::lacking("scan")),
             answer => answer.read(|value| value),
@@ -155,11 +155,11 @@ impl Node for RedisNode {
         deadline: Time,
     ) -> Call<bool> {
         let id = foreign::stored(id);
-        self.ask(None, deadline, |shas| Encoded::take_away(shas, resource, &id, at_once))
+        self.ask(None, deadline, |scripts| Encoded::take_away(scripts, resource, &id, at_once))
     }
 
     fn note_permits(&self, resource: &Arc<Resource>, permits: u32, deadline: Time) -> Call<u64> {
-        self.ask(None, deadline, |shas| Encoded::permits(shas, resource, permits))
+        self.ask(None, deadline, |scripts| Encoded::permits(scripts, resource, permits))
     }
 
     fn incarnation(&self) -> Result<Incarnation, NodeError> {

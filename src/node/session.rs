@@ -24,7 +24,7 @@ use super::{
     connection::Connection,
     damage,
     dial::Dialled,
-    encode::{Encoded, Header, Script, Shas},
+    encode::{Encoded, Header, Script, Scripts},
     fault,
     handshake::{self, ServerInfo},
     health::Health,
@@ -146,20 +146,20 @@ impl Session {
         }
     }
 
-    pub(super) fn shas(&self) -> &Shas {
-        &self.found.shas
+    pub(super) fn scripts(&self) -> &Scripts {
+        &self.found.scripts
     }
 
     /// The connection as the core sees it.
     pub(super) fn incarnation(&self) -> Incarnation {
-        let (clock_offset, clock_doubt) = self.found.node_clock.known();
+        let (clock_offset, clock_uncertainty) = self.found.node_clock.known();
         Incarnation {
             epoch: self.epoch,
             run: self.run,
             up_since: self.found.up_since,
-            up_before: self.found.up_before,
+            earliest_start: self.found.earliest_start,
             clock_offset,
-            clock_doubt,
+            clock_uncertainty,
             pushes: self.pushes,
         }
     }
@@ -187,7 +187,7 @@ impl Session {
     ) -> Result<Answer<T>, NodeError> {
         let started = self.clock.now();
         let outcome = unless_overdue(self.clock, deadline, pin!(self.attempt(&request))).await;
-        self.shas().recycle(request);
+        self.scripts().recycle(request);
         let error = match outcome {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
@@ -229,7 +229,7 @@ impl Session {
 
     /// Checks again that the user may run every command. Returns `None` if the check is inconclusive.
     pub(super) async fn probe(&self, context: &Context) -> Option<Result<(), NodeError>> {
-        let probe = handshake::probe(&self.connection, context, &self.found.shas);
+        let probe = handshake::probe(&self.connection, context, &self.found.scripts);
         match timeout(self.node_timeout, probe).await {
             Ok(Ok(())) => Some(Ok(())),
             Ok(Err(problem @ NodeError::WrongServer(_))) => Some(Err(problem)),

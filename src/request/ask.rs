@@ -48,7 +48,7 @@ impl Request {
     }
 
     /// Whether the waiter ttl is so short that keep-alives get less than `node_timeout`.
-    pub(super) fn is_hasty(&self) -> bool {
+    pub(super) fn has_short_timeout(&self) -> bool {
         self.keep_alive_timeout() < self.config.node_timeout
     }
 
@@ -81,7 +81,7 @@ impl Request {
     pub(crate) fn resend(&mut self, outgoing: &Outgoing, error: &NodeError, cx: Cx<'_>) -> bool {
         let may_have_run_partly = *error != NodeError::Late;
         if let Some(node) = self.nodes.get_mut(outgoing.node) {
-            node.give_up_ended(outgoing.serial, Some(error));
+            node.give_back_ended(outgoing.serial, Some(error));
         }
         if !self.wants(outgoing) {
             if let Some(node) = self.nodes.get_mut(outgoing.node)
@@ -112,11 +112,11 @@ impl Request {
     fn note_sent(&mut self, outgoing: &Outgoing, cx: Cx<'_>) {
         let now = cx.now;
         let connection = cx.servers.incarnation(outgoing.node);
-        // The node checks the deadline by its own clock, which the client knows only within `clock_doubt`. The deadline
+        // The node checks the deadline by its own clock, which the client knows only within `clock_uncertainty`. The deadline
         // that is sent makes up for any doubt beyond one `node_timeout`.
         let node_timeout = self.config.node_timeout;
-        let doubt =
-            connection.map_or(node_timeout, |connection| connection.clock_doubt.min(node_timeout));
+        let doubt = connection
+            .map_or(node_timeout, |connection| connection.clock_uncertainty.min(node_timeout));
         let until = now.plus(outgoing.timeout).plus(doubt);
         if let Command::Enqueue(Enqueue { ttl, .. }) | Command::Extend(Extend { ttl, .. }) =
             &outgoing.command
@@ -130,7 +130,7 @@ impl Request {
         node.keep_id(connection.is_none_or(|connection| connection.pushes));
         if outgoing.command.takes_back() {
             let run = connection.map_or(0, |connection| connection.run);
-            node.give_up(outgoing.serial, until, run, now);
+            node.give_back_sent(outgoing.serial, until, run, now);
         }
         if let Command::Release(_) = outgoing.command {
             node.send_release(outgoing.serial);
@@ -161,7 +161,7 @@ impl Request {
             }
             Phase::Ended(_) => (!self.is_clean() && now < self.expires).then_some(self.expires),
         };
-        let asks_by = self.asks_by.filter(|_| self.is_asked_for());
+        let asks_by = self.asks_by.filter(|_| self.needs_polling());
         nodes.into_iter().chain(own).chain(asks_by).min()
     }
 

@@ -29,16 +29,16 @@ impl Request {
         // A give-back blocks further commands to the node until it is answered or expires, so keep its timeout short.
         let soon = match connection {
             Some(connection) if !node.timed_out() => {
-                SOON.saturating_add(2 * connection.clock_doubt)
+                SOON.saturating_add(2 * connection.clock_uncertainty)
             }
             _ => Duration::MAX,
         };
         Some(match &self.phase {
             Phase::Ended(_) | Phase::Parked => {
-                let for_good = self.has_ended();
-                let release = Release { resource, id, for_good };
+                let is_final = self.has_ended();
+                let release = Release { resource, id, is_final };
                 let timeout = self.release_timeout();
-                let timeout = if for_good { timeout } else { timeout.min(soon) };
+                let timeout = if is_final { timeout } else { timeout.min(soon) };
                 (Command::Release(release), timeout)
             }
             Phase::Asking | Phase::NoRoom | Phase::Waiting | Phase::Granted { .. } => {

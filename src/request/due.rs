@@ -28,7 +28,7 @@ pub(super) const MISSES: u8 = 3;
 const SHORTEST_EXPIRY: Duration = Duration::from_millis(10);
 
 /// The delay before a handed-off vote is extended to the full ttl. A lease released sooner saves that command.
-const MADE_WHOLE: Duration = Duration::from_millis(5);
+const EXTEND_DELAY: Duration = Duration::from_millis(5);
 
 /// A lease with less left than this is not worth a repair.
 const SHORTEST_REPAIR: Duration = Duration::from_millis(5);
@@ -102,7 +102,7 @@ impl Request {
         };
         if node.failure.is_some() {
             let lapse = u32::from(node.misses.saturating_sub(MISSES).min(2));
-            return match lapse * u32::from(self.is_hasty()) {
+            return match lapse * u32::from(self.has_short_timeout()) {
                 // The place may expire before a full interval has passed.
                 0 => next(node.ended, span).min(node.ended.plus(self.retry(span))),
                 doublings => node.ended.plus(waiter_ttl * (1 << doublings)),
@@ -189,10 +189,10 @@ impl Request {
             }
             Belief::Gone { .. } if !self.repairable(index, now) => Some(retry()),
             // The push of a vote may be on its way, and one that a release passed on lasts for a waiter ttl.
-            Belief::Waiting(_) => Some(lease.since.plus(MADE_WHOLE)),
+            Belief::Waiting(_) => Some(lease.since.plus(EXTEND_DELAY)),
             Belief::Vote(vote) if !vote.doubtful => {
                 let latest = vote.until.minus(self.config.timeout(self.ttl));
-                let whole = lease.since.plus(MADE_WHOLE).min(latest);
+                let whole = lease.since.plus(EXTEND_DELAY).min(latest);
                 self.renewal_due(lease, node).map(|due| due.min(whole))
             }
             _ => AT_ONCE,

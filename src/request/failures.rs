@@ -40,8 +40,9 @@ impl Request {
     /// Whether the first round cannot reach a quorum without nodes that have failed or are slower than usual.
     pub(crate) fn is_unanswered(&self, cx: Cx<'_>) -> bool {
         let is_overdue = |(index, node): &(NodeIndex, &NodeState)| {
-            // `clock_doubt` is a little over half a round trip.
-            let doubt = cx.servers.incarnation(*index).map(|connection| connection.clock_doubt);
+            // `clock_uncertainty` is a little over half a round trip.
+            let doubt =
+                cx.servers.incarnation(*index).map(|connection| connection.clock_uncertainty);
             let usual = doubt.map_or(self.config.node_timeout, |doubt| doubt.saturating_mul(2));
             let overdue = |sent: Time| cx.now.since(sent) > usual;
             node.failure.is_some() || node.asked_since().is_some_and(overdue)

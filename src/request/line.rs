@@ -240,7 +240,7 @@ impl Request {
     /// It would only block others: the reachable nodes are not a quorum, and the rest may grant votes that it never
     /// sees. A request whose waiter ttl is close to the round trip rests sooner.
     pub(super) fn note_miss(&mut self, outgoing: &Outgoing, now: Time) {
-        let is_hasty = self.is_hasty();
+        let has_short_timeout = self.has_short_timeout();
         let Some(node) = self.nodes.get_mut(outgoing.node) else {
             return;
         };
@@ -251,13 +251,14 @@ impl Request {
         if node.misses <= MISSES {
             return;
         }
-        if node.misses == MISSES + 1 && is_hasty {
+        if node.misses == MISSES + 1 && has_short_timeout {
             let (waited, waiter_ttl) = (outgoing.timeout, outgoing.waiter_ttl);
             self.emit(EventKind::TooSlow { waited, waiter_ttl });
         }
         let waiter_ttl = self.waiter_ttl();
         let missing = |node: &&NodeState| {
-            node.misses > MISSES && (is_hasty || now.since(node.missed_since) >= waiter_ttl)
+            node.misses > MISSES
+                && (has_short_timeout || now.since(node.missed_since) >= waiter_ttl)
         };
         let missing = self.nodes.iter().filter(missing);
         let waits = matches!(self.phase, Phase::NoRoom | Phase::Waiting);
@@ -335,7 +336,7 @@ impl Request {
     /// Withdraws a failed first round, so that its votes and places do not block others until the retry (L1).
     pub(crate) fn end_round(&mut self) {
         // A takeover keeps its votes: once released, they would pass to the next waiter for good.
-        if self.is_hopeless() && !self.takes_over() {
+        if self.first_round_failed() && !self.takes_over() {
             self.park();
         }
     }

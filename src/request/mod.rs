@@ -293,7 +293,7 @@ impl Request {
     }
 
     /// Whether the first round has failed because fewer than a quorum answered.
-    pub(crate) fn is_hopeless(&self) -> bool {
+    pub(crate) fn first_round_failed(&self) -> bool {
         match self.phase {
             Phase::Asking => !self.is_asking() || self.is_cut_off(),
             Phase::Parked => self.number.is_none(),
@@ -315,7 +315,7 @@ impl Request {
     /// The state that waiting callers depend on. They are woken when it changes.
     pub(crate) fn outlook(&self) -> (Discriminant<Phase>, bool, bool) {
         let phase = std::mem::discriminant(&self.phase);
-        (phase, self.is_hopeless(), self.is_enqueue_over())
+        (phase, self.first_round_failed(), self.is_enqueue_over())
     }
 
     /// Whether the nodes whose last command failed rule out a quorum.

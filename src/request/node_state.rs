@@ -15,12 +15,12 @@ use crate::{
 };
 
 mod belief;
-mod give_ups;
+mod give_backs;
 mod pending;
 mod release;
 
 pub(crate) use belief::{Belief, NodePlace, NodeVote};
-use give_ups::GiveUps;
+use give_backs::GiveBacks;
 use pending::Pending;
 pub(crate) use release::Outcome;
 use release::Releasing;
@@ -69,7 +69,7 @@ pub(crate) struct NodeState {
     /// When the last command that prolonged the lease was sent.
     pub(crate) extended_sent: Time,
     pending: Pending,
-    give_ups: GiveUps,
+    give_backs: GiveBacks,
     /// The state of the release, once the request has ended or is parked.
     release: Option<Releasing>,
 }
@@ -140,18 +140,18 @@ impl NodeState {
 
     /// Records that command `serial` removes the request's vote or place, and that this `run` of the server may execute
     /// it as late as `until`.
-    pub(crate) fn give_up(&mut self, serial: u32, until: Time, run: u64, now: Time) {
-        self.give_ups.sent(serial, until, run, now);
+    pub(crate) fn give_back_sent(&mut self, serial: u32, until: Time, run: u64, now: Time) {
+        self.give_backs.sent(serial, until, run, now);
     }
 
     /// Records the end of command `serial`, with its error if it failed.
-    pub(crate) fn give_up_ended(&mut self, serial: u32, error: Option<&NodeError>) {
-        self.give_ups.ended(serial, error.is_some_and(may_have_run));
+    pub(crate) fn give_back_ended(&mut self, serial: u32, error: Option<&NodeError>) {
+        self.give_backs.ended(serial, error.is_some_and(may_have_run));
     }
 
     /// The earliest time to contact this `run` of the server. A stray give-back could remove a vote granted sooner.
     pub(crate) fn may_be_asked_from(&self, run: u64) -> Time {
-        self.give_ups.until(run)
+        self.give_backs.until(run)
     }
 
     /// Whether a command is in flight.
@@ -234,17 +234,17 @@ impl NodeState {
         false
     }
 
-    /// Applies the answer to an extend. No client counts this server run's votes before `silent_until`.
+    /// Applies the answer to an extend. No client counts this server run's votes before `earliest_grace_end`.
     pub(crate) fn on_extended(
         &mut self,
         answer: &Answer<Extended>,
         asked: &Extend,
-        silent_until: Time,
+        earliest_grace_end: Time,
         config: &Config,
         now: Time,
     ) {
         let (ttl, run) = (asked.ttl, answer.incarnation.run);
-        let counts_until = self.counts_until(run, silent_until);
+        let counts_until = self.counts_until(run, earliest_grace_end);
         self.on_answer(answer);
         self.has = match answer.value {
             Extended::Stands { seq } => {
@@ -282,15 +282,15 @@ impl NodeState {
     }
 
     /// When a vote that is missing from this `run` of the server stops counting. A vote from an earlier run may count
-    /// up to `silent_until`, because no client counts the server's new votes before then (S5).
-    fn counts_until(&self, run: u64, silent_until: Time) -> Time {
+    /// up to `earliest_grace_end`, because no client counts the server's new votes before then (S5).
+    fn counts_until(&self, run: u64, earliest_grace_end: Time) -> Time {
         let until = match &self.has {
             _ if self.probation.is_some() => Time::ORIGIN,
             Belief::Vote(vote) if vote.run != run && vote.run != 0 => vote.until,
             Belief::Gone { counts_until, .. } => *counts_until,
             _ => Time::ORIGIN,
         };
-        until.min(silent_until)
+        until.min(earliest_grace_end)
     }
 
     /// Applies a pushed vote. Returns false if the push does not match the known place: either the matching answer is

@@ -18,7 +18,7 @@ impl Request {
         outcome: Result<Answer<Reply>, NodeError>,
     ) {
         if let Some(node) = self.nodes.get_mut(outgoing.node) {
-            node.give_up_ended(outgoing.serial, outcome.as_ref().err());
+            node.give_back_ended(outgoing.serial, outcome.as_ref().err());
         }
         let outcome = self.unless_overtaken(outgoing, outcome, cx);
         match &outgoing.command {
@@ -50,7 +50,7 @@ impl Request {
             .as_ref()
             .ok()
             .and_then(|answer| self.probation(outgoing.node, answer.incarnation.up_since, cx));
-        let Some(node) = await_end(&mut self.nodes, outgoing, cx, &outcome) else {
+        let Some(node) = finish_command(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
         match outcome {
@@ -92,7 +92,7 @@ impl Request {
         self.wake_if_ended(now);
         self.move_up(now);
         self.evaluate(cx);
-        self.news.wake |= self.is_hopeless() || self.lease().is_some();
+        self.news.wake |= self.first_round_failed() || self.lease().is_some();
     }
 
     fn warn_if_not_a_lock(&mut self, index: NodeIndex) {
@@ -129,7 +129,7 @@ impl Request {
             .as_ref()
             .ok()
             .and_then(|answer| self.probation(outgoing.node, answer.incarnation.up_since, cx));
-        let Some(node) = await_end(&mut self.nodes, outgoing, cx, &outcome) else {
+        let Some(node) = finish_command(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
         let had_vote = node.vote().is_some();
@@ -145,8 +145,8 @@ impl Request {
             }
             Ok(answer) => {
                 let grace = self.config.validity(self.config.restart_grace);
-                let silent_until = cx.servers.silent_until(&answer.incarnation, grace);
-                node.on_extended(&answer, extend, silent_until, &self.config, now);
+                let earliest_grace_end = cx.servers.earliest_grace_end(&answer.incarnation, grace);
+                node.on_extended(&answer, extend, earliest_grace_end, &self.config, now);
                 node.probation = probation;
             }
             Err(error) => node.fail(error),
@@ -172,13 +172,13 @@ impl Request {
         outcome: Result<Answer<Released>, NodeError>,
     ) {
         let grace = self.config.validity(self.config.restart_grace);
-        let silent_until =
-            |answer: &Answer<Released>| cx.servers.silent_until(&answer.incarnation, grace);
-        let silent_until = outcome.as_ref().map_or(Time::ORIGIN, silent_until);
+        let earliest_grace_end =
+            |answer: &Answer<Released>| cx.servers.earliest_grace_end(&answer.incarnation, grace);
+        let earliest_grace_end = outcome.as_ref().map_or(Time::ORIGIN, earliest_grace_end);
         let Some(node) = self.nodes.get_mut(outgoing.node) else {
             return;
         };
-        if node.on_released(outgoing.serial, cx.now, silent_until, outcome) {
+        if node.on_released(outgoing.serial, cx.now, earliest_grace_end, outcome) {
             self.news.wake |= self.tally(cx.now).is_some();
         }
     }
@@ -297,7 +297,7 @@ impl Request {
 }
 
 /// Marks a command as ended and returns its node's state, or `None` if the command was not awaited.
-fn await_end<'a, T>(
+fn finish_command<'a, T>(
     nodes: &'a mut [NodeState],
     outgoing: &Outgoing,
     cx: Cx<'_>,

@@ -42,7 +42,7 @@ impl Request {
 
     /// Whether the request must stand aside if its caller goes unpolled. This applies to a reserved lease, and to a
     /// caller that waits in several lines and would block them all.
-    pub(super) fn is_asked_for(&self) -> bool {
+    pub(super) fn needs_polling(&self) -> bool {
         match self.phase {
             Phase::Held(_) => self.is_reserved(),
             Phase::Asking | Phase::Parked | Phase::Ended(_) => false,
@@ -116,7 +116,7 @@ impl Request {
 
     /// Stands aside if the caller has not been polled in time.
     pub(super) fn check_caller(&mut self, now: Time) {
-        if self.asks_by.is_none_or(|by| by > now) || !self.is_asked_for() {
+        if self.asks_by.is_none_or(|by| by > now) || !self.needs_polling() {
             return;
         }
         if !matches!(self.phase, Phase::NoRoom | Phase::Waiting) {

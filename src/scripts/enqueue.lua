@@ -42,7 +42,7 @@ local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_b
     holder = false
   elseif gives_back and shared_end(waiters, holder, id) then
     redis.call('ZREM', waiters, id)
-    holder = mark(lock, waiters)
+    holder = sync_shared_key(lock, waiters)
   end
   local left = prolong(lock, waiters, holder, id, own)
   if left then

@@ -24,7 +24,7 @@ local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
     local waiting = redis.call('ZCARD', queue)
     redis.call('ZADD', queue, 0, id)
     keep_place(queue, waiters, holder, id, ttl, waiting)
-    local others = holder == SHARED and redis.call('ZRANGEBYSCORE', waiters, '-inf', -now - 1, 'LIMIT', 0, share())
+    local others = holder == SHARED and redis.call('ZRANGEBYSCORE', waiters, '-inf', -now - 1, 'LIMIT', 0, line_budget())
     for _, other in ipairs(others or { holder }) do
       budget = budget - 1
       tell(other, 0, 0)

@@ -15,7 +15,7 @@ local function release(lock, queue, waiters, seq, id)
   end
   local had = shared_end(waiters, holder, id) and 2 or redis.call('ZREM', queue, id)
   redis.call('ZREM', waiters, id)
-  if had == 2 then holder = mark(lock, waiters) end
+  if had == 2 then holder = sync_shared_key(lock, waiters) end
   settle(lock, queue, waiters, seq, holder)
   return had
 end

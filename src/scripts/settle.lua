@@ -19,7 +19,7 @@ if start == 0 then start = micros end
 local budget = 1000
 
 -- The budget for one line. Each line gets a minimum, however much the earlier lines used.
-local function share() return math.max(budget, 64) end
+local function line_budget() return math.max(budget, 64) end
 
 -- Raises the counter to `least`, or by one if `least` is nil. A counter that is missing, old, or from an earlier server
 -- run restarts from the clock, so an active counter's expiry is reset about once a minute. A counter that is ahead of
@@ -43,7 +43,7 @@ end
 
 -- Drops expired waiters together (F3). Returns how many were removed from the queue.
 local function drop_dead(queue, waiters)
-  local dead = redis.call('ZRANGEBYSCORE', waiters, 0, now, 'LIMIT', 0, share())
+  local dead = redis.call('ZRANGEBYSCORE', waiters, 0, now, 'LIMIT', 0, line_budget())
   budget = budget - #dead
   if #dead == 0 then return 0 end
   redis.call('ZREM', waiters, unpack(dead))
@@ -84,7 +84,7 @@ end
 -- polls before the expiry, and keeps its places.
 local function cut_short(queue, waiters, head)
   local deaf, heard = { [channel(head)] = true }, false
-  local line = redis.call('ZRANGE', queue, 0, share() - 1)
+  local line = redis.call('ZRANGE', queue, 0, line_budget() - 1)
   budget = budget - #line
   for _, next in ipairs(line) do
     local on = channel(next)
@@ -104,7 +104,7 @@ local function give(lock, waiters, holder, id, span)
   if not is_shared(id) then return redis.call('SET', lock, id, 'PX', span) end
   drop_readers(waiters, holder)
   redis.call('ZADD', waiters, -(now + span), id)
-  mark(lock, waiters)
+  sync_shared_key(lock, waiters)
 end
 
 -- The queues for which this call has used up its budget for admitting readers.
@@ -113,7 +113,7 @@ local spent = {}
 -- Dequeues the next writer, or all readers up to the next writer. Returns their ids, and a map from each id to the end
 -- of its waiter ttl.
 local function next_in_line(queue, waiters, holder)
-  local least, turn, ends = budget - share(), {}, {}
+  local least, turn, ends = budget - line_budget(), {}, {}
   while budget > least do
     budget = budget - 1
     local head = (holder and redis.call('ZRANGE', queue, 0, 0) or redis.call('ZPOPMIN', queue))[1]
@@ -147,7 +147,7 @@ local function settle(lock, queue, waiters, seq, holder, caller, own)
   if shared then
     drop_readers(waiters, holder)
     for _, id in ipairs(turn) do redis.call('ZADD', waiters, -(now + span(id)), id) end
-    mark(lock, waiters)
+    sync_shared_key(lock, waiters)
   else
     redis.call('ZREM', waiters, head)
     redis.call('SET', lock, head, 'PX', span(head))
@@ -163,6 +163,6 @@ local function settle(lock, queue, waiters, seq, holder, caller, own)
   local next = shared and spent[queue] and redis.call('ZRANGE', queue, 0, 0)[1]
   if next and tell(next, 0, 0) == 0 then deaf = next end
   if deaf then cut_short(queue, waiters, deaf) end
-  if deaf and shared then return mark(lock, waiters) end
+  if deaf and shared then return sync_shared_key(lock, waiters) end
   return shared and SHARED or head
 end

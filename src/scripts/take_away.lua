@@ -13,7 +13,7 @@ if ends then
   redis.call('ZREM', KEYS[2], ARGV[1])
   local reader = string.gsub(ARGV[1], '^taken away:', '')
   if ARGV[2] ~= '1' then redis.call('ZADD', KEYS[2], -ends, 'taken away:' .. reader) end
-  mark(KEYS[1], KEYS[2])
+  sync_shared_key(KEYS[1], KEYS[2])
   return { now, 1 }
 end
 -- A key without an expiry is not a lock, and belongs to another program.

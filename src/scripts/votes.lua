@@ -34,7 +34,7 @@ end
 local function drop_readers(waiters, holder) redis.call('ZREMRANGEBYSCORE', waiters, holder and -now or '-inf', -1) end
 
 -- Makes the lock key expire with the longest shared vote, or deletes it if there is none. Returns its value.
-local function mark(lock, waiters)
+local function sync_shared_key(lock, waiters)
   local ends = last_end(waiters)
   if ends <= now then
     redis.call('DEL', lock)
@@ -58,7 +58,7 @@ local function prolong(lock, waiters, holder, id, span)
     -- Start with a write that needs no memory, because Redis skips its memory check after the first write (L6).
     drop_readers(waiters, holder)
     redis.call('ZADD', waiters, -(now + span), id)
-    mark(lock, waiters)
+    sync_shared_key(lock, waiters)
   end
   return ends and math.max(ends - now, span)
 end

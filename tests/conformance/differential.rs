@@ -257,7 +257,7 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                 .map(|one| Release {
                     resource: resource(NAMES[one.name]),
                     id: one.id.clone(),
-                    for_good: one.repair,
+                    is_final: one.repair,
                 })
                 .collect();
             let answers: Vec<Released> = node

@@ -60,9 +60,9 @@ async fn a_release_runs_however_late_unless_its_request_may_come_back() {
     rig.enqueue("over", &over).await.expect("carried out");
     rig.enqueue("parked", &parked).await.expect("carried out");
     server.pause();
-    for (name, id, for_good) in [("parked", &parked, false), ("over", &over, true)] {
+    for (name, id, is_final) in [("parked", &parked, false), ("over", &over, true)] {
         let terms = rig.terms_until(Duration::from_millis(30));
-        let unheard = rig.release_by(terms, name, id, for_good).await;
+        let unheard = rig.release_by(terms, name, id, is_final).await;
         assert_eq!(unheard, Err(NodeError::TimedOut));
     }
     server.resume();

@@ -57,7 +57,7 @@ async fn a_batch_is_one_command_and_answers_in_order() {
     ));
     let releases: Vec<_> = batch
         .iter()
-        .map(|ask| Release { resource: ask.resource.clone(), id: ask.id.clone(), for_good: true })
+        .map(|ask| Release { resource: ask.resource.clone(), id: ask.id.clone(), is_final: true })
         .collect();
     let answer = rig.node.release(&releases, rig.terms()).await.expect("carried out");
     assert_eq!(answer.value, [Released::Vote, Released::Ticket, Released::Vote]);

@@ -160,9 +160,9 @@ impl Rig {
         terms: CallTerms,
         name: &str,
         id: &HolderId,
-        for_good: bool,
+        is_final: bool,
     ) -> Result<Released, NodeError> {
-        let request = Release { resource: resource(name), id: id.clone(), for_good };
+        let request = Release { resource: resource(name), id: id.clone(), is_final };
         self.only(terms, self.node.release(&[request], terms)).await
     }
 

@@ -165,7 +165,7 @@ impl Subject {
     }
 
     pub(super) async fn release(&self, id: &HolderId) -> Released {
-        let ask = Release { resource: resource("r"), id: id.clone(), for_good: true };
+        let ask = Release { resource: resource("r"), id: id.clone(), is_final: true };
         let release = || self.node.release(std::slice::from_ref(&ask), self.terms());
         only(again_if_late(release).await)
     }

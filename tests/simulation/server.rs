@@ -228,9 +228,9 @@ impl Server {
             epoch: 1,
             run: self.run,
             up_since: Time::ORIGIN.plus(Duration::from_millis(self.started + 1000)),
-            up_before: Time::ORIGIN,
+            earliest_start: Time::ORIGIN,
             clock_offset: micros as i64 - now as i64 * 1000,
-            clock_doubt: Duration::ZERO,
+            clock_uncertainty: Duration::ZERO,
             pushes: true,
         };
         Header::of(micros, terms, &incarnation)
@@ -295,7 +295,7 @@ impl World {
                     .iter()
                     .map(|one| {
                         let who = call_of(one.id.text()).unwrap_or(0);
-                        if one.for_good && !self.servers[node].released.insert(who) {
+                        if one.is_final && !self.servers[node].released.insert(who) {
                             count("release repeated");
                         }
                         let reply = self.apply(node, &Command::Release(one.clone()), who, terms);

@@ -44,10 +44,10 @@ pub(super) fn sweep(seeds: Range<u64>, outlook: Outlook) {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let (sender, outcomes) = mpsc::sync_channel(threads);
     let (next, stop) = (Arc::new(AtomicU64::new(seeds.start)), Arc::new(AtomicBool::new(false)));
-    let under_way: Arc<Mutex<BTreeSet<u64>>> = Arc::default();
+    let in_flight: Arc<Mutex<BTreeSet<u64>>> = Arc::default();
     for _ in 0..threads {
         let (sender, next, stop) = (sender.clone(), next.clone(), stop.clone());
-        let (under_way, end) = (under_way.clone(), seeds.end);
+        let (in_flight, end) = (in_flight.clone(), seeds.end);
         // Not scoped: one that spins must not keep the test from failing.
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
@@ -55,9 +55,9 @@ pub(super) fn sweep(seeds: Range<u64>, outlook: Outlook) {
                 if seed >= end {
                     return;
                 }
-                under_way.lock().unwrap_or_else(PoisonError::into_inner).insert(seed);
+                in_flight.lock().unwrap_or_else(PoisonError::into_inner).insert(seed);
                 let outcome = catch_unwind(|| run::run(seed)).ok();
-                under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&seed);
+                in_flight.lock().unwrap_or_else(PoisonError::into_inner).remove(&seed);
                 if sender.send((seed, outcome)).is_err() {
                     return;
                 }
@@ -71,7 +71,7 @@ pub(super) fn sweep(seeds: Range<u64>, outlook: Outlook) {
             Ok((seed, outcome)) => tally.add(seed, outcome),
             Err(mpsc::RecvTimeoutError::Disconnected) => break,
             Err(mpsc::RecvTimeoutError::Timeout) => {
-                let seeds = under_way.lock().unwrap_or_else(PoisonError::into_inner);
+                let seeds = in_flight.lock().unwrap_or_else(PoisonError::into_inner);
                 tally.tell_violations();
                 panic!("no end to seed {seeds:?}: a task spins, or waits for ever");
             }

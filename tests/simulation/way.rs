@@ -82,7 +82,7 @@ struct Link {
     seen: bool,
     run: u64,
     up_since: Time,
-    up_before: Time,
+    earliest_start: Time,
     clock: Arc<NodeClock>,
     waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
     /// The calls whose release went out here, for good.
@@ -110,7 +110,7 @@ impl Link {
     fn after_release(&mut self, ask: &Ask) -> Vec<u16> {
         let takes: Vec<_> = match ask {
             Ask::Release(batch, _) => {
-                let over = batch.iter().filter(|one| one.for_good);
+                let over = batch.iter().filter(|one| one.is_final);
                 self.released.extend(over.filter_map(|one| call_of(one.id.text())));
                 return Vec::new();
             }
@@ -168,14 +168,14 @@ impl Way {
 
     pub(super) fn incarnation(&self) -> Option<Incarnation> {
         let link = self.link.as_ref()?;
-        let (clock_offset, clock_doubt) = link.clock.known();
+        let (clock_offset, clock_uncertainty) = link.clock.known();
         Some(Incarnation {
             epoch: link.epoch,
             run: link.run,
             up_since: link.up_since,
-            up_before: link.up_before,
+            earliest_start: link.earliest_start,
             clock_offset,
-            clock_doubt,
+            clock_uncertainty,
             pushes: self.listens,
         })
     }
@@ -601,7 +601,7 @@ impl World {
             seen,
             run,
             up_since: received.minus(Duration::from_secs(uptime.saturating_sub(1))),
-            up_before: sent.minus(Duration::from_secs(uptime + 1)),
+            earliest_start: sent.minus(Duration::from_secs(uptime + 1)),
             clock: Arc::new(NodeClock::read(millis, sent, received)),
             waiting: BTreeMap::new(),
             released: BTreeSet::new(),

@@ -140,7 +140,7 @@ impl Wire {
         ask: &Ask,
         refused_after: Option<Time>,
         read: fn(Reply) -> Option<T>,
-        under_way: &mut Option<(u64, u64)>,
+        in_flight: &mut Option<(u64, u64)>,
     ) -> Result<Answer<T>, NodeError> {
         let sent = self.clock.now();
         let (incarnation, clock, answer) = self
@@ -150,7 +150,7 @@ impl Wire {
                 let (incarnation, clock) = (way.incarnation()?, way.clock()?);
                 let (epoch, answer) =
                     world.send(self.client, self.node, ask.clone(), refused_after)?;
-                *under_way = Some((epoch, world.requests));
+                *in_flight = Some((epoch, world.requests));
                 Some((incarnation, clock, answer))
             })
             .ok_or_else(|| NodeError::Down("not connected".into()))?;
@@ -160,8 +160,8 @@ impl Wire {
         if reply.is_none() {
             clock.correct(millis, sent, received);
         }
-        let (clock_offset, clock_doubt) = clock.known();
-        let incarnation = Incarnation { clock_offset, clock_doubt, ..incarnation };
+        let (clock_offset, clock_uncertainty) = clock.known();
+        let incarnation = Incarnation { clock_offset, clock_uncertainty, ..incarnation };
         let value = read(reply.ok_or(NodeError::Late)?).ok_or(NodeError::Garbled)?;
         Ok(Answer { sent, incarnation, value })
     }

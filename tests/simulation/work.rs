@@ -643,18 +643,18 @@ fn begun<F: Future>(
     let client = sim.with(|world| world.history.call(call).client);
     let sim = sim.clone();
     async move {
-        let _under_way = UnderWay::new(sim, client, names);
+        let _under_way = InFlight::new(sim, client, names);
         Cut::new(future, polls, call).await
     }
 }
 
 /// A call of a client that is under way.
-struct UnderWay(Sim, usize);
+struct InFlight(Sim, usize);
 
-impl UnderWay {
+impl InFlight {
     fn new(sim: Sim, client: usize, names: Option<&[&'static str; 4]>) -> Self {
         let others = sim.with(|world| {
-            let others = world.under_way.entry(client).or_default();
+            let others = world.in_flight.entry(client).or_default();
             *others += 1;
             *others - 1
         });
@@ -668,10 +668,10 @@ impl UnderWay {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.with(|world| {
-            *world.under_way.entry(self.1).or_default() -= 1;
+            *world.in_flight.entry(self.1).or_default() -= 1;
         });
     }
 }

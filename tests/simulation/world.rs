@@ -65,7 +65,7 @@ pub(super) struct World {
     rang: bool,
     pub(super) requests: u64,
     /// How many public calls of each client are under way.
-    pub(super) under_way: BTreeMap<usize, u32>,
+    pub(super) in_flight: BTreeMap<usize, u32>,
     /// The calls whose `lost()` is awaited all the time, and whether it has told.
     pub(super) watched: BTreeMap<u16, bool>,
     /// What came for clients that stand still, and is read when they go on.
@@ -96,7 +96,7 @@ impl Sim {
                 entries: 0,
                 rang: false,
                 requests: 0,
-                under_way: BTreeMap::new(),
+                in_flight: BTreeMap::new(),
                 watched: BTreeMap::new(),
                 unread: BTreeMap::new(),
             }),

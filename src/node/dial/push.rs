@@ -38,7 +38,7 @@ pub(super) fn listener(
 fn event(context: &Context, push: &PushInfo) -> Option<NodeEvent> {
     let payload = message(&context.channel, push)?;
     if payload.starts_with(GREETING) {
-        return context.copies.betrays(payload).then_some(NodeEvent::Copied);
+        return context.copies.is_from_copy(payload).then_some(NodeEvent::Copied);
     }
     let (waiter_end, seq, id) = told(payload)?;
     let id = id.to_owned();

@@ -79,12 +79,12 @@ async fn resolve(address: &Address, host: &str, port: u16) -> io::Result<Vec<Soc
 /// the next attempt uses the result.
 async fn look_up(address: &Address, host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
     let hangs = || io::Error::other("the host's name is still being looked up");
-    let mut under_way = address.look_up().try_lock().map_err(|_| hangs())?;
-    if let Some(told) = &mut *under_way {
+    let mut in_flight = address.look_up().try_lock().map_err(|_| hangs())?;
+    if let Some(told) = &mut *in_flight {
         match told.try_recv() {
             Err(TryRecvError::Empty) => return Err(hangs()),
             Ok(found) => {
-                *under_way = None;
+                *in_flight = None;
                 return found;
             }
             // The look-up thread panicked.
@@ -97,8 +97,8 @@ async fn look_up(address: &Address, host: String, port: u16) -> io::Result<Vec<S
         let _ = tell.send(found.map(Iterator::collect));
     };
     thread::Builder::new().spawn(look_up)?;
-    let found = under_way.insert(told).await;
-    *under_way = None;
+    let found = in_flight.insert(told).await;
+    *in_flight = None;
     found.map_err(|_| hangs())?
 }
 
@@ -149,8 +149,8 @@ mod tests {
         // This name never resolves.
         let (host, address) = ("no.invalid", Address::parse(0, "redis://no.invalid"));
         let address = address.expect("an address");
-        let (finds, under_way) = oneshot::channel();
-        *address.look_up().try_lock().expect("free") = Some(under_way);
+        let (finds, in_flight) = oneshot::channel();
+        *address.look_up().try_lock().expect("free") = Some(in_flight);
         let refused = tcp(&address, host, port).await.expect_err("refused");
         assert!(refused.to_string().contains("looked up"), "{refused}");
         finds.send(listener.local_addr().map(|found| vec![found])).expect("awaited");
@@ -163,9 +163,9 @@ mod tests {
         let [old, new] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 6379)));
         let failed = Err(io::ErrorKind::TimedOut.into());
         for (found, left) in [(Ok(vec![new]), true), (Ok(vec![new, old]), false), (failed, false)] {
-            let (finds, under_way) = oneshot::channel();
+            let (finds, in_flight) = oneshot::channel();
             finds.send(found).expect("awaited");
-            *address.look_up().try_lock().expect("free") = Some(under_way);
+            *address.look_up().try_lock().expect("free") = Some(in_flight);
             assert_eq!(has_left(&address, old).await, left);
         }
     }

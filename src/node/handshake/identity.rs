@@ -90,7 +90,7 @@ impl Identity {
 
     /// The earliest time at which the server can have started. The server answered after `sent`, and a new second may
     /// have begun between its reports of the uptime and the time.
-    pub(super) fn up_before(&self, sent: Time, received: Time, into: Duration) -> Time {
+    pub(super) fn earliest_start(&self, sent: Time, received: Time, into: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => sent.minus(Duration::from_secs(seconds) + into + SECOND),
             Uptime::Unsaid | Uptime::Several => self.up_since(received, into),

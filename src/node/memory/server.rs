@@ -126,7 +126,7 @@ impl State {
     /// `lag` earlier.
     pub(super) fn incarnation(
         &self,
-        (clock_offset, clock_doubt): (i64, Duration),
+        (clock_offset, clock_uncertainty): (i64, Duration),
         lag: Duration,
     ) -> Incarnation {
         let started = self.started.plus(lag);
@@ -134,9 +134,9 @@ impl State {
             epoch: self.epoch,
             run: self.run,
             up_since: started,
-            up_before: started,
+            earliest_start: started,
             clock_offset,
-            clock_doubt,
+            clock_uncertainty,
             pushes: true,
         }
     }

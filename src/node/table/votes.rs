@@ -94,7 +94,7 @@ impl Votes {
         match self.readers.remove_entry(id) {
             Some((id, ends)) => {
                 self.by_end.remove(&(Reverse(ends), id));
-                self.mark();
+                self.sync_shared_key();
             }
             None => self.delete(),
         }
@@ -138,11 +138,11 @@ impl Votes {
             self.by_end.remove(&(Reverse(before), id.clone()));
         }
         self.by_end.insert((Reverse(ends), id.clone()));
-        self.mark();
+        self.sync_shared_key();
     }
 
     /// Makes the lock key end with the longest shared vote (S6), and frees it if there is none.
-    fn mark(&mut self) {
+    fn sync_shared_key(&mut self) {
         self.key = self.by_end.first().map(|(Reverse(ends), _)| (SHARED.into(), *ends));
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct Pending {
     /// The last time at which any command, including the awaited one, may take the vote.
     takes_until: Time,
     /// The route of the commands that `takes_until` covers.
-    takes_over: Route,
+    grant_route: Route,
     /// The deadline of the command that ended last.
     last_deadline: Time,
 }
@@ -62,8 +62,8 @@ impl Pending {
     ) {
         self.abandon();
         if let Some(until) = takes_until {
-            let earlier = (self.takes_until > now).then_some(self.takes_over);
-            self.takes_over = Route::of(connection).and(earlier);
+            let earlier = (self.takes_until > now).then_some(self.grant_route);
+            self.grant_route = Route::of(connection).and(earlier);
             self.takes_until = self.takes_until.max(until);
         }
         self.before_first = (!self.may_know).then_some(self.stray_until);
@@ -130,8 +130,8 @@ impl Pending {
     /// same connection ran before the release, and commands sent to an earlier server run can no longer execute.
     pub(super) fn may_take(&self, answered: Route, pushes: bool, now: Time) -> bool {
         // A user-supplied connection may have reconnected silently.
-        let other = self.takes_over != answered || !pushes;
-        let other = other && self.takes_over.same_run(answered);
+        let other = self.grant_route != answered || !pushes;
+        let other = other && self.grant_route.same_run(answered);
         self.takes_until > now && other
     }
 

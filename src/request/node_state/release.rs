@@ -12,7 +12,7 @@ use crate::{
 /// The release of a request on one node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Releasing {
-    under_way: Option<UnderWay>,
+    in_flight: Option<InFlight>,
     confirmed: Option<Confirmed>,
     /// Whether the node may have carried out a release without confirming it.
     perhaps: bool,
@@ -24,7 +24,7 @@ pub(super) struct Releasing {
 
 /// A release whose answer is awaited.
 #[derive(Clone, Copy, Debug)]
-struct UnderWay {
+struct InFlight {
     serial: u32,
     /// How many commands to the node had ended when the release was sent.
     after: u32,
@@ -68,7 +68,7 @@ impl NodeState {
     pub(crate) fn send_release(&mut self, serial: u32) {
         let after = self.pending.ended();
         let release = self.release.get_or_insert_default();
-        release.under_way = Some(UnderWay { serial, after });
+        release.in_flight = Some(InFlight { serial, after });
     }
 
     /// Whether `serial` is the release in flight.
@@ -79,7 +79,7 @@ impl NodeState {
 
     fn is_releasing(&self) -> bool {
         let release = self.release.as_ref();
-        release.is_some_and(|release| release.under_way.is_some())
+        release.is_some_and(|release| release.in_flight.is_some())
     }
 
     /// Applies the outcome of release `serial`. Returns false if it was not awaited.
@@ -87,11 +87,11 @@ impl NodeState {
         &mut self,
         serial: u32,
         now: Time,
-        silent_until: Time,
+        earliest_grace_end: Time,
         outcome: Result<Answer<Released>, NodeError>,
     ) -> bool {
         let run = outcome.as_ref().map_or(0, |answer| answer.incarnation.run);
-        let counts_until = self.counts_until(run, silent_until);
+        let counts_until = self.counts_until(run, earliest_grace_end);
         // Finding nothing is only a loss if the request was known to have this node's vote.
         let had_vote = matches!(self.has, Belief::Vote(_) | Belief::Gone { .. });
         let vote_ended = self.vote_until().is_some_and(|until| until <= now);
@@ -101,7 +101,7 @@ impl NodeState {
         if !release.is(serial) {
             return false;
         }
-        let Some(UnderWay { after, .. }) = release.under_way.take() else {
+        let Some(InFlight { after, .. }) = release.in_flight.take() else {
             return false;
         };
         match outcome {
@@ -158,7 +158,7 @@ impl NodeState {
 
     /// Whether the request has no vote or place on this node, and no stray command can recreate one.
     pub(crate) fn is_released(&self) -> bool {
-        if !self.may_know() || self.is_out_of_reach() {
+        if !self.may_know() || self.rejects_resource() {
             return true;
         }
         let all = self.pending.carried_out();
@@ -181,7 +181,7 @@ impl NodeState {
 
     /// Whether the node rejects every command for this resource, because a key has the wrong type or the user lacks
     /// permission. Any vote or place there is left to expire.
-    fn is_out_of_reach(&self) -> bool {
+    fn rejects_resource(&self) -> bool {
         let refuses = |release: &Releasing| match release.failure.as_deref() {
             Some(NodeError::NotALock) => true,
             Some(NodeError::Refused(code)) => code == "NOPERM",
@@ -230,6 +230,6 @@ impl NodeState {
 
 impl Releasing {
     fn is(&self, serial: u32) -> bool {
-        self.under_way.is_some_and(|under_way| under_way.serial == serial)
+        self.in_flight.is_some_and(|in_flight| in_flight.serial == serial)
     }
 }

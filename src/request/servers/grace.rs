@@ -68,7 +68,7 @@ impl Grace {
         *start = Some(Start {
             epoch: incarnation.epoch,
             run: incarnation.run,
-            earliest: incarnation.up_before,
+            earliest: incarnation.earliest_start,
             latest: incarnation.up_since,
             first: same.map_or(looks, |known| known.first),
             last: looks,
@@ -77,7 +77,7 @@ impl Grace {
                 None => known.map(|known| known.last),
             },
         });
-        let told = (incarnation.up_before, incarnation.up_since);
+        let told = (incarnation.earliest_start, incarnation.up_since);
         if same.is_none_or(|same| (same.earliest, same.latest) != told) {
             let reached = || self.starts.iter().flatten();
             let first = reached().map(|start| start.earliest).min();
@@ -132,7 +132,7 @@ mod tests {
     fn incarnation(epoch: u64, up_since: Time) -> Incarnation {
         Incarnation {
             up_since,
-            up_before: up_since.minus(Duration::from_secs(2)),
+            earliest_start: up_since.minus(Duration::from_secs(2)),
             ..Incarnation::test(1, epoch)
         }
     }

@@ -157,9 +157,9 @@ impl Servers {
     }
 
     /// The earliest time at which any client may count a vote from this server run, given a grace of at least `grace`.
-    pub(crate) fn silent_until(&self, incarnation: &Incarnation, grace: Duration) -> Time {
+    pub(crate) fn earliest_grace_end(&self, incarnation: &Incarnation, grace: Duration) -> Time {
         match self.grace.votes_from(incarnation.up_since) {
-            Some(_) => incarnation.up_before.plus(grace),
+            Some(_) => incarnation.earliest_start.plus(grace),
             None => Time::ORIGIN,
         }
     }

@@ -5,7 +5,7 @@ use super::*;
 fn started(run: u64, epoch: u64, millis: u64) -> Incarnation {
     Incarnation {
         up_since: at(millis),
-        up_before: at(millis).minus(Duration::from_secs(1)),
+        earliest_start: at(millis).minus(Duration::from_secs(1)),
         ..Incarnation::test(run, epoch)
     }
 }

@@ -160,7 +160,7 @@ impl Client {
 /// Its user looks, as `lock` and the guard do whenever there is news.
 fn look(stage: Stage, request: &mut Request, cx: Cx<'_>) -> Stage {
     match stage {
-        Stage::Waiting if request.is_hopeless() => {
+        Stage::Waiting if request.first_round_failed() => {
             request.end(End::Done, cx.now);
             Stage::Over
         }

@@ -57,9 +57,9 @@ impl Node {
             epoch,
             run: self.run,
             up_since: self.up_since,
-            up_before: self.up_since,
+            earliest_start: self.up_since,
             clock_offset: CLOCK,
-            clock_doubt: Duration::from_millis(500),
+            clock_uncertainty: Duration::from_millis(500),
             pushes: true,
         }
     }

@@ -29,8 +29,8 @@ pub(super) fn validate(history: &History) -> Vec<Violation> {
         let lease = settings.ephemeral.min(first);
         // A waiter whose ttl is so short that its keep-alives have less time than others may let its place on a node
         // lapse for four times as long, after several in a row went unanswered there (L1).
-        let is_hasty = lease * 2 / 3 < settings.node_timeout;
-        let lapse = if is_hasty { 4 * lease } else { settings.ephemeral };
+        let has_short_timeout = lease * 2 / 3 < settings.node_timeout;
+        let lapse = if has_short_timeout { 4 * lease } else { settings.ephemeral };
         let bound = lapse + settings.node_timeout + 4 * settings.delay;
         if !settings.waits_in_time(first) || lease < 10 * settings.round_trip() {
             continue;

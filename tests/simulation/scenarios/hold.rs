@@ -239,8 +239,8 @@ impl Scenario<'_> {
         let far = 2 * late;
         self.slow(party, |other| if other == node { (late, late) } else { (far, far) });
         let (call, served) = self.waits(party, ttl);
-        let under_way = late + self.chance.below(late);
-        sleep(Duration::from_millis(under_way)).await;
+        let in_flight = late + self.chance.below(late);
+        sleep(Duration::from_millis(in_flight)).await;
         self.restarts(node);
         self.slow(party, |other| if other == node { (1, 1) } else { (far, far) });
         let guard = timeout(NEVER, served).await.expect("in time").expect("a guard");
@@ -269,8 +269,8 @@ impl Scenario<'_> {
         self.stage.sim.with(|world| weather(world, late));
         let _ = Cut::new(guard.is_valid(), 1, call).await;
         // It has arrived by then, and the answer is under way.
-        let under_way = late + self.chance.below(late);
-        sleep(Duration::from_millis(under_way)).await;
+        let in_flight = late + self.chance.below(late);
+        sleep(Duration::from_millis(in_flight)).await;
         self.restarts(node);
         self.stage.sim.with(|world| weather(world, 1));
         self.is_given_again(node, call, ttl).await;

@@ -9,10 +9,10 @@ use crate::time::Time;
 
 /// The commands that may still run. There is rarely more than one.
 #[derive(Clone, Debug, Default)]
-pub(super) struct GiveUps(Vec<GiveUp>);
+pub(super) struct GiveBacks(Vec<GiveBack>);
 
 #[derive(Clone, Copy, Debug)]
-struct GiveUp {
+struct GiveBack {
     /// `None` once no answer is expected.
     serial: Option<u32>,
     until: Time,
@@ -20,17 +20,17 @@ struct GiveUp {
     run: u64,
 }
 
-impl GiveUps {
+impl GiveBacks {
     /// Records command `serial`, which the node may run as late as `until`.
     pub(super) fn sent(&mut self, serial: u32, until: Time, run: u64, now: Time) {
         let serial = Some(serial);
         self.0.retain(|it| it.until > now);
-        self.0.push(GiveUp { serial, until, run });
+        self.0.push(GiveBack { serial, until, run });
     }
 
     /// Ends command `serial`. If it `may_still_run`, it is tracked until its deadline, even if a resend succeeds.
     pub(super) fn ended(&mut self, serial: u32, may_still_run: bool) {
-        let of_it = |it: &GiveUp| it.serial == Some(serial);
+        let of_it = |it: &GiveBack| it.serial == Some(serial);
         if may_still_run {
             let its = self.0.iter_mut().filter(|it| of_it(it));
             its.for_each(|it| it.serial = None);
@@ -42,7 +42,7 @@ impl GiveUps {
     /// The last time at which this run of the server may execute a tracked command. Commands sent to an earlier run can
     /// no longer execute.
     pub(super) fn until(&self, run: u64) -> Time {
-        let may_run = |it: &&GiveUp| it.run == run || it.run == 0 || run == 0;
+        let may_run = |it: &&GiveBack| it.run == run || it.run == 0 || run == 0;
         let until = self.0.iter().filter(may_run).map(|it| it.until);
         until.max().unwrap_or_default()
     }
