@@ -1,6 +1,9 @@
 //! Long lines: what a handoff costs beside many waiters, and what a waiter and a guard cost.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 
@@ -14,7 +17,8 @@ use crate::{
     usage::{Usage, cpu, server_cpu},
 };
 
-const HANDOFFS: usize = 300;
+const ROUNDS: usize = 100;
+const HANDOFFS: usize = 20;
 
 fn used_memory(server: &Server) -> i64 {
     let info = server.text(&["INFO", "memory"]);
@@ -26,19 +30,41 @@ fn scripts(server: &Server) -> u64 {
     server.commandstats().get("evalsha").copied().unwrap_or(0)
 }
 
-/// Handoffs at the front of the line, from the call of release to the next guard.
-async fn handoffs(line: &mut Vec<Ticket>, mut guard: LockGuard) -> (Sample, LockGuard) {
-    let mut sample = Sample::default();
-    line.reverse();
-    for _ in 0..HANDOFFS.min(line.len()) {
-        let Some(mut ticket) = line.pop() else { break };
+/// A line of constant length, on servers of its own.
+struct Line {
+    redlock: FifoRedlock,
+    guard: Option<LockGuard>,
+    tickets: VecDeque<Ticket>,
+    /// What a waiter takes in the client and on a node.
+    bytes: [i64; 2],
+    handoffs: Sample,
+    _servers: Vec<Server>,
+}
+
+impl Line {
+    async fn of(waiters: i64) -> Self {
+        let servers = servers(5);
+        let redlock = builder(&servers).connect().await.expect("nodes");
+        let guard = Some(redlock.lock("r", TTL).await.expect("free"));
+        let (before, served) = (Usage::now(), used_memory(&servers[0]));
+        let mut tickets = VecDeque::new();
+        for _ in 0..waiters {
+            tickets.push_back(redlock.enqueue("r", TTL).await.expect("room"));
+        }
+        let bytes = [before.kept(), used_memory(&servers[0]) - served].map(|all| all / waiters);
+        Self { redlock, guard, tickets, bytes, handoffs: Sample::default(), _servers: servers }
+    }
+
+    /// Times one handoff, from the call of `release` to the next guard, and fills the line up again.
+    async fn hand_off(&mut self) {
+        let (guard, mut ticket) = self.guard.take().zip(self.tickets.pop_front()).expect("a line");
         let start = Instant::now();
         let (released, next) = tokio::join!(guard.release(), ticket.acquire());
-        sample.add(start.elapsed());
+        self.handoffs.add(start.elapsed());
         released.expect("held");
-        guard = next.expect("its turn");
+        self.guard = Some(next.expect("its turn"));
+        self.tickets.push_back(self.redlock.enqueue("r", TTL).await.expect("room"));
     }
-    (sample, guard)
 }
 
 pub(crate) fn run() {
@@ -47,44 +73,28 @@ pub(crate) fn run() {
 }
 
 fn lines() {
-    let mut rows = Vec::new();
-    let mut short = Duration::ZERO;
-    for waiters in [10, 1_000, 10_000] {
-        let servers = servers(5);
-        let (sample, client_bytes, server_bytes) = runtime().block_on(async {
-            let redlock: FifoRedlock = builder(&servers).connect().await.expect("nodes");
-            let guard = redlock.lock("r", TTL).await.expect("free");
-            let (before, served) = (Usage::now(), used_memory(&servers[0]));
-            let mut line = Vec::new();
-            for _ in 0..waiters {
-                line.push(redlock.enqueue("r", TTL).await.expect("room"));
-            }
-            let bytes = before.kept() / waiters;
-            let node = (used_memory(&servers[0]) - served) / waiters;
-            let (mut sample, mut guard) = handoffs(&mut line, guard).await;
-            while line.is_empty() && sample.len() < HANDOFFS {
-                for _ in 0..waiters {
-                    line.push(redlock.enqueue("r", TTL).await.expect("room"));
+    let rows = runtime().block_on(async {
+        let mut lines = [Line::of(10).await, Line::of(1_000).await, Line::of(10_000).await];
+        // The lines take turns, because the speed of a shared machine varies by more than they differ.
+        for _ in 0..ROUNDS {
+            for line in &mut lines {
+                for _ in 0..HANDOFFS {
+                    line.hand_off().await;
                 }
-                let more = handoffs(&mut line, guard).await;
-                sample.extend(more.0);
-                guard = more.1;
             }
-            drop((guard, line));
-            (sample, bytes, node)
-        });
-        if waiters == 10 {
-            short = sample.median();
         }
-        rows.push(vec![
-            waiters.to_string(),
-            micros(sample.median()),
-            micros(sample.quantile(0.99)),
-            format!("{:.2}", ratio(sample.median(), short)),
-            client_bytes.to_string(),
-            server_bytes.to_string(),
-        ]);
-    }
+        let short = lines[0].handoffs.median();
+        lines.map(|Line { tickets, handoffs, bytes, .. }| {
+            vec![
+                tickets.len().to_string(),
+                micros(handoffs.median()),
+                micros(handoffs.quantile(0.99)),
+                format!("{:.2}", ratio(handoffs.median(), short)),
+                bytes[0].to_string(),
+                bytes[1].to_string(),
+            ]
+        })
+    });
     let head = [
         "waiters",
         "handoff p50 µs",
