@@ -98,7 +98,8 @@ impl<G: Guard> LockRequest<G> {
         self.set(|options| options.wait = Wait::AtMost(patience))
     }
 
-    /// Waits as long as it takes. Use this if a holder may work for minutes.
+    /// Waits as long as it takes. Use this if a holder may work for minutes. The request still fails with
+    /// [`LockError::NoQuorum`] if too few nodes answer its first round.
     #[must_use = "futures do nothing unless awaited"]
     pub fn wait_forever(self) -> Self {
         self.set(|options| options.wait = Wait::Forever)

@@ -105,7 +105,7 @@ impl Config {
     pub(crate) fn validate(&self) -> Result<(), BuildError> {
         let refuse = |setting, reason| Err(BuildError::InvalidSetting { setting, reason });
         if !(0.0..=0.5).contains(&self.clock_drift_factor) {
-            return refuse("clock_drift_factor", "must lie between 0 and 0.5");
+            return refuse("clock_drift_factor", "must be between 0 and 0.5");
         }
         if self.retry_count == 0 {
             return refuse("retry_count", "must be at least 1");
@@ -120,7 +120,7 @@ impl Config {
             return refuse("node_timeout", "must be at least 10 ms");
         }
         if !(MIN_TTL..=MAX_WAITER_TTL).contains(&self.fifo_ephemeral_ttl) {
-            return refuse("fifo_ephemeral_ttl", "must lie between 20 ms and an hour");
+            return refuse("fifo_ephemeral_ttl", "must be between 20 ms and an hour");
         }
         if self.max_hold == Some(Duration::ZERO) {
             return refuse("max_hold", "must not be zero");
@@ -141,7 +141,7 @@ impl Config {
         if self.fifo_retry_count.is_some() && self.poll().is_zero() {
             return refuse(
                 "fifo_retry_count",
-                "counts polls of no length: give retry_delay or fifo_retry_delay a length",
+                "requires a nonzero retry_delay or fifo_retry_delay",
             );
         }
         if self.key_prefix.len() >= crate::resource::MAX_NAME {
@@ -152,10 +152,10 @@ impl Config {
         }
         match &self.client_name {
             Some(name) if name.is_empty() || name.len() > MAX_CLIENT_NAME => {
-                refuse("client_name", "must have between 1 and 128 bytes")
+                refuse("client_name", "must be between 1 and 128 bytes long")
             }
             Some(name) if name.chars().any(char::is_control) => {
-                refuse("client_name", "must not hold control characters")
+                refuse("client_name", "must not contain control characters")
             }
             _ => Ok(()),
         }
@@ -203,8 +203,8 @@ impl Config {
         span.saturating_add(drift(span, self.clock_drift_factor))
     }
 
-    /// How long a restarted node's vote is ignored. This includes drift, because a forgotten lease lasts longer on a
-    /// clock that is slower than ours.
+    /// How long a restarted node's vote is ignored. This allows for clock drift: if the node forgot a lease, a holder
+    /// with a slow clock would keep trusting it for longer.
     pub(crate) fn grace(&self) -> Duration {
         if self.restart_grace.is_zero() {
             return Duration::ZERO;

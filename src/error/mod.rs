@@ -27,7 +27,7 @@ pub enum BuildError {
         address: String,
     },
     /// A URL could not be read. The URL itself is left out, as it may hold a password.
-    #[error("the url of node {node} is not usable: {reason}")]
+    #[error("the URL of node {node} is invalid: {reason}")]
     InvalidUrl {
         /// Index in the list, from 0.
         node: usize,
@@ -38,7 +38,7 @@ pub enum BuildError {
     /// lock at the same time. Returned only with
     /// [`refuse_other_nodes`](crate::FifoRedlockBuilder::refuse_other_nodes).
     #[error(
-        "a client on these servers uses the nodes {other}, and this one {own}: both could hold a lock at once"
+        "another client on these servers uses the nodes {other}, but this one uses {own}: both could hold the same lock"
     )]
     OtherNodes {
         /// The nodes of this client.
@@ -47,7 +47,7 @@ pub enum BuildError {
         other: String,
     },
     /// There is no Tokio runtime here that has timers and I/O. Connections to servers need one.
-    #[error("there is no Tokio runtime with timers and I/O here (see enable_all)")]
+    #[error("a Tokio runtime with timers and I/O is required (see enable_all)")]
     NoRuntime,
     /// Memory nodes were mixed with real ones. The two kinds use different clocks.
     #[error("memory nodes and real nodes cannot be mixed")]
@@ -78,10 +78,10 @@ pub enum BuildError {
 #[non_exhaustive]
 pub enum ArgumentError {
     /// The name of the resource is empty.
-    #[error("the resource has no name")]
+    #[error("the resource name is empty")]
     EmptyResource,
     /// The name of the resource is too long.
-    #[error("the name of the resource has {length} bytes, more than {most}")]
+    #[error("the resource name is {length} bytes long; the maximum is {most}")]
     ResourceTooLong {
         /// Its length in bytes, `key_prefix` included.
         length: usize,
@@ -90,21 +90,19 @@ pub enum ArgumentError {
     },
     /// The name has a brace, but no hash tag: its keys could not share a cluster slot.
     #[error(
-        "the name of the resource has a brace but no hash tag; leave the brace out, or close it around some text"
+        "the resource name has a brace but no hash tag; remove the brace, or put some text between a pair of braces"
     )]
     ResourceBraces,
     /// The whole name, including the prefix, is in braces. `{R}` would share the queue of `R`.
     #[error(
-        "the name of the resource is a hash tag only; leave the braces out, or add text outside of them"
+        "the resource name consists only of a hash tag; remove the braces, or add text outside them"
     )]
     ResourceBraced,
     /// The name ends like a key that the crate keeps for another resource.
-    #[error(
-        "the name of the resource ends in a suffix that the crate reserves, such as `:redlock-fifo:queue`"
-    )]
+    #[error("the resource name ends in a reserved suffix, such as `:redlock-fifo:queue`")]
     ResourceReserved,
     /// The ttl is too short: most leases would expire before they could be extended.
-    #[error("a ttl of {} ms is too short; the shortest is {} ms", ttl.as_millis(), least.as_millis())]
+    #[error("a ttl of {} ms is too short; the minimum is {} ms", ttl.as_millis(), least.as_millis())]
     TtlTooShort {
         /// The ttl that was asked for.
         ttl: Duration,
@@ -121,7 +119,7 @@ pub enum ArgumentError {
     #[error("the interval is zero")]
     ZeroInterval,
     /// The interval is so long that the lease would end before a renewal could be answered.
-    #[error("an interval of {every:?} is too long for this ttl; the longest is {most:?}")]
+    #[error("an interval of {every:?} is too long for this ttl; the maximum is {most:?}")]
     IntervalTooLong {
         /// The interval that was asked for.
         every: Duration,
@@ -132,13 +130,13 @@ pub enum ArgumentError {
     #[error("max_hold is zero")]
     ZeroMaxHold,
     /// The text passed to `take_over` did not come from [`LockGuard::hand_over`](crate::LockGuard::hand_over).
-    #[error("this is not what `hand_over` returned")]
+    #[error("the text was not produced by `hand_over`")]
     NotHandedOver,
     /// A semaphore without permits.
     #[error("a semaphore needs at least one permit")]
     NoPermits,
     /// A semaphore with more permits than a client can wait for.
-    #[error("a semaphore has at most {most} permits")]
+    #[error("a semaphore can have at most {most} permits")]
     TooManyPermits {
         /// The most that is allowed.
         most: u32,
@@ -176,7 +174,7 @@ pub enum LockError {
     #[error("the lease was lost: {0}")]
     LeaseLost(LeaseLost),
     /// The ticket has already returned a guard, timed out or left the line, or the request was already polled.
-    #[error("the ticket is spent")]
+    #[error("the ticket has already been used")]
     TicketSpent,
     /// [`FifoRedlock::shutdown`](crate::FifoRedlock::shutdown) or [`drain`](crate::FifoRedlock::drain) was called.
     #[error("the client is shut down")]
@@ -218,7 +216,7 @@ pub enum ReleaseError {
     #[error("the lease was lost before the release: {0}")]
     Lost(LeaseLost),
     /// No quorum confirmed. The clean-up goes on in the background.
-    #[error("the release is not confirmed: {0}")]
+    #[error("the release was not confirmed: {0}")]
     Unconfirmed(NoQuorum),
     /// The client's background task has ended. Nothing is released; leases and places expire on their own.
     #[error("the client can no longer be used: {0}")]
@@ -252,10 +250,10 @@ pub enum LeaseLost {
     #[error("a quorum of the nodes no longer has it")]
     QuorumLost,
     /// The lease was held for `max_hold`.
-    #[error("it was held for as long as max_hold allows")]
+    #[error("it reached the max_hold limit")]
     MaxHold,
     /// Another copy of this process has the same lease, for example because a virtual machine snapshot was restored.
-    #[error("another copy of this process has it, too")]
+    #[error("another copy of this process also holds it")]
     Copied,
     /// The lease was still held when [`drain`](crate::FifoRedlock::drain) reached its limit.
     #[error("it was still held when drain ran out of time")]
@@ -268,15 +266,15 @@ pub enum LeaseLost {
 /// Describes a request's position and the time left on the holder's lease.
 fn waiting(position: u64, holder_ttl: Option<Duration>) -> String {
     let place = match position {
-        0 => "as the next in line".to_owned(),
+        0 => "while next in line".to_owned(),
         1 => "with 1 waiter ahead".to_owned(),
         _ => format!("with {position} waiters ahead"),
     };
     match holder_ttl {
         Some(left) => format!("{place}; the holder's lease had {left:.1?} left, if not renewed"),
         None if position == 0 => {
-            "by the request's own limit, before any node had told of a holder".to_owned()
+            "at the request's own limit, before any node reported a holder".to_owned()
         }
-        None => format!("{place}; no node has told of a holder"),
+        None => format!("{place}; no node reported a holder"),
     }
 }

@@ -13,31 +13,31 @@ pub enum WrongServer {
     #[error("this is not a Redis server")]
     NotRedis,
     /// The server's version is below 6.2.
-    #[error("the server is too old: {version} (6.2 is needed)")]
+    #[error("the server is too old: {version} (6.2 or later is required)")]
     TooOld {
         /// The reported version, or `unknown`.
         version: String,
     },
     /// The user lacks permission to run a command.
-    #[error("the user lacks the right to `{right}`")]
+    #[error("the user lacks permission for `{right}`")]
     MissingRights {
         /// The command that was refused.
         right: String,
     },
     /// A required command is missing: it was renamed, or a proxy does not forward it.
-    #[error("the server, or a proxy before it, does not know `{command}`")]
+    #[error("the server, or a proxy in front of it, does not support `{command}`")]
     MissingCommand {
         /// The command that was refused.
         command: String,
     },
     /// The server cannot run Lua scripts. It may be a proxy, or Valkey without its Lua module.
-    #[error("the server runs no Lua scripts")]
+    #[error("the server does not support Lua scripts")]
     NoScripts,
     /// A script was missing right after loading: a proxy or balancer spreads one connection over several servers.
     #[error("the address leads to several servers")]
     SeveralServers,
     /// The password is missing or wrong.
-    #[error("authentication is needed or failed")]
+    #[error("authentication failed or is required")]
     NeedsAuthentication,
     /// The TLS handshake failed: the server refused it, or its certificate is untrusted, expired or for another host.
     /// This occurs only with the feature `tls`.
@@ -53,10 +53,10 @@ pub enum WrongServer {
     #[error("the server is a read-only replica")]
     Replica,
     /// The server is part of a cluster; pass a cluster connection to the builder instead.
-    #[error("the server is a node of a cluster")]
+    #[error("the server is part of a cluster")]
     ClusterNode,
     /// Another node already uses this server.
-    #[error("the server is the same as node {other}, behind another address")]
+    #[error("the server is the same as node {other}, at a different address")]
     SameServer {
         /// The other node's address.
         other: String,
@@ -77,17 +77,19 @@ pub enum NodeError {
     #[error("the connection broke")]
     Broken,
     /// The server answered with an error.
-    #[error("the server refused with {0}")]
+    #[error("the server rejected the command with {0}")]
     Refused(String),
     /// A key with this name has no expiry or the wrong type, so it belongs to another application. Use
     /// [`key_prefix`](crate::FifoRedlockBuilder::key_prefix) to keep the names apart.
     #[error(
-        "the name, or a key of this lock ({{name}}:redlock-fifo:…), is used by somebody else (set key_prefix)"
+        "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another application (set key_prefix)"
     )]
     NotALock,
     /// A key that the crate keeps beside the lock, for its line or its counter, holds something that the crate cannot
     /// use. The crate does not overwrite it.
-    #[error("the key `{key}` is damaged (delete it, or set key_prefix if it is somebody else's)")]
+    #[error(
+        "the key `{key}` is damaged (delete it, or set key_prefix if it belongs to another application)"
+    )]
     DamagedKey {
         /// Its full name on the server.
         key: String,
@@ -100,10 +102,10 @@ pub enum NodeError {
     #[error("an answer was too long")]
     TooLong,
     /// The request reached the node after its deadline and was not carried out.
-    #[error("the request came too late")]
+    #[error("the request arrived too late")]
     Late,
     /// The node restarted less than `restart_grace` ago, so its vote does not count yet.
-    #[error("started recently, votes again in {} ms", left.as_millis())]
+    #[error("started recently, can vote in {} ms", left.as_millis())]
     RestartGrace {
         /// The time until the node's vote counts again.
         left: Duration,

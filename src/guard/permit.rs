@@ -51,7 +51,8 @@ impl Permit {
         self.guard.validity()
     }
 
-    /// Whether the permit can still be trusted. Read from the clock, without the network; see [`LockGuard::is_held`].
+    /// Whether the permit can still be trusted. This checks the local clock and contacts no node; see
+    /// [`LockGuard::is_held`].
     pub fn is_held(&self) -> bool {
         self.guard.is_held()
     }

@@ -47,8 +47,8 @@ impl Address {
             let known =
                 scheme.is_some_and(|scheme| parse_redis_url(&format!("{scheme}://a")).is_some());
             refuse(if known {
-                "its host or port could not be read; special characters of a password must be \
-                 percent-encoded (`/` is %2F), and each node has a URL of its own"
+                "its host or port could not be parsed; percent-encode special characters in the password (`/` is %2F), \
+                 and use one URL per node"
             } else {
                 "it does not start with redis://, rediss://, valkey:// or unix://"
             })
@@ -56,29 +56,29 @@ impl Address {
         let encrypted = matches!(url.scheme(), "rediss" | "valkeys");
         if encrypted {
             // The driver parses TLS URLs only with its own TLS support, which we do not use.
-            url.set_scheme("redis").map_err(|()| refuse("its scheme could not be read"))?;
+            url.set_scheme("redis").map_err(|()| refuse("its scheme could not be parsed"))?;
             match url.fragment() {
                 None => {}
                 Some("insecure") => {
                     return Err(refuse(
                         "#insecure is not supported: without verification anyone could pose as \
-                         the server; trust its certificate authority by tls_ca_pem instead",
+                         the server; trust its certificate authority with tls_ca_pem instead",
                     ));
                 }
                 Some(_) => return Err(refuse("it has a fragment")),
             }
             if !cfg!(feature = "tls") {
-                return Err(refuse("TLS needs the feature `tls` of the crate redlock-fifo"));
+                return Err(refuse("TLS requires the `tls` feature of redlock-fifo"));
             }
         }
         if !url.scheme().contains("unix") && url.host_str().is_none_or(str::is_empty) {
-            return Err(refuse("it names no host"));
+            return Err(refuse("it has no host"));
         }
         let chosen = url.query_pairs().any(|(key, _)| key == "protocol");
         // The driver's own message may quote the URL, so it is not passed on.
         let info = url
             .into_connection_info()
-            .map_err(|_| refuse("its host, database, protocol or credentials could not be read; each node has a URL of its own"))?;
+            .map_err(|_| refuse("its host, database, protocol or credentials could not be parsed; use one URL per node"))?;
         let settings = info.redis_settings().clone();
         let settings =
             if chosen { settings } else { settings.set_protocol(ProtocolVersion::RESP3) };
@@ -95,7 +95,7 @@ impl Address {
         if let (true, ConnectionAddr::Tcp(host, _)) = (encrypted, info.addr())
             && tls::server_name(host).is_none()
         {
-            return Err(refuse("its host is no name that a certificate could have"));
+            return Err(refuse("its host is not a valid TLS server name"));
         }
         Ok(Self {
             info: info.set_redis_settings(settings),
@@ -225,7 +225,7 @@ mod tests {
         assert!(reason("rediss://a#insecure").contains("tls_ca_pem"));
         assert!(reason("valkeys://a#x").contains("fragment"));
         if cfg!(not(feature = "tls")) {
-            assert!(reason("rediss://a").contains("the feature `tls`"));
+            assert!(reason("rediss://a").contains("the `tls` feature"));
         }
     }
 

@@ -136,7 +136,7 @@ async fn open(
     let mut settings = address.info().redis_settings().clone();
     if let Some(credentials) = &context.config.credentials {
         let told = credentials.tell();
-        let panicked = || NodeError::Down("the callback for credentials panicked".to_owned());
+        let panicked = || NodeError::Down("the credentials callback panicked".to_owned());
         let (user, password) = told.ok_or_else(panicked)?;
         settings = settings.set_password(password);
         if !user.is_empty() {

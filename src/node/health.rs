@@ -28,7 +28,7 @@ pub(crate) struct Health {
     last: Mutex<Time>,
     /// Whether the client knows of the session.
     open: AtomicBool,
-    /// Whether a vote was pushed since a poll last found one.
+    /// Set when the server pushes a vote, and cleared when a waiter finds its vote by polling.
     pushed: AtomicBool,
     unpushed: Notify,
 }

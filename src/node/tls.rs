@@ -45,7 +45,7 @@ impl Tls {
             return Ok(Some(tls));
         }
         // Reject unused TLS settings, because the user would believe that the connections are encrypted.
-        let unused = "is of no use, as no node has a rediss:// url";
+        let unused = "has no effect because no node has a rediss:// URL";
         match settings {
             TlsSettings { ca: Some(_), .. } => Err(refuse(CA, unused)),
             TlsSettings { client: Some(_), .. } => Err(refuse(CLIENT, unused)),
@@ -65,7 +65,7 @@ impl Tls {
         let (chain, key) = told.ok_or_else(|| refuse(CLIENT, "has a callback that panicked"))?;
         let chain = certificates(CLIENT, &chain)?;
         let key = PrivateKeyDer::from_pem_slice(&key)
-            .map_err(|_| refuse(CLIENT, "holds no private key in PEM form"))?;
+            .map_err(|_| refuse(CLIENT, "contains no private key in PEM format"))?;
         builder.with_client_auth_cert(chain, key).map_err(|error| refuse(CLIENT, unfit(&error)))
     }
 
@@ -75,7 +75,8 @@ impl Tls {
         host: &str,
         stream: TcpStream,
     ) -> Result<TlsStream<TcpStream>, NodeError> {
-        let name = server_name(host).ok_or_else(|| failed("the host is no name of a server"))?;
+        let name =
+            server_name(host).ok_or_else(|| failed("the host is not a valid TLS server name"))?;
         let config = self.config().map_err(|error| failed(&error.to_string()))?;
         let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
         connected.map_err(|error| why(&error))
@@ -85,9 +86,9 @@ impl Tls {
 /// Explains why rustls rejected a certificate and key.
 fn unfit(error: &rustls::Error) -> &'static str {
     match error {
-        rustls::Error::InconsistentKeys(_) => "holds a key that does not fit the certificate",
+        rustls::Error::InconsistentKeys(_) => "contains a key that does not match the certificate",
         _ => {
-            "holds a certificate that cannot be used; it must be an X.509 certificate of version 3"
+            "contains a certificate that cannot be used; an X.509 version 3 certificate is required"
         }
     }
 }
@@ -100,14 +101,14 @@ fn roots(pem: Option<&[u8]>) -> Result<RootCertStore, BuildError> {
             for certificate in certificates(CA, pem)? {
                 roots
                     .add(certificate)
-                    .map_err(|_| refuse(CA, "holds a certificate that cannot be read"))?;
+                    .map_err(|_| refuse(CA, "contains a certificate that cannot be parsed"))?;
             }
         }
         None => {
             // Skip unreadable certificates, and use the rest.
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
-                let none = "is needed, as the platform has no certificate authorities";
+                let none = "is required because the system has no CA certificates";
                 return Err(refuse(CA, none));
             }
         }
@@ -141,7 +142,7 @@ fn certificates(
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        _ => Err(refuse(setting, "holds no certificate in PEM form")),
+        _ => Err(refuse(setting, "contains no certificate in PEM format")),
     }
 }
 

@@ -112,8 +112,8 @@ impl Request {
     fn note_sent(&mut self, outgoing: &Outgoing, cx: Cx<'_>) {
         let now = cx.now;
         let connection = cx.servers.incarnation(outgoing.node);
-        // The node checks the deadline by its own clock, which the client knows only within `clock_uncertainty`. The deadline
-        // that is sent makes up for any doubt beyond one `node_timeout`.
+        // The node checks the deadline against its own clock. The client's estimate of that clock may be off by
+        // `clock_uncertainty`. The deadline that is sent makes up for any error beyond one `node_timeout`.
         let node_timeout = self.config.node_timeout;
         let doubt = connection
             .map_or(node_timeout, |connection| connection.clock_uncertainty.min(node_timeout));

@@ -180,7 +180,7 @@ fn released(over: Incarnation, sent: Time) -> Result<Answer<Reply>, NodeError> {
     Ok(Answer { sent, incarnation: over, value: Reply::Released(Released::Vote) })
 }
 
-/// Whether the request, polled again, asks node 0 at this moment.
+/// Polls the request again at `millis`, and returns whether it sends a command to node 0.
 fn comes_back(request: &mut Request, servers: &Servers, millis: u64) -> bool {
     let now = at(millis);
     let cx = Cx { now, servers };

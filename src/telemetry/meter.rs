@@ -63,22 +63,22 @@ mod facade {
         let histograms = [
             (WAIT, Unit::Seconds, "How long requests waited."),
             (HOLD, Unit::Seconds, "How long leases were held."),
-            (AHEAD, Unit::Count, "Waiters ahead when a place was agreed."),
-            (MARGIN, Unit::Count, "Part of the ttl left at a renewal."),
+            (AHEAD, Unit::Count, "Waiters ahead when a request joined the line."),
+            (MARGIN, Unit::Count, "Fraction of the ttl remaining at renewal."),
         ];
         for (name, unit, help) in histograms {
             describe_histogram!(name, unit, help);
         }
         for (name, help) in [
-            (WAITERS, "Requests of this process that are in line."),
+            (WAITERS, "Requests from this process waiting in line."),
             (HOLDERS, "Leases that this process holds."),
-            (BARE, "Leases of this process that stand on a bare quorum of the nodes."),
-            (NODES_UP, "Connections to the node that stand."),
+            (BARE, "Leases that this process holds on only a bare quorum of the nodes."),
+            (NODES_UP, "Open connections to the node."),
         ] {
             describe_gauge!(name, Unit::Count, help);
         }
         for (name, help) in [
-            (HANDOFFS, "Leases that were had by waiting in line."),
+            (HANDOFFS, "Leases acquired after waiting in line."),
             (RENEWALS, "Renewals that got through to a quorum."),
             (LOST, "Leases that were lost."),
             (SPLIT_VOTES, "How many times votes were given back."),
@@ -86,7 +86,7 @@ mod facade {
             (REFUSALS, "Calls that ended without a guard."),
             (
                 OTHER_NODES,
-                "Lists of nodes, of other clients, that do not go together with this client's.",
+                "Node lists used by other clients that are incompatible with this client's list.",
             ),
             (NODE_ERRORS, "Calls to the node that failed."),
         ] {

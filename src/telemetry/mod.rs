@@ -24,12 +24,12 @@ pub(crate) use call::{Call, within};
 pub(crate) use node::*;
 pub(crate) use request::emit;
 
-/// The target of all stable events. Events of protocol steps, at TRACE, have the target of their module.
+/// The target of all stable events. TRACE events for protocol steps use their module path instead.
 const TARGET: &str = "redlock_fifo";
 const STEPS: &str = "redlock_fifo::request";
 
 /// The `help` of warnings about an unreachable node.
-const AWAY: &str = "there is no effect while a majority of the nodes is up; without one no lock is granted, and leases run out";
+const AWAY: &str = "locking continues while a majority of the nodes is up; otherwise no lock is granted and leases expire";
 
 /// Rate limits for warnings that many requests may trigger at once.
 #[derive(Debug, Default)]
@@ -85,7 +85,7 @@ pub(crate) fn ttl_above_grace(ttl: Duration, grace: Duration) {
 /// Another client or handle uses a different number of permits for this semaphore.
 pub(crate) fn permits_differ(resource: &str, permits: u32, other: u64, limits: &Limits, now: Time) {
     if let Some(suppressed) = limits.permits.pass_if(true, now) {
-        let help = "give the semaphore the same number in all clients; until then, the largest number is the limit";
+        let help = "use the same number of permits on all clients; until then, the largest number is the limit";
         guarded(|| {
             warn!(target: TARGET, resource, permits, other, suppressed, help, "clients disagree on the number of permits");
         });
@@ -95,8 +95,8 @@ pub(crate) fn permits_differ(resource: &str, permits: u32, other: u64, limits: &
 /// The client's background task has ended with leases, waiters or releases outstanding.
 pub(crate) fn stopped(cause: ClientStopped) {
     guarded(|| {
-        let help = "this client no longer renews or releases anything: await shutdown() before its runtime ends; to go on, \
-                    connect a new one on a runtime that lasts";
+        let help = "this client no longer renews or releases locks: await shutdown() before its runtime ends; to \
+                    continue, connect a new client on a long-lived runtime";
         error!(target: TARGET, %cause, help, "client stopped");
     });
 }
@@ -104,8 +104,8 @@ pub(crate) fn stopped(cause: ClientStopped) {
 /// Another copy of this process is running, with the same leases and places.
 pub(crate) fn copied() {
     guarded(|| {
-        let help = "a snapshot of this process was started again while the first goes on: this client gives up all leases \
-                    and places in line that it has now; restart the copy";
+        let help = "a snapshot of this process was resumed while the original was still running: this client is giving \
+                    up all its leases and places in line; restart the copy";
         error!(target: TARGET, help, "client copied");
     });
 }

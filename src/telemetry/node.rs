@@ -52,8 +52,9 @@ pub(crate) fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
         let Some(suppressed) = limits.refused.pass(now) else {
             return;
         };
-        let help = "the node is connected and does not vote: OOM wants memory, MISCONF a disk that can be written, \
-                    NOREPLICAS replicas, BUSY the end of a script, and NOPERM rights on the keys";
+        let help = "the node is connected but cannot vote: free some memory (OOM), make the disk writable (MISCONF), \
+                    restore its replicas (NOREPLICAS), end the running script (BUSY), or grant access to the keys \
+                    (NOPERM)";
         warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
     });
 }
@@ -107,8 +108,8 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
 /// The server at a node's address does not let the client listen.
 pub(crate) fn polled(node: &str) {
     guarded(|| {
-        let help = "HELLO or SUBSCRIBE is refused there, so a turn is only noticed every fifo_retry_delay: allow both to \
-                    the user, on the channels redlock-fifo:*, or say ?protocol=resp2 in the url if it must be so";
+        let help = "the node refuses HELLO or SUBSCRIBE, so waiters poll it every fifo_retry_delay: grant the user \
+                    both commands and the channels redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling";
         warn!(target: TARGET, node, help, "node is polled");
     });
 }
@@ -116,8 +117,8 @@ pub(crate) fn polled(node: &str) {
 /// A server that serves as a node no longer lets the user run every command.
 pub(crate) fn withdrawn(node: &str, problem: &NodeError) {
     guarded(|| {
-        let help = "locks go on as far as they can, and turns may be noticed late; the node will not vote after its next \
-                    connection";
+        let help = "locking continues where possible, but handoffs may be slower, and the node will stop voting after \
+                    a reconnect: restore the permission";
         warn!(target: TARGET, node, %problem, help, "permission revoked");
     });
 }
@@ -125,7 +126,7 @@ pub(crate) fn withdrawn(node: &str, problem: &NodeError) {
 /// The server at a node's address cannot be used as a node.
 pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
     guarded(|| {
-        let help = "this node does not vote until its setup is changed";
+        let help = "this node cannot vote until its configuration is fixed";
         warn!(target: TARGET, node, %problem, help, "not a node");
     });
 }
@@ -133,8 +134,8 @@ pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
 /// A server that connected drops keys when its memory is full.
 pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
     guarded(|| {
-        let help = "an evicted key is a forgotten vote: set maxmemory-policy to noeviction, or keep locks on servers of \
-                    their own";
+        let help = "if a lock key is evicted, its vote is lost: set maxmemory-policy to noeviction, or use dedicated \
+                    servers for locks";
         warn!(target: TARGET, node, policy, maxmemory, help, "node may evict locks");
     });
 }
@@ -142,7 +143,7 @@ pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
 /// The clock of a node that connected is `ahead` microseconds ahead of that of `other`, or behind if negative.
 pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration) {
     guarded(|| {
-        let help = "a node that loses its memory may repeat fencing tokens: set the clocks by a time daemon, or use a \
+        let help = "a node that loses its data may repeat fencing tokens: synchronize the clocks with NTP, or use a \
                     longer restart_grace on all clients";
         let (ahead_ms, limit_ms) = (ahead / 1000, millis(limit));
         warn!(target: TARGET, node, other, ahead_ms, limit_ms, help, "clocks of nodes are far apart");
@@ -152,8 +153,8 @@ pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration)
 /// A node's address alternates between servers.
 pub(crate) fn several_servers(node: &str) {
     guarded(|| {
-        let help = "each node must be one server, always the same: a name or balancer in front of several lets two clients \
-                    hold a lock at once";
+        let help = "a node's address must always reach the same server: a host name or load balancer in front of \
+                    several servers lets two clients hold the same lock";
         warn!(target: TARGET, node, help, "several servers behind one address");
     });
 }
@@ -161,8 +162,8 @@ pub(crate) fn several_servers(node: &str) {
 /// A node's address no longer leads to the connected server.
 pub(crate) fn moved(node: &str) {
     guarded(|| {
-        let help = "this client moves to the new server; until all clients have, two can hold a lock at once: stop a \
-                    server before you give its address to another";
+        let help = "this client is switching to the new server; until all clients have switched, two can hold the same \
+                    lock: stop a server before reassigning its address";
         warn!(target: TARGET, node, help, "address leads to another server");
     });
 }
@@ -170,8 +171,8 @@ pub(crate) fn moved(node: &str) {
 /// A node is still connected, but new connections to it fail.
 pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
     guarded(|| {
-        let help = "the node votes only for as long as its present connection lasts: check its address, the password and \
-                    the certificates";
+        let help = "the node can vote only until its current connection closes: check its address, password and \
+                    certificates";
         warn!(target: TARGET, node, %cause, help, "new connections fail");
     });
 }
@@ -179,8 +180,8 @@ pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
 /// The name of a node's host has several addresses of one family.
 pub(crate) fn several_addresses(node: &str, addresses: &str) {
     guarded(|| {
-        let help = "if these are several servers, clients may ask different ones, and two can hold a lock at once: give each \
-                    server a name of its own";
+        let help = "if these addresses belong to different servers, two clients can hold the same lock: give each \
+                    server its own host name";
         warn!(target: TARGET, node, addresses, help, "several addresses of one name");
     });
 }
@@ -189,8 +190,8 @@ pub(crate) fn several_addresses(node: &str, addresses: &str) {
 pub(crate) fn other_nodes(own: &str, other: &str) {
     meter::count(meter::OTHER_NODES, None);
     guarded(|| {
-        let help = "both clients can hold a lock at the same time: change a list by one node at a time, or use next_node; \
-                    see the page changing_nodes";
+        let help = "both clients can hold the same lock: change the list one node at a time, or use next_node; see \
+                    changing_nodes in the manual";
         warn!(target: TARGET, own, other, help, "another client uses different nodes");
     });
 }

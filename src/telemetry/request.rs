@@ -63,8 +63,8 @@ fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Li
         }
         EventKind::LostUnnoticed { token } => {
             loss(LeaseLost::QuorumLost);
-            let help = "the work may have overlapped another holder's: keys were deleted or evicted, or servers \
-                        lost their memory";
+            let help = "another holder may have been working at the same time: keys were deleted or evicted, or \
+                        servers lost their data";
             let fencing_token = token;
             tell!(warn, subject, fencing_token, help, "lease was lost before its release");
         }
@@ -77,8 +77,8 @@ fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Li
             limits.late.pass_if(margin < usual / 2, now),
         ),
         EventKind::HeldLong { token, held } => {
-            let help = "the guard may be forgotten, or the work may hang: bound it by max_hold; if the work takes \
-                        that long, raise long_hold";
+            let help = "the guard may have leaked, or the work may be stuck: set a limit with max_hold, or raise \
+                        long_hold if this duration is expected";
             let (fencing_token, held_ms) = (token, millis(held));
             tell!(warn, subject, fencing_token, held_ms, help, "lock held for a long time");
         }
@@ -88,9 +88,9 @@ fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Li
         }
         EventKind::Unpolled { granted } => unpolled(&subject, granted, limits.unpolled.pass(now)),
         EventKind::KeepsLeaving { times } => {
-            let help = "each time, the task goes to the end of the line. To keep the place in a `select!` loop or \
-                        behind a timeout, take a Ticket by `enqueue` before the loop and await `acquire` in it, \
-                        or poll `&mut lock`";
+            let help = "the task goes to the back of the line each time: to keep its place across a `select!` loop or \
+                        a timeout, get a Ticket from `enqueue` before the loop and await `acquire` inside it, or poll \
+                        `&mut lock`";
             tell!(warn, subject, times, help, "the same task keeps leaving the line");
         }
         EventKind::InGrace { nodes } => {
@@ -98,8 +98,8 @@ fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Li
             if limits.grace.swap(true, Ordering::Relaxed) {
                 return;
             }
-            let help = "no lock is granted until the grace is over: restart nodes one at a time, restart_grace apart, and start new \
-                        ones together";
+            let help = "no lock is granted until the restart grace ends: restart nodes one at a time, restart_grace \
+                        apart, and start new ones together";
             for (node, left) in nodes {
                 let (node, left_ms) = (name(node), millis(left));
                 warn!(target: TARGET, node, left_ms, help, "node started recently, its vote does not count yet");
@@ -109,7 +109,7 @@ fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Li
             let Some(suppressed) = limits.not_a_lock.pass(now) else {
                 return;
             };
-            let help = "the lock cannot be had while that key is there: use another name, or set key_prefix on all clients";
+            let help = "the lock cannot be acquired while this key exists: use another name, or set key_prefix on all clients";
             let node = name(node);
             tell!(warn, subject, node, key, suppressed, help, "key is not a lock");
         }
@@ -136,7 +136,7 @@ fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Li
 fn described<'a>(faults: &[Fault], name: impl Fn(usize) -> &'a str) -> String {
     let described = faults.iter().map(|(node, fault)| match fault {
         Some(error) => format!("{}: {error}", name(*node)),
-        None => format!("{}: has it no more", name(*node)),
+        None => format!("{}: no longer has the lease", name(*node)),
     });
     described.collect::<Vec<_>>().join("; ")
 }
@@ -152,15 +152,15 @@ fn lost(
     given_up(held, "lost");
     loss(why);
     let help = match why {
-        LeaseLost::MaxHold => "the work hangs, or max_hold is too short for it",
-        LeaseLost::Drained => "the work hangs, or the limit of drain is too short for it",
-        LeaseLost::Copied => "a snapshot of this process was started again: see `client copied`",
+        LeaseLost::MaxHold => "the work is stuck, or max_hold is too short for it",
+        LeaseLost::Drained => "the work is stuck, or the drain limit is too short for it",
+        LeaseLost::Copied => "a snapshot of this process was resumed: see `client copied`",
         LeaseLost::QuorumLost => {
-            "keys were deleted or evicted, or servers lost their memory: see their logs and maxmemory-policy"
+            "keys were deleted or evicted, or servers lost their data: check their logs and maxmemory-policy"
         }
         _ => {
-            "see `faults` for the nodes that did not answer; if there are none, this process stood still: \
-             look for blocking calls and pauses, or raise the ttl; without auto_extend a guard ends with its ttl"
+            "see `faults` for the nodes that did not answer; if there are none, this process stalled: look for \
+             blocking calls and pauses, or raise the ttl; without auto_extend, a lease expires after its ttl"
         }
     };
     tell!(
@@ -192,8 +192,8 @@ fn renewed(
     let fencing_token = token;
     tell!(debug, subject, fencing_token, margin_ms, "lease renewed");
     if let Some(suppressed) = late {
-        let help = "nodes answer slowly or not at all, or this process is held up: the next delay may cost the \
-                    lease";
+        let help = "nodes are slow or unresponsive, or this process stalled: another delay could cause the lease to be \
+                    lost";
         let usual_ms = millis(usual);
         tell!(
             warn,

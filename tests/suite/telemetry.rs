@@ -160,7 +160,10 @@ async fn a_lease_whose_keys_were_deleted_is_told_as_such() {
     listener.only("lease was lost before its release");
     assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
     let lost = listener.only("lease lost");
-    assert_eq!(lost.get("faults"), "memory node 0: has it no more; memory node 1: has it no more");
+    assert_eq!(
+        lost.get("faults"),
+        "memory node 0: no longer has the lease; memory node 1: no longer has the lease"
+    );
     assert!(lost.get("help").contains("evicted"), "{lost:?}");
 }
 
@@ -276,7 +279,7 @@ async fn a_call_without_a_guard_tells_its_error() {
     assert!(matches!(lock.await, Err(LockError::TimedOut { .. })));
     let told = listener.only("no lock");
     assert_eq!(told.get("resource"), "a");
-    assert!(told.get("error").starts_with("timed out as the next in line; the holder's lease"));
+    assert!(told.get("error").starts_with("timed out while next in line; the holder's lease"));
     assert_eq!(listener.only("left the line").number("wait_ms"), 1000);
     assert!(redlock.try_lock("a", TTL).await.unwrap().is_none());
     listener.only("left the line");

@@ -15,9 +15,9 @@ Examples:
   redlock-fifo take-away invoice:42
   redlock-fifo run nightly --timeout 60 -- ./backup.sh
 
-Exit codes: 0 done; 1 nothing found, or no lock; 2 wrong usage; 69 too few nodes answered. `run` has more.";
+Exit codes: 0 success; 1 nothing found or lock not acquired; 2 usage error; 69 too few nodes answered. See also `run --help`.";
 
-/// Tells who holds and who waits for the locks of the crate redlock-fifo, and does something about it.
+/// Inspect and revoke redlock-fifo locks, or run a command under a lock.
 #[derive(Parser)]
 #[command(name = "redlock-fifo", version, after_help = EXAMPLES, max_term_width = 100)]
 pub(crate) struct Args {
@@ -31,8 +31,8 @@ pub(crate) struct Args {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Nodes")]
 pub(crate) struct Nodes {
-    /// All nodes, as the clients of the lock have them. A password is safer in REDISCLI_AUTH, as other users of the
-    /// machine can read a command line
+    /// The URLs of all nodes that the lock's clients use. Put the password in REDISCLI_AUTH, because other users of
+    /// this machine can see the command line
     #[arg(
         long,
         value_name = "URL,URL,…",
@@ -41,7 +41,7 @@ pub(crate) struct Nodes {
         hide_env_values = true
     )]
     nodes: Option<String>,
-    /// What the clients of the lock have set as `key_prefix`
+    /// The `key_prefix` that the lock's clients use
     #[arg(
         long,
         value_name = "PREFIX",
@@ -50,19 +50,19 @@ pub(crate) struct Nodes {
         hide_default_value = true
     )]
     key_prefix: String,
-    /// The user for the password in the environment variable REDISCLI_AUTH. The password counts for all nodes, unless a
-    /// URL has one
+    /// The username for the password in REDISCLI_AUTH. That password applies to all nodes, but is ignored if any URL
+    /// contains a password
     #[arg(long, value_name = "NAME", global = true, default_value = "", hide_default_value = true)]
     user: String,
-    /// The certificate authority of rediss:// nodes, in PEM form, if the system does not trust it
+    /// The CA certificate (PEM) for rediss:// nodes, if the system does not trust it
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", global = true)]
     cacert: Option<std::path::PathBuf>,
-    /// The certificate to show to rediss:// nodes, in PEM form
+    /// The client certificate (PEM) for rediss:// nodes
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", global = true)]
     cert: Option<std::path::PathBuf>,
-    /// The private key of that certificate, in PEM form
+    /// The private key (PEM) for --cert
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", global = true)]
     key: Option<std::path::PathBuf>,
@@ -70,20 +70,20 @@ pub(crate) struct Nodes {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// List every lock that is held or waited for
+    /// List all locks that have a holder or waiters
     ///
-    /// One line each, sorted by name: name, holder, what is left of its ttl, and how many wait. If the output is no
-    /// terminal, the columns are separated by tabs. Locks of other Redlock clients are not found, and those with a ttl
-    /// above six minutes may not be. The exit code is 1 if there are none.
+    /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters. If the output is
+    /// not a terminal, the columns are separated by tabs. Locks of other Redlock clients are not listed, and locks with
+    /// a ttl over six minutes may be missing. The exit code is 1 if no locks are found.
     List {
         /// Print a JSON array
         #[arg(long)]
         json: bool,
     },
-    /// Show who holds a lock and who waits for it, in order
+    /// Show who holds a lock and who is waiting for it, in order
     ///
-    /// Nodes that failed, or that differ from what a majority says, are listed with a `!`. The fencing token of the
-    /// holder is not above the counter. The exit code is 1 if nobody holds it or waits.
+    /// Nodes that failed or disagree with the majority are marked with `!`. The counter is an upper bound on the
+    /// holder's fencing token. The exit code is 1 if the lock has no holder or waiters.
     Show {
         /// The name of the lock
         name: String,
@@ -94,14 +94,14 @@ pub(crate) enum Command {
     TakeAway(TakeAway),
     #[cfg(unix)]
     Run(Run),
-    /// Watch who holds and who waits
+    /// Watch holders and waiters
     ///
-    /// Looks again every second until it is interrupted; once if the output is no terminal.
+    /// Refreshes every second until interrupted. Prints once if the output is not a terminal.
     Top {
-        /// The names of the locks; all that are held or waited for if none is given
+        /// The locks to watch (default: all that have a holder or waiters)
         #[arg(value_name = "NAME")]
         names: Vec<String>,
-        /// Look once
+        /// Print once and exit
         #[arg(long)]
         once: bool,
     },
@@ -109,23 +109,23 @@ pub(crate) enum Command {
 
 /// Take a lock away from its holder
 ///
-/// Nobody else gets the lock before what is left of the holder's ttl is over. The holder is told at its next renewal, a
-/// third of its ttl later at most, that its lease is lost. So there is never a second holder.
+/// No one else gets the lock until the holder's remaining ttl has expired, so there are never two holders. The holder
+/// learns of the loss at its next renewal, within a third of its ttl.
 ///
-/// A lease that begins meanwhile is left alone. The exit code is 0 if it was done on a majority of the nodes. With
-/// fewer the lease may go on, and the tool tells who holds it then.
+/// A lease that begins in the meantime is not affected. The exit code is 0 if the lock was taken away on a majority of
+/// the nodes. Otherwise, the lease may survive, and the current holder is shown.
 #[derive(clap::Args)]
 pub(crate) struct TakeAway {
     /// The name of the lock
     pub(crate) name: String,
-    /// Delete the key at once; only for a holder that is known to be dead
+    /// Delete the key immediately; use only if you know that the holder is dead
     ///
-    /// The first in line has the lock after its next poll. If the old holder lives after all, it keeps working beside
+    /// The first waiter gets the lock at its next poll. If the old holder is still alive, it keeps working alongside
     /// the new one until its next renewal fails, for up to a third of its ttl. Only a store that checks fencing tokens
-    /// refuses its writes.
+    /// will reject its writes.
     #[arg(long)]
     pub(crate) now: bool,
-    /// Take it away only from the holder with this id; else from the one that holds it at the moment
+    /// Take the lock only from the holder with this id (default: the current holder)
     #[arg(long, value_name = "ID")]
     pub(crate) holder: Option<String>,
     /// Print a JSON object
@@ -135,13 +135,13 @@ pub(crate) struct TakeAway {
 
 /// Run a command under a lock, like flock(1)
 ///
-/// Waits in line, and tells its place. When the lease is lost, the command is killed with its process group, before
-/// anyone else can have the lock; so the command cannot read from a terminal. If redlock-fifo is itself killed or
-/// stopped, the command goes on: let its store check the fencing token, which it gets in FENCING_TOKEN. The command
-/// gets the signals that redlock-fifo gets, except Ctrl-Z.
+/// Waits in line and reports its position. If the lease is lost, the command's process group is killed before anyone
+/// else can get the lock. Because it runs in its own group, the command cannot read from a terminal. If redlock-fifo
+/// itself is killed or stopped, the command keeps running, so have your store check the token passed in FENCING_TOKEN.
+/// HUP, INT, QUIT, TERM, CONT, USR1 and USR2 are forwarded to the command; Ctrl-Z is not.
 ///
-/// The exit code is that of the command; 128 + n if signal n ended it, or the wait; 127 if it cannot be run; 1 if there
-/// was no lock in time; 70 if the lease was lost; 69 if too few nodes answered.
+/// Exits with the command's exit code, or: 128 + n if signal n ended the command or the wait; 127 if the command could
+/// not be run; 1 if the lock was not acquired in time; 70 if the lease was lost; 69 if too few nodes answered.
 #[cfg(unix)]
 #[derive(clap::Args)]
 #[command(after_help = "Example: redlock-fifo run nightly --no-wait -- ./backup.sh --all")]
@@ -151,10 +151,10 @@ pub(crate) struct Run {
     /// Share the lock with other readers
     #[arg(long)]
     pub(crate) shared: bool,
-    /// Wait for this many seconds at most; else for ever
+    /// Give up after this many seconds (default: wait forever)
     #[arg(long, value_name = "S", value_parser = seconds)]
     pub(crate) timeout: Option<Duration>,
-    /// Do not wait if the lock is held or waited for
+    /// Fail immediately if the lock has a holder or waiters
     #[arg(long, conflicts_with = "timeout")]
     pub(crate) no_wait: bool,
     /// How long the lock stays taken if redlock-fifo is killed
@@ -178,7 +178,7 @@ impl Nodes {
         let urls: Vec<&str> =
             nodes.split(',').map(str::trim).filter(|url| !url.is_empty()).collect();
         if urls.is_empty() {
-            let missing = "no nodes: set REDIS_URLS, or give --nodes redis://a,redis://b,redis://c";
+            let missing = "no nodes: set REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
             return Err(Failure::usage(missing));
         }
         let mut builder = FifoRedlock::builder().key_prefix(self.key_prefix);
@@ -196,7 +196,7 @@ impl Nodes {
                     builder = builder.tls_client_pem(read(&cert)?, read(&key)?)
                 }
                 (None, None) => {}
-                _ => return Err(Failure::usage("--cert and --key need each other")),
+                _ => return Err(Failure::usage("--cert and --key must be used together")),
             }
         }
         // As redis-cli has it.

@@ -29,7 +29,7 @@ pub(crate) async fn list(redlock: &FifoRedlock, json: bool) -> Result<u8, Failur
 pub(crate) async fn all(redlock: &FifoRedlock) -> Result<Vec<Inspection>, LockError> {
     let found = redlock.resources().await?;
     if !found.is_complete() {
-        complain("there are more locks, or too many other keys to look through all of them");
+        complain("the list may be incomplete: too many locks, or too many other keys to scan");
     }
     let looks = found.names().iter().map(|name| redlock.inspect(name));
     let seen: Vec<Inspection> = stream::iter(looks).buffered(AT_ONCE).try_collect().await?;

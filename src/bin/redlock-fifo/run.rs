@@ -116,7 +116,7 @@ async fn supervise(
             biased;
             why = &mut lost => {
                 let _ = kill_process_group(group, Signal::KILL); // The command may have just exited.
-                complain(format!("killed the command, as the lease was lost: {why}"));
+                complain(format!("killed the command because the lease was lost: {why}"));
                 return Ok(LOST);
             }
             status = child.wait() => break status?,

@@ -9,8 +9,8 @@ use crate::{
     text::{complain, describe, plain, print},
 };
 
-const AFTER_TTL: &str = "The holder is told at its next renewal. The next in line is served when the rest of the ttl is over.";
-const NOW: &str = "The first in line has it after its next poll. If the old holder lives, it works on until its next renewal fails.";
+const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the lock when the ttl expires.";
+const NOW: &str = "The first waiter gets the lock at its next poll. If the old holder is alive, it keeps working until its next renewal fails.";
 const READERS: &str = "Other readers keep their leases, and a writer waits for them too.\n";
 
 pub(crate) async fn take_away(redlock: &FifoRedlock, args: args::TakeAway) -> Result<u8, Failure> {
@@ -21,7 +21,7 @@ pub(crate) async fn take_away(redlock: &FifoRedlock, args: args::TakeAway) -> Re
             let seen = redlock.inspect(name).await?;
             let Some(holder) = seen.holder() else {
                 let why = match seen.readers() {
-                    [] => "no majority of the nodes names a holder",
+                    [] => "no one holds the lock on a majority of the nodes",
                     _ => "readers hold the lock; name one of them with --holder",
                 };
                 complain(format!("{why}\n{}", describe(&seen, true).trim_end()));
@@ -51,8 +51,10 @@ pub(crate) async fn take_away(redlock: &FifoRedlock, args: args::TakeAway) -> Re
         return Ok(0);
     }
     complain(match taken.nodes() {
-        0 => format!("{name}: {id} does not have it"),
-        nodes => format!("{name}: taken away from {id} on {nodes} nodes only, which is no quorum"),
+        0 => format!("{name}: {id} does not hold the lock"),
+        nodes => format!(
+            "{name}: taken away from {id} on only {nodes} of the nodes, which is not a quorum"
+        ),
     });
     // The lease survives if a quorum of the other nodes still has it.
     let seen = redlock.inspect(&args.name).await?;

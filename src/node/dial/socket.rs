@@ -47,7 +47,7 @@ pub(super) async fn open(address: &Address) -> Result<(Stream, Option<SocketAddr
             Ok(stream) => Ok((Box::new(stream), None)),
             Err(error) => Err(fault::no_socket(&error)),
         },
-        _ => Err(NodeError::Down("there are no such sockets here".to_owned())),
+        _ => Err(NodeError::Down("this socket type is not supported on this platform".to_owned())),
     }
 }
 
@@ -78,7 +78,7 @@ async fn resolve(address: &Address, host: &str, port: u16) -> io::Result<Vec<Soc
 /// thread. Look-ups therefore run on a dedicated thread, one at a time. If a look-up outlasts its connection attempt,
 /// the next attempt uses the result.
 async fn look_up(address: &Address, host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let hangs = || io::Error::other("the host's name is still being looked up");
+    let hangs = || io::Error::other("the host name is still being looked up");
     let mut in_flight = address.look_up().try_lock().map_err(|_| hangs())?;
     if let Some(told) = &mut *in_flight {
         match told.try_recv() {

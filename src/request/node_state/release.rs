@@ -107,7 +107,7 @@ impl NodeState {
         match outcome {
             Ok(Answer { sent, incarnation, value }) => {
                 let first = release.confirmed.map(|confirmed| confirmed.had);
-                // A missing vote is not a loss if it may have expired meanwhile, or been removed by an earlier release.
+                // The vote may have expired, or an earlier release may have removed it. Neither counts as a loss.
                 let is_loss = had_vote && !release.perhaps && !vote_ended;
                 let known = value != Released::Nothing || is_loss;
                 release.confirmed = Some(Confirmed {

@@ -140,7 +140,7 @@ async fn a_lock_can_be_taken_away_at_once_and_only_from_its_holder() {
     let wrong = ["take-away", "nightly", "--now", "--holder", "somebody else"];
     let (_, complaint, code) = outcome(start(&servers, &wrong));
     assert_eq!(code, Some(1));
-    let first = "redlock-fifo: nightly: somebody else does not have it\n";
+    let first = "redlock-fifo: nightly: somebody else does not hold the lock\n";
     assert!(complaint.starts_with(first) && complaint.contains("held by web-1"), "{complaint}");
     assert!(guard.is_valid().await.expect("a quorum"));
 
