@@ -8,7 +8,7 @@ use crate::{error::NodeError, holder::HolderId, resource::Resource, time::Time};
 
 /// The parameters shared by all commands in a call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CallTerms {
+pub(crate) struct CallParams {
     /// After this, the node rejects the call (S4) and the client stops waiting for the answer. A final release may
     /// still run later.
     pub(crate) deadline: Time,
@@ -33,7 +33,7 @@ pub(crate) struct CallTerms {
 /// expiry on every use.
 const OLD: u64 = 60_000_000;
 
-impl CallTerms {
+impl CallParams {
     /// The lowest counter value that is still trusted (S2). A server restored from a snapshot may have lost later
     /// increments, so a lower counter could repeat values.
     ///
@@ -156,12 +156,12 @@ pub(crate) enum Enqueued {
         /// When its waiter ttl ends, in milliseconds of the node's clock.
         waiter_end: u64,
         /// The time left on the holder's lease; `None` if the key has no expiry.
-        holder_left: Option<Duration>,
+        holder_ttl: Option<Duration>,
         /// The node's counter. Any vote later granted to this place has a higher one.
         seq: u64,
     },
     /// There was no room.
-    Full { waiting: u64, holder_left: Option<Duration> },
+    Full { waiting: u64, holder_ttl: Option<Duration> },
 }
 
 impl Enqueued {
@@ -176,10 +176,10 @@ impl Enqueued {
 
     /// Whether the lock key has no expiry, which means it is not a lock.
     pub(crate) fn is_endless(&self) -> bool {
-        let (Self::Waiting { holder_left, .. } | Self::Full { holder_left, .. }) = self else {
+        let (Self::Waiting { holder_ttl, .. } | Self::Full { holder_ttl, .. }) = self else {
             return false;
         };
-        holder_left.is_none()
+        holder_ttl.is_none()
     }
 
     /// Whether a correct node could never give this reply to `asked`. A request with a number keeps it, even if the

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     acquire::policy::WaitPolicy,
-    client::{Client, entry::Entry, notifier::Look, requeue::CallerTask},
+    client::{Client, entry::Entry, notifier::WaitStep, requeue::CallerTask},
     error::{LockError, ReleaseError},
     guard::LockGuard,
     request::{Cx, End, HoldOptions, Phase, Request, Taken},
@@ -49,7 +49,7 @@ impl Place {
         place.first_rounds(patience).await?;
         let refused = |request: &Request, cx: Cx<'_>| match request.phase() {
             Phase::Ended(end @ (End::ShutDown | End::Lost(_))) => Some(ended(*end)),
-            _ => request.first_round_failed().then(|| client.nodes.unanswered(request, cx)),
+            _ => request.first_round_failed().then(|| client.nodes.no_quorum_error(request, cx)),
         };
         match place.look(refused) {
             Some(error) => Err(error),
@@ -105,12 +105,12 @@ impl Place {
             return self.wait_for(has_verdict, self.deadline(patience, Time::ORIGIN)).await;
         };
         let verdict = |request: &mut Request, _: Cx<'_>| has_verdict(request).then_some(());
-        Ok(self.while_served(verdict, span).await?.is_some())
+        Ok(self.wait_while_ticker_runs(verdict, span).await?.is_some())
     }
 
     /// Waits until `change` returns `Some`, for as long as the ticker runs. Returns `None` if the ticker has not run
     /// for `span`.
-    pub(super) async fn while_served<T>(
+    pub(super) async fn wait_while_ticker_runs<T>(
         &self,
         change: impl Fn(&mut Request, Cx<'_>) -> Option<T>,
         span: Option<Duration>,
@@ -161,9 +161,9 @@ impl Place {
     pub(crate) fn queue_full(&self) -> LockError {
         let requests = &self.client.requests;
         let first = requests.first_in_overflow(self.resource.name());
-        let told = |key| requests.look(key, |request, _| request.full_with());
+        let told = |key| requests.look(key, |request, _| request.reported_queue_length());
         let told = first.and_then(told).flatten();
-        let (own, room) = self.look(|request, _| (request.full_with(), request.room()));
+        let (own, room) = self.look(|request, _| (request.reported_queue_length(), request.room()));
         let waiting = told.or(own).or(room).unwrap_or(0);
         LockError::QueueFull { waiting }
     }
@@ -176,12 +176,12 @@ impl Place {
             let secured = request.secure_place(cx);
             secured.then(|| match request.phase() {
                 Phase::Ended(end) => Err(ended(*end)),
-                Phase::Waiting if !request.is_recorded() => Err(nodes.unanswered(request, cx)),
-                Phase::Parked => Err(nodes.unanswered(request, cx)),
+                Phase::Waiting if !request.is_recorded() => Err(nodes.no_quorum_error(request, cx)),
+                Phase::Parked => Err(nodes.no_quorum_error(request, cx)),
                 phase => Ok(!matches!(phase, Phase::NoRoom)),
             })
         };
-        let secured = self.while_served(secure, nodes.config.patience()).await?;
+        let secured = self.wait_while_ticker_runs(secure, nodes.config.patience()).await?;
         secured.unwrap_or_else(|| Err(self.timeout_error()))
     }
 
@@ -232,14 +232,14 @@ impl Place {
         let nodes = &self.client.nodes;
         let verdict = |request: &mut Request, cx: Cx<'_>| match request.phase() {
             Phase::Ended(End::NotFree) => Some(Ok(None)),
-            Phase::Ended(End::Unanswered) => Some(Err(nodes.unanswered(request, cx))),
+            Phase::Ended(End::Unanswered) => Some(Err(nodes.no_quorum_error(request, cx))),
             Phase::Asking if request.first_round_failed() => {
-                Some(Err(nodes.unanswered(request, cx)))
+                Some(Err(nodes.no_quorum_error(request, cx)))
             }
             Phase::NoRoom | Phase::Waiting => None,
             _ => take(request, cx).map(|taken| Ok(Some(taken))),
         };
-        let verdict = self.while_served(verdict, nodes.config.patience()).await?;
+        let verdict = self.wait_while_ticker_runs(verdict, nodes.config.patience()).await?;
         verdict.unwrap_or_else(|| Err(self.timeout_error()))
     }
 
@@ -286,9 +286,9 @@ impl Place {
             return Err(LockError::TicketSpent);
         };
         let look = |request: &mut Request, cx: Cx<'_>| match (change(request, cx), deadline) {
-            (Some(outcome), _) => Look::Done(Some(outcome)),
-            (None, Some(deadline)) if deadline <= cx.now => Look::Done(None),
-            (None, deadline) => Look::Again(deadline),
+            (Some(outcome), _) => WaitStep::Done(Some(outcome)),
+            (None, Some(deadline)) if deadline <= cx.now => WaitStep::Done(None),
+            (None, deadline) => WaitStep::Again(deadline),
         };
         let outcome = entry.wait(look).await.map_err(LockError::Stopped)?;
         match self.client.requests.stopped() {
@@ -330,7 +330,7 @@ impl Place {
         let unanswered = |request: &Request, cx: Cx<'_>| {
             let grace = request.waits_for_grace(cx) && !request.is_answered(cx);
             let unanswered = request.is_cut_off() || request.is_unanswered(cx) || grace;
-            unanswered.then(|| self.client.nodes.unanswered(request, cx))
+            unanswered.then(|| self.client.nodes.no_quorum_error(request, cx))
         };
         if let Some(error) = self.look(unanswered) {
             return error;
@@ -339,7 +339,7 @@ impl Place {
             return self.queue_full();
         }
         let (position, holder_ttl) =
-            self.look(|request, cx| (request.position(), request.holder_left(cx.now)));
+            self.look(|request, cx| (request.position(), request.holder_ttl(cx.now)));
         let waited = self.look(|request, cx| cx.now.since(request.made_at()));
         LockError::TimedOut { position, holder_ttl, waited }
     }

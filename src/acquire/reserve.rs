@@ -15,7 +15,7 @@ use crate::{
         place::{Place, SHORTEST_PAUSE, ended},
         policy::WaitPolicy,
     },
-    client::notifier::Look,
+    client::notifier::WaitStep,
     error::{LeaseLost, LockError},
     guard::LockGuard,
     request::{Cx, Renewal, Request},
@@ -44,7 +44,8 @@ impl Place {
             None => request.is_behind().then_some(Ok(false)),
             Some(reserved) => Some(reserved.map(|()| true)),
         };
-        let verdict = self.while_served(verdict, self.client().nodes.config.patience()).await?;
+        let verdict =
+            self.wait_while_ticker_runs(verdict, self.client().nodes.config.patience()).await?;
         verdict.unwrap_or_else(|| Err(self.timeout_error()))
     }
 
@@ -59,8 +60,8 @@ impl Place {
             return Err(LockError::TicketSpent);
         };
         let look = |request: &mut Request, cx: Cx<'_>| match request.reserve(cx) {
-            Ok(true) => Look::Again(Some(cx.now.plus(request.waiter_ttl() / 3))),
-            _ => Look::Done(()),
+            Ok(true) => WaitStep::Again(Some(cx.now.plus(request.waiter_ttl() / 3))),
+            _ => WaitStep::Done(()),
         };
         self.attended(entry.wait(look)).await.map_err(LockError::Stopped)
     }
@@ -71,13 +72,15 @@ impl Place {
             return Err(ExtendFailure::Failed(LockError::TicketSpent));
         };
         let look = |request: &mut Request, cx: Cx<'_>| match request.reserve(cx) {
-            Ok(true) if request.make_whole(ttl, cx.now) => Look::Done(Awaited::Whole),
-            Ok(true) if limit.is_some_and(|limit| limit <= cx.now) => Look::Done(Awaited::TimedOut),
+            Ok(true) if request.make_whole(ttl, cx.now) => WaitStep::Done(Awaited::Whole),
+            Ok(true) if limit.is_some_and(|limit| limit <= cx.now) => {
+                WaitStep::Done(Awaited::TimedOut)
+            }
             Ok(true) => {
                 let next = cx.now.plus(request.waiter_ttl() / 3);
-                Look::Again(Some(limit.map_or(next, |limit| next.min(limit))))
+                WaitStep::Again(Some(limit.map_or(next, |limit| next.min(limit))))
             }
-            _ => Look::Done(Awaited::Lost),
+            _ => WaitStep::Done(Awaited::Lost),
         };
         match self.attended(entry.wait(look)).await {
             Ok(Awaited::Whole) => Ok(()),

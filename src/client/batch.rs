@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use crate::{
     client::window::Lane,
     error::NodeError,
-    message::{Answer, CallTerms, Command, Enqueue, Release, Replies},
+    message::{Answer, CallParams, Command, Enqueue, Release, Replies},
     node::{Call, Node},
     quorum::NodeIndex,
     request::Outgoing,
@@ -80,18 +80,18 @@ impl Batch {
     }
 
     /// Creates the call that sends this batch when polled.
-    pub(super) fn send(self, node: &dyn Node, terms: CallTerms) -> OpenCall {
+    pub(super) fn send(self, node: &dyn Node, params: CallParams) -> OpenCall {
         let first = self.commands.first();
-        let terms = CallTerms {
+        let params = CallParams {
             deadline: self.deadline,
-            waiter_ttl: first.map_or(terms.waiter_ttl, |(_, first)| first.waiter_ttl),
-            ..terms
+            waiter_ttl: first.map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl),
+            ..params
         };
         let call = match &self.commands[..] {
-            [(_, only)] => node.call(slice::from_ref(&only.command), terms),
+            [(_, only)] => node.call(slice::from_ref(&only.command), params),
             all => {
                 let commands: Vec<_> = all.iter().map(|(_, it)| it.command.clone()).collect();
-                node.call(&commands, terms)
+                node.call(&commands, params)
             }
         };
         OpenCall { batch: self, call, waker: None }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use crate::{
     client::{
-        notifier::{Look, Notifier},
+        notifier::{Notifier, WaitStep},
         requests::Requests,
     },
     error::{ClientStopped, LeaseLost},
@@ -37,17 +37,17 @@ impl Entry {
         self.requests.look(self.key, look).unwrap_or_default()
     }
 
-    /// Calls `look` after each change, and at the time it asks for, until it returns `Look::Done`. The caller has its
+    /// Calls `look` after each change, and at the time it asks for, until it returns `WaitStep::Done`. The caller has its
     /// own timer, so this works without the ticker (S3). Fails if the ticker has stopped and `look` is not done.
     pub(crate) async fn wait<T>(
         &self,
-        look: impl Fn(&mut Request, Cx<'_>) -> Look<T>,
+        look: impl Fn(&mut Request, Cx<'_>) -> WaitStep<T>,
     ) -> Result<T, ClientStopped> {
         let clock = self.requests.nodes().clock;
         let look = || match (self.update(&look), self.requests.stopped()) {
-            (Look::Done(done), _) => Look::Done(Ok(done)),
-            (Look::Again(_), Some(cause)) => Look::Done(Err(cause)),
-            (Look::Again(until), None) => Look::Again(until),
+            (WaitStep::Done(done), _) => WaitStep::Done(Ok(done)),
+            (WaitStep::Again(_), Some(cause)) => WaitStep::Done(Err(cause)),
+            (WaitStep::Again(until), None) => WaitStep::Again(until),
         };
         self.notifier.wait(clock, look).await
     }
@@ -81,11 +81,11 @@ impl View {
     /// Waits for the lease to end and returns the reason. Uses the timer of the polling runtime (S3).
     pub(crate) async fn lost(self) -> LeaseLost {
         let look = || {
-            let look = |request: &mut Request, cx: Cx<'_>| match request.check(cx.now) {
-                Some(why) => Look::Done(why),
-                None => Look::Again(Some(request.valid_until(cx.now))),
+            let look = |request: &mut Request, cx: Cx<'_>| match request.detect_loss(cx.now) {
+                Some(why) => WaitStep::Done(why),
+                None => WaitStep::Again(Some(request.valid_until(cx.now))),
             };
-            let gone = || Look::Done(self.notifier.lost().unwrap_or(LeaseLost::Released));
+            let gone = || WaitStep::Done(self.notifier.lost().unwrap_or(LeaseLost::Released));
             self.update(look).unwrap_or_else(gone)
         };
         self.notifier.wait(self.clock, look).await
@@ -98,12 +98,12 @@ impl View {
             let position = |request: &Request| request.waits().then(|| request.position());
             let position = self.update(|request, _| position(request)).flatten();
             if position != last || position.is_none() {
-                return Look::Done(position);
+                return WaitStep::Done(position);
             }
             let requests = self.requests.upgrade();
             match requests.is_none_or(|requests| requests.stopped().is_some()) {
-                true => Look::Done(None),
-                false => Look::Again(None),
+                true => WaitStep::Done(None),
+                false => WaitStep::Again(None),
             }
         };
         self.notifier.wait(self.clock, look).await

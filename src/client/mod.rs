@@ -25,7 +25,8 @@ use tokio::{runtime::Handle, sync::oneshot};
 
 use crate::{
     client::{
-        entry::Entry, nodes::Nodes, notifier::Look, requests::Requests, requeue::RequeueDetector,
+        entry::Entry, nodes::Nodes, notifier::WaitStep, requests::Requests,
+        requeue::RequeueDetector,
     },
     error::{ClientStopped, LockError, ReleaseError},
     request::{Cx, End, Request, Tally},
@@ -51,7 +52,7 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(nodes: Arc<Nodes>, events: ticker::EventReceiver) -> Self {
-        telemetry::guarded(telemetry::meter::describe);
+        telemetry::catch_panic(telemetry::meter::describe);
         let client = Self {
             requests: Arc::new(Requests::new(nodes.clone())),
             nodes,
@@ -90,8 +91,8 @@ impl Client {
     pub(crate) async fn release(&self, entry: &Entry) -> Result<Tally, ReleaseError> {
         entry.update(|request, cx| request.end(End::Done, cx.now));
         let tally = |request: &mut Request, cx: Cx<'_>| match request.tally(cx.now) {
-            Some(tally) => Look::Done(tally),
-            None => Look::Again(Some(request.expires())),
+            Some(tally) => WaitStep::Done(tally),
+            None => WaitStep::Again(Some(request.expires())),
         };
         entry.wait(tally).await.map_err(ReleaseError::Stopped)
     }

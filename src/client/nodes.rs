@@ -12,7 +12,7 @@ use crate::{
     error::{LockError, NoQuorum, NodeError, NodeFailure},
     event::Event,
     holder::{ClientId, HolderId},
-    message::CallTerms,
+    message::CallParams,
     node::Node,
     quorum::{NodeIndex, Quorum},
     request::{
@@ -63,24 +63,24 @@ impl Nodes {
         HolderId::new(Rng.uuid(), &self.id, self.clock.unix_millis())
     }
 
-    /// The terms of the calls that are sent at `now`.
-    pub(crate) fn terms(&self, now: Time) -> CallTerms {
+    /// The parameters of the calls that are sent at `now`.
+    pub(crate) fn params(&self, now: Time) -> CallParams {
         let incarnations = self.list.iter().filter_map(|node| node.incarnation().ok());
-        servers::terms(incarnations, self.quorum, &self.config, now)
+        servers::params(incarnations, self.quorum, &self.config, now)
     }
 
     /// Updates `servers` from the current connections.
-    pub(crate) fn see(&self, servers: &mut Servers) {
-        servers.see_all(self.list.iter().map(|node| node.incarnation().ok()));
+    pub(crate) fn refresh(&self, servers: &mut Servers) {
+        servers.refresh_all(self.list.iter().map(|node| node.incarnation().ok()));
     }
 
     /// Records one node's connection. If that is new, it records all, since the grace compares their starts (S5).
-    pub(crate) fn see_one(&self, index: NodeIndex, servers: &mut Servers) {
+    pub(crate) fn refresh_one(&self, index: NodeIndex, servers: &mut Servers) {
         let present = self.list.get(index).and_then(|node| node.incarnation().ok());
         if present.map(|it| it.epoch) == servers.incarnation(index).map(|it| it.epoch) {
-            servers.see(index, present);
+            servers.refresh(index, present);
         } else {
-            self.see(servers);
+            self.refresh(servers);
         }
     }
 
@@ -88,7 +88,7 @@ impl Nodes {
     pub(crate) fn servers(&self) -> Servers {
         let config = &self.config;
         let mut servers = Servers::new(self.quorum, config.grace(), config.cold_start_grace);
-        self.see(&mut servers);
+        self.refresh(&mut servers);
         servers
     }
 
@@ -108,7 +108,7 @@ impl Nodes {
     }
 
     /// Builds the error for a request that got too few answers from nodes whose votes count.
-    pub(crate) fn unanswered(&self, request: &Request, cx: Cx<'_>) -> LockError {
+    pub(crate) fn no_quorum_error(&self, request: &Request, cx: Cx<'_>) -> LockError {
         let (mut failures, mut open) = (request.failures(cx), request.open());
         // The round may be decided before the request learns that another node is down.
         for (index, node) in self.list.iter().enumerate() {

@@ -8,13 +8,13 @@ use crate::{error::LeaseLost, runtime::clock::Clock, telemetry, time::Time};
 
 /// The result of checking a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Look<T> {
+pub(crate) enum WaitStep<T> {
     Done(T),
     /// Check again when the request changes, or at the given time.
     Again(Option<Time>),
 }
 
-impl<T> Default for Look<T> {
+impl<T> Default for WaitStep<T> {
     fn default() -> Self {
         Self::Again(None)
     }
@@ -31,7 +31,7 @@ pub(crate) struct Notifier {
 impl Notifier {
     /// Wakes all waiting callers. Their wakers are user code, which may panic.
     pub(super) fn notify(&self) {
-        telemetry::guarded(|| self.changed.notify_waiters());
+        telemetry::catch_panic(|| self.changed.notify_waiters());
     }
 
     pub(super) fn note_end(&self, why: LeaseLost) {
@@ -43,15 +43,15 @@ impl Notifier {
     }
 
     /// Calls `look` now, after each change, and at the time it last asked for, until it returns `Done`.
-    pub(super) async fn wait<T>(&self, clock: Clock, look: impl Fn() -> Look<T>) -> T {
+    pub(super) async fn wait<T>(&self, clock: Clock, look: impl Fn() -> WaitStep<T>) -> T {
         loop {
             let mut changed = pin!(self.changed.notified());
             // Register before calling `look`, so that no change is missed.
             changed.as_mut().enable();
             match look() {
-                Look::Done(done) => return done,
-                Look::Again(None) => changed.await,
-                Look::Again(Some(until)) => tokio::select! {
+                WaitStep::Done(done) => return done,
+                WaitStep::Again(None) => changed.await,
+                WaitStep::Again(Some(until)) => tokio::select! {
                     biased;
                     () = changed => {}
                     () = clock.sleep_until(until) => {}

@@ -69,7 +69,7 @@ impl Requests {
     /// the overflow so that it cannot overtake them. A takeover is exempt, because it needs no place in line.
     pub(super) fn add(&self, request: Request) -> (u64, Arc<Notifier>) {
         let notifier: Arc<Notifier> = Arc::default();
-        let (mut state, mut effects) = self.changing();
+        let (mut state, mut effects) = self.lock_for_update();
         let has_overflow = state.waits_behind_others(&request);
         let shut_down = state.shut_down;
         state.arrivals += 1;
@@ -90,12 +90,12 @@ impl Requests {
             if shut_down {
                 request.shut_down(cx.now);
             } else if has_overflow && !request.takes_over() {
-                request.find_no_room(cx.now);
+                request.enter_no_room(cx.now);
             }
         };
         state.change(key, start, &mut effects);
         drop(state);
-        self.carry_out(effects);
+        self.apply(effects);
         (key, notifier)
     }
 
@@ -105,21 +105,21 @@ impl Requests {
         key: u64,
         change: impl FnOnce(&mut Request, Cx<'_>) -> T,
     ) -> Option<T> {
-        let (mut state, mut effects) = self.changing();
+        let (mut state, mut effects) = self.lock_for_update();
         let changed = state.change(key, change, &mut effects);
         drop(state);
-        self.carry_out(effects);
+        self.apply(effects);
         changed
     }
 
     pub(crate) fn look<T>(&self, key: u64, look: impl FnOnce(&Request, Cx<'_>) -> T) -> Option<T> {
-        let (state, _) = self.changing();
+        let (state, _) = self.lock_for_update();
         let row = state.rows.get(&key)?;
         Some(look(&row.request, state.cx()))
     }
 
     pub(super) fn owner_dropped(&self, key: u64) {
-        let (mut state, mut effects) = self.changing();
+        let (mut state, mut effects) = self.lock_for_update();
         // Without a ticker nothing can be released, so the votes and places are left to expire.
         let served = self.stopped().is_none();
         if let Some(row) = state.rows.get_mut(&key) {
@@ -130,13 +130,13 @@ impl Requests {
             key,
             |request, cx| {
                 // A lease that has already expired counts as lost, not released.
-                request.check(cx.now);
+                request.detect_loss(cx.now);
                 request.end(End::Done, cx.now);
             },
             &mut effects,
         );
         drop(state);
-        self.carry_out(effects);
+        self.apply(effects);
     }
 
     /// Marks the table as closed, so that the ticker exits once it is empty.
@@ -154,12 +154,13 @@ impl Requests {
         let notifiers: Vec<_> = state.rows.values().map(|row| row.notifier.clone()).collect();
         // A request that a quorum has released no longer blocks others.
         let now = self.nodes.clock.now();
-        let is_over = |request: &Request| request.is_free() || request.is_expired(now);
+        let is_over =
+            |request: &Request| request.is_released_on_quorum() || request.is_expired(now);
         let needed = !(state.closed || state.shut_down)
             || !state.rows.values().all(|row| is_over(&row.request));
         drop(state);
         notifiers.iter().for_each(|notifier| notifier.notify());
-        telemetry::guarded(|| self.cleaned.notify_waiters());
+        telemetry::catch_panic(|| self.cleaned.notify_waiters());
         if needed {
             telemetry::stopped(cause);
         }
@@ -232,14 +233,14 @@ impl Requests {
 
     /// Records and returns the ticker's next wakeup: the next due time or `by`, whichever is earlier. Returns `None` if
     /// the ticker is no longer needed.
-    pub(crate) fn sleep_until(&self, by: Time) -> Option<Time> {
+    pub(crate) fn plan_wakeup(&self, by: Time) -> Option<Time> {
         let mut state = self.state();
         if state.closed && state.rows.is_empty() {
             return None;
         }
         let wake_at = state.due.first().map_or(by, |(due, _)| by.min(*due));
         state.asleep_until = Some(wake_at);
-        state.looks_by = wake_at;
+        state.next_run_by = wake_at;
         Some(wake_at)
     }
 
@@ -250,9 +251,9 @@ impl Requests {
 
     /// Queues the commands of some due requests, the earliest first. Returns whether more requests may be due.
     pub(crate) fn take_due(&self, mut queue: impl FnMut(u64, NodeIndex, Urgency)) -> bool {
-        let (mut state, mut effects) = self.changing();
+        let (mut state, mut effects) = self.lock_for_update();
         let now = state.now;
-        (state.ticked, state.asleep_until, state.looks_by) = (now, None, now);
+        (state.ticked, state.asleep_until, state.next_run_by) = (now, None, now);
         let mut taken = 0;
         while taken < MOST_AT_ONCE {
             let first = state.due.first().copied();
@@ -260,7 +261,7 @@ impl Requests {
                 break;
             };
             if taken == 0 {
-                self.nodes.see(&mut state.servers);
+                self.nodes.refresh(&mut state.servers);
             }
             let queue = |node, urgency| queue(key, node, urgency);
             let take = |request: &mut Request, cx: Cx<'_>| request.take_due(cx, queue);
@@ -272,7 +273,7 @@ impl Requests {
             }
         }
         drop(state);
-        self.carry_out(effects);
+        self.apply(effects);
         taken == MOST_AT_ONCE
     }
 
@@ -295,7 +296,7 @@ impl Requests {
         items: impl IntoIterator<Item = (u64, I)>,
         change: impl FnMut(&mut Request, Cx<'_>, I),
     ) {
-        self.nodes.see_one(node, &mut self.state().servers);
+        self.nodes.refresh_one(node, &mut self.state().servers);
         self.each(items, change);
     }
 
@@ -307,20 +308,20 @@ impl Requests {
     ) {
         let mut items = items.into_iter().peekable();
         while items.peek().is_some() {
-            let (mut state, mut effects) = self.changing();
+            let (mut state, mut effects) = self.lock_for_update();
             for (key, item) in items.by_ref().take(MOST_AT_ONCE) {
                 let change = |request: &mut Request, cx: Cx<'_>| change(request, cx, item);
                 state.change(key, change, &mut effects);
             }
             drop(state);
-            self.carry_out(effects);
+            self.apply(effects);
         }
     }
 
     /// Whether the ticker has checked for due requests since the given time, or has not needed to.
     pub(crate) fn is_served_since(&self, since: Time) -> bool {
         let state = self.state();
-        state.ticked.max(state.looks_by) >= since
+        state.ticked.max(state.next_run_by) >= since
     }
 
     /// The first request waiting for room in a resource's line.
@@ -340,12 +341,12 @@ impl Requests {
     }
 
     /// Records the present connections. A server may be gone before the next request, and must still be known (S5).
-    pub(crate) fn see_servers(&self) {
-        self.nodes.see(&mut self.state().servers);
+    pub(crate) fn refresh_servers(&self) {
+        self.nodes.refresh(&mut self.state().servers);
     }
 
     /// Locks the table for a change.
-    fn changing(&self) -> (MutexGuard<'_, Rows>, Effects) {
+    fn lock_for_update(&self) -> (MutexGuard<'_, Rows>, Effects) {
         let effects = Effects { interest: telemetry::interest(), ..Effects::default() };
         let mut state = self.state();
         state.now = state.now.max(self.nodes.clock.now());
@@ -356,13 +357,13 @@ impl Requests {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn carry_out(&self, effects: Effects) {
+    fn apply(&self, effects: Effects) {
         if effects.wake_ticker {
             self.changed.notify_one();
         }
         effects.notifiers.iter().for_each(|notifier| notifier.notify());
         if effects.cleaned {
-            telemetry::guarded(|| self.cleaned.notify_waiters());
+            telemetry::catch_panic(|| self.cleaned.notify_waiters());
         }
         telemetry::change(meter::WAITERS, effects.waiters);
         telemetry::change(meter::BARE, effects.bare);

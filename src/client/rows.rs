@@ -37,7 +37,7 @@ pub(super) struct Rows {
     /// The ticker's next scheduled wakeup; `None` while it is awake.
     pub(super) asleep_until: Option<Time>,
     /// The time by which a healthy ticker runs again, because a request is due, a call times out, or it was woken.
-    pub(super) looks_by: Time,
+    pub(super) next_run_by: Time,
     pub(super) closed: bool,
     /// Whether requests end as soon as they enter.
     pub(super) shut_down: bool,
@@ -55,7 +55,7 @@ pub(super) struct Row {
     pub(super) owned: bool,
     /// Whether the `Entry` was dropped after the ticker stopped, so that no cleanup will happen.
     pub(super) abandoned: bool,
-    /// The value of `is_bare` last reported to the metrics.
+    /// The value of `is_on_bare_quorum` last reported to the metrics.
     pub(super) bare: bool,
 }
 
@@ -83,7 +83,7 @@ impl Rows {
             now: Time::ORIGIN,
             ticked: Time::ORIGIN,
             asleep_until: None,
-            looks_by: Time::ORIGIN,
+            next_run_by: Time::ORIGIN,
             closed: false,
             shut_down: false,
         }
@@ -149,21 +149,23 @@ impl Rows {
         let (servers, now) = (&self.servers, self.now);
         let row = self.rows.get_mut(&key)?;
         let request = &mut row.request;
-        let (was_in_line, before) = (request.is_in_line(), request.outlook());
+        let (was_in_line, before) = (request.is_in_line(), request.wake_state());
         let changed = change(request, Cx { now, servers });
         effects.waiters += i32::from(request.is_in_line()) - i32::from(was_in_line);
-        row.let_in = row.let_in && request.waits_for_room() && request.full_with().is_none();
-        let bare = request.is_bare(now);
+        row.let_in =
+            row.let_in && request.waits_for_room() && request.reported_queue_length().is_none();
+        let bare = request.is_on_bare_quorum(now);
         effects.bare += i32::from(bare) - i32::from(std::mem::replace(&mut row.bare, bare));
         if let Some(why) = request.ended() {
             row.notifier.note_end(why);
-            effects.cleaned |= self.shut_down && (request.is_free() || request.is_expired(now));
+            effects.cleaned |=
+                self.shut_down && (request.is_released_on_quorum() || request.is_expired(now));
         }
         let news = request.take_news(effects.interest);
         if !news.events.is_empty() {
             effects.events.extend(news.events);
         }
-        let wakes = news.wake || request.outlook() != before;
+        let wakes = news.wake || request.wake_state() != before;
         if wakes || news.moved && request.is_followed() {
             effects.notifiers.push(row.notifier.clone());
         }
@@ -203,7 +205,7 @@ impl Rows {
         }
         let sooner = |wake_at: Time| due.is_some_and(|due| due < wake_at);
         if self.asleep_until.is_some_and(sooner) {
-            self.looks_by = self.looks_by.min(now);
+            self.next_run_by = self.next_run_by.min(now);
             effects.wake_ticker = true;
         }
         next

@@ -30,8 +30,8 @@ use crate::{
         window::Sample,
     },
     error::{ClientStopped, NodeError},
-    holder::Parts,
-    message::{Answer, CallTerms, Replies},
+    holder::ParsedId,
+    message::{Answer, CallParams, Replies},
     node::{Node, NodeEvent},
     quorum::NodeIndex,
     telemetry,
@@ -142,7 +142,7 @@ impl Ticker {
             if self.calls.is_empty() {
                 (self.first_deadline, self.given) = (never, Duration::ZERO);
             }
-            let Some(wake_at) = self.requests.sleep_until(self.first_deadline.min(never)) else {
+            let Some(wake_at) = self.requests.plan_wakeup(self.first_deadline.min(never)) else {
                 return;
             };
             let has_work = was_answered || wake_at <= now;
@@ -232,25 +232,25 @@ impl Ticker {
         let clock = self.nodes.clock;
         let nodes = self.nodes.clone();
         let limit = |node: NodeIndex| nodes.list.get(node).map_or(1, |node| node.batch_limit());
-        let mut terms = None;
+        let mut params = None;
         while let Some((node, lane, keys)) = self.send_queues.next(clock.now(), limit) {
             // Read the clock before `next_commands` does, so that a command's deadline is never later than the one its
             // request records.
             let sent = clock.now();
             for batch in batch::of(node, lane, self.requests.next_commands(keys, node), sent) {
-                let terms = terms.get_or_insert_with(|| nodes.terms(sent));
-                self.send(batch, *terms);
+                let params = params.get_or_insert_with(|| nodes.params(sent));
+                self.send(batch, *params);
             }
         }
     }
 
-    fn send(&mut self, batch: Batch, terms: CallTerms) {
+    fn send(&mut self, batch: Batch, params: CallParams) {
         let Some(node) = self.nodes.list.get(batch.node) else {
             return;
         };
         self.first_deadline = self.first_deadline.min(batch.deadline);
         self.send_queues.sent(batch.node, batch.lane, batch.commands.len());
-        self.calls.push(batch.send(&**node, terms));
+        self.calls.push(batch.send(&**node, params));
     }
 
     /// Delivers a batch's outcome to its requests. The batch is resent if it did not run because of a misjudged clock
@@ -285,7 +285,7 @@ impl Ticker {
                 wanted.push((key, sent));
             }
         });
-        let terms = self.nodes.terms(now);
+        let params = self.nodes.params(now);
         let mut wanted = wanted.into_iter().peekable();
         while wanted.peek().is_some() {
             let batch = Batch {
@@ -295,7 +295,7 @@ impl Ticker {
                 late: batch.late + u8::from(*error == NodeError::Late),
                 ..batch
             };
-            self.send(batch, terms);
+            self.send(batch, params);
         }
     }
 
@@ -377,7 +377,7 @@ impl Ticker {
                 let connected =
                     self.nodes.list.get(node).is_some_and(|it| it.incarnation().is_ok());
                 let waiter_end = if connected { waiter_end } else { 0 };
-                let key = Parts::of(&id).and_then(|parts| requests.find(parts.uuid));
+                let key = ParsedId::of(&id).and_then(|parts| requests.find(parts.uuid));
                 if let Some(key) = key {
                     requests.each_on(node, [(key, ())], |request, cx, ()| {
                         request.on_push(node, &id, waiter_end, seq, cx);
@@ -386,7 +386,7 @@ impl Ticker {
             }
             NodeEvent::Copied => self.note_copy(node),
             // `note_reconnects` notifies the requests.
-            NodeEvent::Up => requests.see_servers(),
+            NodeEvent::Up => requests.refresh_servers(),
         }
     }
 }

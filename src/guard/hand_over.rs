@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::LockGuard;
 use crate::{
-    client::{entry::Entry, notifier::Look},
+    client::{entry::Entry, notifier::WaitStep},
     error::{ExtendError, LeaseLost},
     holder::Handover,
     request::{Cx, Extension, Request},
@@ -69,22 +69,22 @@ impl LockGuard {
         let nodes = &self.client.nodes;
         let limit = nodes.clock.now().plus(nodes.config.node_timeout);
         let whole = |request: &mut Request, cx: Cx<'_>| {
-            let over = limit <= cx.now || request.check(cx.now).is_some();
+            let over = limit <= cx.now || request.detect_loss(cx.now).is_some();
             if over || request.is_extended_on_all(asked, cx.now) {
-                return Look::Done(());
+                return WaitStep::Done(());
             }
-            Look::Again(Some(request.valid_until(cx.now).min(limit)))
+            WaitStep::Again(Some(request.valid_until(cx.now).min(limit)))
         };
         self.entry.wait(whole).await.map_err(ExtendError::Stopped)?;
         let hand_over = |request: &mut Request, cx: Cx<'_>| {
-            if let Some(why) = request.check(cx.now) {
-                return Look::Done(Err(ExtendError::Lost(why)));
+            if let Some(why) = request.detect_loss(cx.now) {
+                return WaitStep::Done(Err(ExtendError::Lost(why)));
             }
             if let Some(until) = request.pause_repairs(cx.now) {
-                return Look::Again(Some(until));
+                return WaitStep::Again(Some(until));
             }
             request.hand_over(cx.now);
-            Look::Done(Ok(request.id().text().to_string()))
+            WaitStep::Done(Ok(request.id().text().to_string()))
         };
         let holder_id = self.entry.wait(hand_over).await.map_err(ExtendError::Stopped)??;
         Ok(Handover { resource: self.resource().to_owned(), holder_id }.to_string())

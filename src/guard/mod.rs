@@ -23,7 +23,7 @@ pub use multi::MultiGuard;
 pub use permit::Permit;
 
 use crate::{
-    client::{Client, entry::Entry, notifier::Look},
+    client::{Client, entry::Entry, notifier::WaitStep},
     error::{ExtendError, LeaseLost, ReleaseError},
     request::{Cx, Lease, Request, Verdict},
     resource::{Resource, Ttl},
@@ -235,7 +235,7 @@ impl LockGuard {
     /// holder's. [`ReleaseError::Unconfirmed`] if no quorum answered. [`ReleaseError::Stopped`] if the client's
     /// runtime has ended: then the lease runs out by itself.
     pub async fn release(self) -> Result<(), ReleaseError> {
-        if let Some(why) = self.entry.update(|request, cx| request.check(cx.now)) {
+        if let Some(why) = self.entry.update(|request, cx| request.detect_loss(cx.now)) {
             return Err(ReleaseError::Lost(why));
         }
         let tally = self.client.release(&self.entry).await?;
@@ -254,7 +254,7 @@ impl LockGuard {
 
     /// Applies `change` to the request, unless the lease is lost.
     fn change<T>(&self, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Result<T, ExtendError> {
-        let changed = self.entry.update(|request, cx| match request.check(cx.now) {
+        let changed = self.entry.update(|request, cx| match request.detect_loss(cx.now) {
             Some(why) => Some(Err(why)),
             None => Some(Ok(change(request, cx))),
         });
@@ -265,17 +265,17 @@ impl LockGuard {
     async fn verdict(&self, asked: u32, extended: bool) -> Result<bool, ExtendError> {
         let look = |request: &mut Request, cx: Cx<'_>| {
             let now = cx.now;
-            if let Some(why) = request.check(now) {
-                return Look::Done(Err(ExtendError::Lost(why)));
+            if let Some(why) = request.detect_loss(now) {
+                return WaitStep::Done(Err(ExtendError::Lost(why)));
             }
             match request.verdict(asked, extended, now) {
                 Some(Verdict::Unknown) => {
                     let nodes = &self.client.nodes;
                     let unanswered = nodes.no_quorum(request.failures(cx), request.open());
-                    Look::Done(Err(ExtendError::NoQuorum(unanswered)))
+                    WaitStep::Done(Err(ExtendError::NoQuorum(unanswered)))
                 }
-                Some(verdict) => Look::Done(Ok(verdict == Verdict::Stands)),
-                None => Look::Again(Some(request.valid_until(now))),
+                Some(verdict) => WaitStep::Done(Ok(verdict == Verdict::Stands)),
+                None => WaitStep::Again(Some(request.valid_until(now))),
             }
         };
         self.entry.wait(look).await.map_err(ExtendError::Stopped)?

@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::{error::ArgumentError, holder::Parts};
+use crate::{error::ArgumentError, holder::ParsedId};
 
 /// The prefix of the text, which includes the format version.
 const VERSION: &str = "redlock-fifo/1/";
@@ -36,7 +36,7 @@ impl FromStr for Handover {
             let (length, rest) = text.strip_prefix(VERSION)?.strip_suffix(END)?.split_once('/')?;
             let length = length.parse().ok().filter(|length| *length <= MAX_HOLDER_ID)?;
             let (holder_id, resource) = rest.split_at_checked(length)?;
-            Parts::of(holder_id)?;
+            ParsedId::of(holder_id)?;
             let (resource, holder_id) = (resource.to_owned(), holder_id.to_owned());
             let parsed = Self { resource, holder_id };
             // Accept only the canonical form.

@@ -109,7 +109,7 @@ pub(crate) fn is_shared(id: &str) -> bool {
 
 /// Converts a request's id between the forms for nodes that can and cannot push. Returns `None` for a foreign id.
 pub(crate) fn sibling(id: &str) -> Option<String> {
-    let other = if Parts::of(id)?.channel().is_some() { "4" } else { "8" };
+    let other = if ParsedId::of(id)?.channel().is_some() { "4" } else { "8" };
     let mut sibling = id.to_owned();
     sibling.replace_range(VERSION..=VERSION, other);
     Some(sibling)
@@ -117,13 +117,13 @@ pub(crate) fn sibling(id: &str) -> Option<String> {
 
 /// A parsed holder id. Ids of other clients (redlock-py, redsync, …) do not parse, but still count as holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Parts<'a> {
+pub(crate) struct ParsedId<'a> {
     pub(crate) uuid: Uuid,
     pub(crate) name: &'a str,
     pub(crate) unix_millis: u64,
 }
 
-impl<'a> Parts<'a> {
+impl<'a> ParsedId<'a> {
     /// Parses `text`. Returns `None` if this crate did not write it.
     pub(crate) fn of(text: &'a str) -> Option<Self> {
         let (uuid, rest) = text.strip_suffix(SHARED_SUFFIX).unwrap_or(text).split_once(':')?;
@@ -159,7 +159,7 @@ mod tests {
     fn an_id_is_taken_apart_as_it_was_put_together() {
         let client = ClientId::new(Rng.uuid(), "web-1:4242");
         let id = HolderId::new(Rng.uuid(), &client, 1_700_000_000_000);
-        let parts = Parts::of(id.text()).expect("our own id");
+        let parts = ParsedId::of(id.text()).expect("our own id");
         assert_eq!(parts.uuid, id.uuid());
         assert_eq!(parts.name, "web-1:4242");
         assert_eq!(parts.unix_millis, 1_700_000_000_000);
@@ -171,9 +171,9 @@ mod tests {
         let client = ClientId::new(Rng.uuid(), "batch");
         let id = HolderId::new(Rng.uuid(), &client, 0);
         let unheard = id.without_channel();
-        assert_eq!(Parts::of(unheard.text()).expect("our own id").channel(), None);
+        assert_eq!(ParsedId::of(unheard.text()).expect("our own id").channel(), None);
         assert_ne!(unheard, id);
-        assert_eq!(Parts::request(unheard.text()), Parts::request(id.text()));
+        assert_eq!(ParsedId::request(unheard.text()), ParsedId::request(id.text()));
         assert_eq!(sibling(unheard.text()).as_deref(), Some(&**id.text()));
         assert_eq!(sibling(id.text()).as_deref(), Some(&**unheard.text()));
     }
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn a_foreign_value_is_not_an_id() {
         for text in ["", "abcde", "a:b:c:d", "0123456789abcdef0123", "::::"] {
-            assert_eq!(Parts::of(text), None, "{text}");
+            assert_eq!(ParsedId::of(text), None, "{text}");
         }
     }
 }

@@ -12,7 +12,7 @@ pub use take_away::{TakeAway, TakenAway};
 
 use crate::{
     error::NodeError,
-    holder::{Parts, is_shared},
+    holder::{ParsedId, is_shared},
     message::{Report, Waiting},
     quorum::Quorum,
 };
@@ -60,15 +60,15 @@ impl Inspection {
         let mut readers: Vec<_> = leases(shared, quorum, counter).collect();
         readers.sort_by_key(Holder::since);
         let held_by: BTreeSet<_> =
-            holder.iter().chain(&readers).map(|holder| Parts::request(&holder.id)).collect();
+            holder.iter().chain(&readers).map(|holder| ParsedId::request(&holder.id)).collect();
         let mut places: BTreeMap<_, Vec<&Waiter>> = BTreeMap::new();
         for waiter in known.iter().flat_map(|view| &view.waiters) {
-            places.entry(Parts::request(&waiter.id)).or_default().push(waiter);
+            places.entry(ParsedId::request(&waiter.id)).or_default().push(waiter);
         }
         let mut waiters: Vec<Waiter> = places
             .into_values()
             .filter_map(|places| places.into_iter().max_by_key(|waiter| waiter.number).cloned())
-            .filter(|waiter| !held_by.contains(&Parts::request(&waiter.id)))
+            .filter(|waiter| !held_by.contains(&ParsedId::request(&waiter.id)))
             .collect();
         waiters.sort_by(|a, b| (a.number, &a.id).cmp(&(b.number, &b.id)));
         Self { resource: resource.to_owned(), holder, readers, waiters, nodes }
@@ -118,7 +118,7 @@ impl Holder {
 
     /// The name of the holder's client; `None` if another Redlock client wrote the key.
     pub fn client_name(&self) -> Option<&str> {
-        Parts::of(&self.id).map(|parts| parts.name)
+        ParsedId::of(&self.id).map(|parts| parts.name)
     }
 
     /// When the holder requested the lock, by its own clock.
@@ -155,7 +155,7 @@ impl Waiter {
 
     /// The name of the waiter's client.
     pub fn client_name(&self) -> Option<&str> {
-        Parts::of(&self.id).map(|parts| parts.name)
+        ParsedId::of(&self.id).map(|parts| parts.name)
     }
 
     /// When the waiter requested the lock, by its own clock.
@@ -268,7 +268,7 @@ fn leases<'a>(
 ) -> impl Iterator<Item = Holder> {
     let mut by_request: BTreeMap<_, Vec<&Holder>> = BTreeMap::new();
     for vote in votes {
-        by_request.entry(Parts::request(&vote.id)).or_default().push(vote);
+        by_request.entry(ParsedId::request(&vote.id)).or_default().push(vote);
     }
     by_request.into_values().filter_map(move |votes| {
         let ttl = quorum.weakest(votes.iter().map(|vote| vote.ttl))?;
@@ -277,6 +277,6 @@ fn leases<'a>(
 }
 
 fn since(id: &str) -> Option<SystemTime> {
-    let millis = Parts::of(id)?.unix_millis;
+    let millis = ParsedId::of(id)?.unix_millis;
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(millis))
 }

@@ -47,7 +47,7 @@ use tokio::sync::mpsc;
 use crate::{
     config::Config,
     error::NodeError,
-    message::{Answer, CallTerms, Command, Incarnation, Replies, Report, Used},
+    message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -65,7 +65,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Carries out commands of one kind, with the script of that name: `scripts/enqueue.lua`, `extend.lua` or
     /// `release.lua`.
-    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Replies>;
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies>;
 
     /// Reports the holder and the waiters; see `scripts/inspect.lua`.
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report>;

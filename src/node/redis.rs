@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    message::{Answer, CallTerms, Command, Enqueued, Incarnation, Replies, Reply, Report, Used},
+    message::{Answer, CallParams, Command, Enqueued, Incarnation, Replies, Reply, Report, Used},
     resource::Resource,
     telemetry,
     time::Time,
@@ -111,11 +111,11 @@ impl Node for RedisNode {
         &self.name
     }
 
-    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Replies> {
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
         match self.link.session() {
             Err(error) => self.down(error),
             Ok(session) => {
-                let request = Encoded::call(session.scripts(), session.header(&terms), batch);
+                let request = Encoded::call(session.scripts(), session.header(&params), batch);
                 let waits =
                     |it: &Command| matches!(it, Command::Enqueue(it) if it.number.is_some());
                 let polls = batch.iter().any(waits).then(|| session.clone());
@@ -124,11 +124,12 @@ impl Node for RedisNode {
                     [Command::Enqueue(ask)] => Some(ask.resource.clone()),
                     _ => None,
                 };
-                let call = session.call(request, about, terms.deadline).inspect_ok(move |answer| {
-                    if let Some(session) = polls {
-                        note_votes(&session, answer);
-                    }
-                });
+                let call =
+                    session.call(request, about, params.deadline).inspect_ok(move |answer| {
+                        if let Some(session) = polls {
+                            note_votes(&session, answer);
+                        }
+                    });
                 telemetry::watched(self.name.clone(), call).boxed()
             }
         }

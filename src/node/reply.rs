@@ -152,15 +152,15 @@ fn one_enqueued(answer: &Value, full_ttl: Option<Duration>) -> Option<Enqueued> 
             left: Duration::from_millis(number(left)?),
             outranked: *outranked == 1,
         }),
-        [Value::Int(2), place, ahead, waiter_end, holder_left, seq] => Some(Enqueued::Waiting {
+        [Value::Int(2), place, ahead, waiter_end, holder_ttl, seq] => Some(Enqueued::Waiting {
             number: number(place)?,
             ahead: number(ahead)?,
             waiter_end: number(waiter_end)?,
-            holder_left: ttl(holder_left)?,
+            holder_ttl: ttl(holder_ttl)?,
             seq: number(seq)?,
         }),
-        [waiting, holder_left] => {
-            Some(Enqueued::Full { waiting: number(waiting)?, holder_left: ttl(holder_left)? })
+        [waiting, holder_ttl] => {
+            Some(Enqueued::Full { waiting: number(waiting)?, holder_ttl: ttl(holder_ttl)? })
         }
         _ => None,
     }
@@ -219,14 +219,14 @@ mod tests {
     fn every_answer_of_the_scripts_is_understood() {
         let millis = Duration::from_millis;
         let granted = Enqueued::Voted { seq: 5, left: millis(70), outranked: true };
-        let waiting = |holder_left| Enqueued::Waiting {
+        let waiting = |holder_ttl| Enqueued::Waiting {
             number: 5,
             ahead: 1,
             waiter_end: 9,
-            holder_left,
+            holder_ttl,
             seq: 7,
         };
-        let full = Enqueued::Full { waiting: 64, holder_left: Some(millis(3)) };
+        let full = Enqueued::Full { waiting: 64, holder_ttl: Some(millis(3)) };
         let cases = [
             (ints(&[1, 5, 70, 1]), granted),
             (ints(&[2, 5, 1, 9, 3, 7]), waiting(Some(millis(3)))),

@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     error::{NodeError, WrongServer},
-    message::{Answer, CallTerms, Incarnation, millis_up},
+    message::{Answer, CallParams, Incarnation, millis_up},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -164,15 +164,15 @@ impl Session {
         }
     }
 
-    /// Builds the header for a call with these terms.
-    pub(super) fn header(&self, terms: &CallTerms) -> Header {
+    /// Builds the header for a call with these parameters.
+    pub(super) fn header(&self, params: &CallParams) -> Header {
         Header {
-            deadline: self.deadline(terms.deadline),
-            start: terms.start,
-            floor: terms.floor(&self.incarnation()),
-            keep: millis_up(terms.keep),
-            unheard: millis_up(terms.unheard),
-            waiter_ttl: millis_up(terms.waiter_ttl),
+            deadline: self.deadline(params.deadline),
+            start: params.start,
+            floor: params.floor(&self.incarnation()),
+            keep: millis_up(params.keep),
+            unheard: millis_up(params.unheard),
+            waiter_ttl: millis_up(params.waiter_ttl),
         }
     }
 

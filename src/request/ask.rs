@@ -65,10 +65,10 @@ impl Request {
             return None;
         }
         let (command, timeout) = self.command(index, cx)?;
-        self.serials = self.serials.wrapping_add(1);
+        self.last_serial = self.last_serial.wrapping_add(1);
         let outgoing = Outgoing {
             node: index,
-            serial: self.serials,
+            serial: self.last_serial,
             timeout,
             waiter_ttl: self.waiter_ttl(),
             command,
@@ -183,7 +183,7 @@ impl Request {
                 self.park();
             }
             Phase::Fencing { done: false, .. } if self.is_fencing_over(cx) => {
-                self.stand_again(now);
+                self.rejoin_line(now);
             }
             Phase::Parked if self.rests_until.is_some_and(|until| until <= now) => {
                 self.end_rest();

@@ -81,12 +81,12 @@ impl Request {
     }
 
     /// Whether the request has ended and is released on a quorum.
-    pub(crate) fn is_free(&self) -> bool {
+    pub(crate) fn is_released_on_quorum(&self) -> bool {
         let released = self.nodes.iter().filter(|node| node.is_released()).count();
         self.has_ended() && released >= self.quorum.size()
     }
 
-    /// Like `is_free`, but an unreachable node does not count, since the next request may not reach it either.
+    /// Like `is_released_on_quorum`, but an unreachable node does not count, since the next request may not reach it either.
     pub(crate) fn is_confirmed(&self) -> bool {
         let confirms =
             |node: &&NodeState| node.is_released() && (node.may_know() || node.failure.is_none());
@@ -111,7 +111,7 @@ impl Request {
             return true;
         }
         let mut left = self.nodes.iter().filter(|node| !node.is_released());
-        self.is_free() && left.all(NodeState::release_fails)
+        self.is_released_on_quorum() && left.all(NodeState::release_fails)
     }
 
     /// Retries failed releases immediately, because a caller is now waiting for them.
@@ -136,7 +136,7 @@ impl Request {
 
     /// Ends a lease whose work may still be running. A release would cut short the validity its guard reported (S3).
     pub(crate) fn let_expire(&mut self, now: Time) {
-        self.check(now);
+        self.detect_loss(now);
         if self.lease().is_some() {
             self.end_without_release(End::Lost(LeaseLost::Drained), now);
         }

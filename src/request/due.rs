@@ -52,7 +52,7 @@ impl Request {
             Phase::Asking => AT_ONCE.filter(|_| node.urgent),
             // An attempt does not poll. Otherwise it could alternate forever between two nodes that refuse it, and it
             // cannot finish while a command is in flight.
-            Phase::NoRoom | Phase::Waiting if self.is_attempt() => AT_ONCE.filter(|_| node.urgent),
+            Phase::NoRoom | Phase::Waiting if self.is_try_lock() => AT_ONCE.filter(|_| node.urgent),
             Phase::NoRoom | Phase::Waiting => Some(self.waiter_due(index, node, cx)),
             Phase::Fencing { done: false, token, .. } if self.majority(cx).is_some() => {
                 Some(self.fence_due(node, *token))

@@ -33,7 +33,7 @@ impl Request {
             return;
         }
         if matches!(self.phase, Phase::Waiting) && self.hears_too_late(now) {
-            self.stand_again(now);
+            self.rejoin_line(now);
             return;
         }
         if matches!(self.phase, Phase::Asking) && self.is_asking() && self.waits_for_grace(cx) {
@@ -79,7 +79,7 @@ impl Request {
                 return Taken::NotYet;
             }
             Phase::Granted { since } => match self.majority(cx) {
-                Some(majority) if !self.is_fit(majority, renewal, cx) => {
+                Some(majority) if !self.can_skip_fencing(majority, renewal, cx) => {
                     self.fence(majority, since, cx);
                     return Taken::NotYet;
                 }
@@ -99,7 +99,7 @@ impl Request {
                 Taken::Lease(majority)
             }
             None => {
-                self.stand_again(now);
+                self.rejoin_line(now);
                 Taken::NotYet
             }
         }
@@ -107,7 +107,7 @@ impl Request {
 
     /// Whether these votes can be handed out without fencing. The counters must agree, and must not be below a token
     /// from an earlier server run. The votes must leave time for a renewal, or have the full ttl if renewal is off.
-    fn is_fit(&self, majority: Majority, renewal: Renewal, cx: Cx<'_>) -> bool {
+    fn can_skip_fencing(&self, majority: Majority, renewal: Renewal, cx: Cx<'_>) -> bool {
         let now = cx.now;
         let fit = |node: &&NodeState| {
             node.stands(now) && (renewal != Renewal::Off || node.has_full_ttl())
@@ -203,7 +203,7 @@ impl Request {
                     return true;
                 }
                 Some(majority) => self.fence(majority, since, cx),
-                None => self.stand_again(now),
+                None => self.rejoin_line(now),
             },
             Phase::Fencing { done: false, .. } => {}
             // The votes keep expiring too early, or too few nodes answer. That may never change, so do not wait (L1).

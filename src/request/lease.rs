@@ -181,7 +181,7 @@ impl Request {
     }
 
     /// Checks for a lost lease. Returns the reason if the request has ended.
-    pub(crate) fn check(&mut self, now: Time) -> Option<LeaseLost> {
+    pub(crate) fn detect_loss(&mut self, now: Time) -> Option<LeaseLost> {
         self.check_lease(now);
         self.ended()
     }
@@ -309,7 +309,7 @@ impl Request {
     }
 
     /// Whether at most a bare quorum is known to have the lease, so that one more fault could end it.
-    pub(crate) fn is_bare(&self, now: Time) -> bool {
+    pub(crate) fn is_on_bare_quorum(&self, now: Time) -> bool {
         let standing = || self.nodes.iter().filter(|node| node.stands(now)).count();
         self.lease().is_some_and(|lease| !lease.reserved)
             && standing() <= self.quorum.size()

@@ -24,7 +24,7 @@ impl Request {
     /// Handles a vote from a node where the request had none.
     pub(super) fn on_first_vote(&mut self) {
         self.eager = EAGER_ROUNDS;
-        self.vote_serial = self.serials;
+        self.vote_serial = self.last_serial;
     }
 
     /// Ends a failed attempt as soon as the outcome is certain, even if the caller is not polled. Its votes on a
@@ -32,7 +32,7 @@ impl Request {
     pub(super) fn end_attempt(&mut self, cx: Cx<'_>) {
         let now = cx.now;
         let refused = matches!(self.phase, Phase::NoRoom | Phase::Waiting);
-        if !self.is_attempt() || !refused {
+        if !self.is_try_lock() || !refused {
             return;
         }
         let over = !self.is_asking();
@@ -67,8 +67,8 @@ impl Request {
     }
 
     /// Makes the request wait for room behind this client's earlier requests. An attempt ends instead.
-    pub(crate) fn find_no_room(&mut self, now: Time) {
-        if self.is_attempt() {
+    pub(crate) fn enter_no_room(&mut self, now: Time) {
+        if self.is_try_lock() {
             self.end(End::NotFree, now);
         } else {
             self.stand_outside();
@@ -131,7 +131,7 @@ impl Request {
     /// request has to wait. Otherwise, its death would block those nodes for the full ttl (F3).
     pub(super) fn shorten_votes(&mut self) {
         let has_to_wait = self.eager == 0 || self.nodes.iter().any(|node| node.failure.is_some());
-        if has_to_wait && matches!(self.phase, Phase::Waiting) && !self.is_attempt() {
+        if has_to_wait && matches!(self.phase, Phase::Waiting) && !self.is_try_lock() {
             let waiter_ttl = self.waiter_ttl();
             let is_long =
                 |node: &&mut NodeState| node.vote().is_some_and(|it| it.span() > waiter_ttl);
@@ -203,10 +203,10 @@ impl Request {
 
     /// Rejoins the line after the votes expired unused. If this keeps happening, the round trip is too long for the
     /// ttl, and the request rests to let others go first (L1).
-    pub(super) fn stand_again(&mut self, now: Time) {
+    pub(super) fn rejoin_line(&mut self, now: Time) {
         self.trace("the votes ended before they were taken");
         self.missed_turns = self.missed_turns.saturating_add(1);
-        if self.is_attempt() {
+        if self.is_try_lock() {
             // An attempt has no place to keep.
             if self.missed_turns < MISSED_TURNS {
                 self.start_over();
@@ -262,7 +262,7 @@ impl Request {
         };
         let missing = self.nodes.iter().filter(missing);
         let waits = matches!(self.phase, Phase::NoRoom | Phase::Waiting);
-        if waits && !self.is_attempt() && !self.quorum.possible_without(missing.count()) {
+        if waits && !self.is_try_lock() && !self.quorum.possible_without(missing.count()) {
             self.rest(now);
         }
     }
@@ -277,7 +277,7 @@ impl Request {
         if self.rests_until.is_some() {
             return;
         }
-        if self.is_attempt() {
+        if self.is_try_lock() {
             self.start_over();
             return;
         }

@@ -85,13 +85,13 @@ pub(crate) struct Request {
     progress: Time,
     /// How many back-to-back rounds remain after a split vote.
     eager: u8,
-    /// The value of `serials` when the last vote arrived.
+    /// The value of `last_serial` when the last vote arrived.
     vote_serial: u32,
     /// How many turns in a row expired before the caller could take them.
     missed_turns: u8,
     rests_until: Option<Time>,
     /// The last command's serial, which matches answers to commands. It is small because thousands may be waiting.
-    serials: u32,
+    last_serial: u32,
     /// The holder whose lease this request takes over.
     before: Option<Arc<str>>,
     /// When the request stands aside unless its caller is polled again; see [`reserve`](Self::reserve).
@@ -138,7 +138,7 @@ impl Request {
             vote_serial: 0,
             missed_turns: 0,
             rests_until: None,
-            serials: 0,
+            last_serial: 0,
             before: None,
             asks_by: None,
             one_of: 0,
@@ -226,14 +226,14 @@ impl Request {
     }
 
     /// Whether the request never waits.
-    fn is_attempt(&self) -> bool {
+    fn is_try_lock(&self) -> bool {
         self.room == NEVER_WAITS
     }
 
     /// Whether the request counts as a waiter: it had to queue, and has no lease yet.
     pub(crate) fn is_in_line(&self) -> bool {
         match self.phase {
-            _ if self.is_attempt() => false,
+            _ if self.is_try_lock() => false,
             Phase::NoRoom | Phase::Waiting => true,
             Phase::Granted { .. } | Phase::Fencing { .. } | Phase::Parked => self.number.is_some(),
             Phase::Asking | Phase::Held(_) | Phase::Ended(_) => false,
@@ -265,14 +265,14 @@ impl Request {
     }
 
     /// The time left on the holder's lease, according to the latest answers.
-    pub(crate) fn holder_left(&self, now: Time) -> Option<Duration> {
+    pub(crate) fn holder_ttl(&self, now: Time) -> Option<Duration> {
         let until = |node: &NodeState| node.place()?.holder_until;
         let left = self.nodes.iter().filter_map(until);
         left.map(|until| until.since(now)).max()
     }
 
     /// The longest queue length among the nodes that reported a full line, if any did.
-    pub(crate) fn full_with(&self) -> Option<u64> {
+    pub(crate) fn reported_queue_length(&self) -> Option<u64> {
         let waiting = self.nodes.iter().filter_map(NodeState::no_room).max();
         waiting.map(u64::from)
     }
@@ -289,7 +289,7 @@ impl Request {
     }
 
     pub(crate) fn waits_for_room(&self) -> bool {
-        matches!(self.phase, Phase::NoRoom) && !self.is_attempt()
+        matches!(self.phase, Phase::NoRoom) && !self.is_try_lock()
     }
 
     /// Whether the first round has failed because fewer than a quorum answered.
@@ -313,7 +313,7 @@ impl Request {
     }
 
     /// The state that waiting callers depend on. They are woken when it changes.
-    pub(crate) fn outlook(&self) -> (Discriminant<Phase>, bool, bool) {
+    pub(crate) fn wake_state(&self) -> (Discriminant<Phase>, bool, bool) {
         let phase = std::mem::discriminant(&self.phase);
         (phase, self.first_round_failed(), self.is_enqueue_over())
     }

@@ -63,7 +63,7 @@ pub(crate) struct NodeState {
     pub(crate) sent: Time,
     pub(crate) ended: Time,
     pub(crate) ended_serial: u32,
-    /// The serials of the last answered command that checked the vote, and of the last that extended it.
+    /// The last_serial of the last answered command that checked the vote, and of the last that extended it.
     pub(crate) checked_serial: u32,
     pub(crate) extended_serial: u32,
     /// When the last command that prolonged the lease was sent.
@@ -205,7 +205,7 @@ impl NodeState {
                     ..NodeVote::new(until, seq, answer.sent, run, now)
                 });
             }
-            Enqueued::Waiting { number, ahead, waiter_end, holder_left, seq } => {
+            Enqueued::Waiting { number, ahead, waiter_end, holder_ttl, seq } => {
                 self.number = Some(number);
                 // This answer predates a vote that a push has already announced.
                 if self.vote().is_some_and(|vote| vote.seq > seq) {
@@ -213,7 +213,7 @@ impl NodeState {
                 }
                 self.has = Belief::Waiting(NodePlace {
                     ahead,
-                    holder_until: holder_left.map(|left| now.plus(left)),
+                    holder_until: holder_ttl.map(|left| now.plus(left)),
                     waiter_end,
                     seq,
                     waiter_ttl,

@@ -60,7 +60,7 @@ pub(crate) enum End {
 /// The changes to a request since the last `take_news`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct News {
-    /// Whether to wake waiting callers even if [`Request::outlook`](super::Request::outlook) is unchanged.
+    /// Whether to wake waiting callers even if [`Request::wake_state`](super::Request::wake_state) is unchanged.
     pub(crate) wake: bool,
     /// Whether the number of waiters ahead has changed.
     pub(crate) moved: bool,

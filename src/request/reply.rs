@@ -45,7 +45,7 @@ impl Request {
         outcome: Result<Answer<Enqueued>, NodeError>,
     ) {
         let now = cx.now;
-        self.check(now);
+        self.detect_loss(now);
         let probation = outcome
             .as_ref()
             .ok()
@@ -124,7 +124,7 @@ impl Request {
     ) {
         let now = cx.now;
         // A late answer must not revive an expired lease.
-        self.check(now);
+        self.detect_loss(now);
         let probation = outcome
             .as_ref()
             .ok()
@@ -220,11 +220,11 @@ impl Request {
     ) {
         let now = cx.now;
         // `try_lock` never queues, so it ignores pushes until it holds the lock.
-        let attempts = self.is_attempt() && self.lease().is_none();
+        let attempts = self.is_try_lock() && self.lease().is_none();
         if **self.id.text() != *id || attempts {
             return;
         }
-        self.check(now);
+        self.detect_loss(now);
         if waiter_end == 0 {
             self.ask_again(node, now);
             return;
@@ -240,7 +240,7 @@ impl Request {
             self.trace("a push matches no known waiter ttl");
             return;
         }
-        self.vote_serial = self.serials;
+        self.vote_serial = self.last_serial;
         if !matches!(self.phase, Phase::Asking | Phase::NoRoom | Phase::Waiting) {
             // The vote counts from now on, and a holder soon extends it to the full ttl.
             self.trace("a push came after the verdict");

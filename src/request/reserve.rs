@@ -47,7 +47,7 @@ impl Request {
             Phase::Held(_) => self.is_reserved(),
             Phase::Asking | Phase::Parked | Phase::Ended(_) => false,
             // An attempt's unused votes are passed on anyway.
-            _ => self.one_of > 0 && !self.is_attempt(),
+            _ => self.one_of > 0 && !self.is_try_lock(),
         }
     }
 

@@ -30,7 +30,7 @@ fn request(nodes: usize) -> Request {
 fn servers(nodes: usize, epoch: u64) -> Servers {
     let mut servers = Servers::new(Quorum::of(nodes), Duration::ZERO, false);
     let incarnation = Some(Incarnation::test(1, epoch));
-    (0..nodes).for_each(|node| servers.see(node, incarnation));
+    (0..nodes).for_each(|node| servers.refresh(node, incarnation));
     servers
 }
 
@@ -70,7 +70,7 @@ const WAITING: Enqueued = Enqueued::Waiting {
     number: 7,
     ahead: 0,
     waiter_end: 9000,
-    holder_left: Some(Duration::from_secs(9)),
+    holder_ttl: Some(Duration::from_secs(9)),
     seq: 7,
 };
 
@@ -149,7 +149,7 @@ fn c3_a_command_that_is_not_sent_again_may_still_be_carried_out() {
     request.end(End::Done, now);
     assert!(!request.resend(&enqueue, &NodeError::Garbled, cx), "it has ended");
     // The release is confirmed on a new connection, before the enqueue's deadline has passed.
-    servers.see(0, Some(Incarnation::test(1, 2)));
+    servers.refresh(0, Some(Incarnation::test(1, 2)));
     let mut release = |now| {
         let cx = Cx { now, servers: &servers };
         queued(&mut request, cx);
@@ -212,7 +212,7 @@ fn s1_a_connection_that_is_replaced_without_a_word_does_not_hide_a_release() {
     let mut request = request(3);
     let mut servers = servers(3, 1);
     let handed = Incarnation { pushes: false, ..Incarnation::test(1, 1) };
-    (0..3).for_each(|node| servers.see(node, Some(handed)));
+    (0..3).for_each(|node| servers.refresh(node, Some(handed)));
     let (_, first) = parked(&mut request, &servers, false);
     let cx = |now| Cx { now, servers: &servers };
     request.on_reply(&first, cx(at(6051)), Err(NodeError::TimedOut));
@@ -319,7 +319,7 @@ fn f2_a_waiter_asks_again_before_its_places_run_out() {
             number: 7,
             ahead: 0,
             waiter_end: 9000,
-            holder_left: Some(Duration::from_secs(9)),
+            holder_ttl: Some(Duration::from_secs(9)),
             seq: 7,
         };
         for (now, outranked) in [(1000, false), (1010, true)] {

@@ -7,7 +7,7 @@ use std::{
 
 use tracing::{Span, debug, debug_span, field::Empty, warn};
 
-use super::{Limit, TARGET, guarded, meter};
+use super::{Limit, TARGET, catch_panic, meter};
 use crate::{error::LockError, runtime::clock::Clock, time::Time};
 
 /// The span fields of a public call.
@@ -27,7 +27,7 @@ pub(crate) async fn within<T>(
 ) -> Result<T, LockError> {
     let open =
         || debug_span!(target: TARGET, "lock", call, resource, shared, fencing_token = Empty);
-    let span = Guarded(guarded(open).unwrap_or_else(Span::none));
+    let span = Guarded(catch_panic(open).unwrap_or_else(Span::none));
     // Locals drop in reverse order, so a cancelled call is also dropped inside the span.
     let _leave = OnDrop(|| span.leave());
     let mut carry_out = pin!(carry_out);
@@ -35,10 +35,10 @@ pub(crate) async fn within<T>(
     let outcome = poll_fn(|cx| span.within(|| carry_out.as_mut().poll(cx))).await;
     match &outcome {
         Ok(value) => {
-            guarded(|| span.0.record("fencing_token", token(value)));
+            catch_panic(|| span.0.record("fencing_token", token(value)));
         }
         Err(error) => span.within(|| {
-            guarded(|| refused(resource, error, limit, clock.now()));
+            catch_panic(|| refused(resource, error, limit, clock.now()));
         }),
     }
     outcome
@@ -55,18 +55,18 @@ impl Guarded {
     }
 
     fn enter(&self) {
-        guarded(|| self.0.with_subscriber(|(id, to)| to.enter(id)));
+        catch_panic(|| self.0.with_subscriber(|(id, to)| to.enter(id)));
     }
 
     fn leave(&self) {
-        guarded(|| self.0.with_subscriber(|(id, to)| to.exit(id)));
+        catch_panic(|| self.0.with_subscriber(|(id, to)| to.exit(id)));
     }
 }
 
 impl Drop for Guarded {
     fn drop(&mut self) {
         let span = std::mem::replace(&mut self.0, Span::none());
-        guarded(|| drop(span));
+        catch_panic(|| drop(span));
     }
 }
 

@@ -34,7 +34,7 @@ mod facade {
         Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
     };
 
-    use super::{super::guarded, *};
+    use super::{super::catch_panic, *};
 
     fn labels(label: Label<'_>) -> Vec<metrics::Label> {
         let own = |(name, value): (&'static str, &str)| metrics::Label::new(name, value.to_owned());
@@ -42,19 +42,21 @@ mod facade {
     }
 
     pub(crate) fn count(name: &'static str, label: Label<'_>) {
-        guarded(|| counter!(name, labels(label)).increment(1));
+        catch_panic(|| counter!(name, labels(label)).increment(1));
     }
 
     pub(crate) fn count_node_error(node: &str, kind: &'static str) {
-        guarded(|| counter!(NODE_ERRORS, "node" => node.to_owned(), "error" => kind).increment(1));
+        catch_panic(|| {
+            counter!(NODE_ERRORS, "node" => node.to_owned(), "error" => kind).increment(1)
+        });
     }
 
     pub(crate) fn change(name: &'static str, by: f64, label: Label<'_>) {
-        guarded(|| gauge!(name, labels(label)).increment(by));
+        catch_panic(|| gauge!(name, labels(label)).increment(by));
     }
 
     pub(crate) fn observe(name: &'static str, value: f64, label: Label<'_>) {
-        guarded(|| histogram!(name, labels(label)).record(value));
+        catch_panic(|| histogram!(name, labels(label)).record(value));
     }
 
     /// Describes the metrics to the recorder, which must already be installed. Series known in advance start at zero,

@@ -5,7 +5,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 use futures::TryFutureExt;
 use tracing::{debug, info, warn};
 
-use super::{AWAY, Limits, TARGET, guarded, meter, millis};
+use super::{AWAY, Limits, TARGET, catch_panic, meter, millis};
 use crate::{
     error::{NodeError, WrongServer},
     time::Time,
@@ -25,7 +25,7 @@ pub(crate) fn watched<T>(
 
 /// A call to a node failed.
 pub(crate) fn node_failed(node: &str, error: &NodeError) {
-    guarded(|| {
+    catch_panic(|| {
         let kind = match error {
             NodeError::Down(_) => "down",
             NodeError::TimedOut => "timed_out",
@@ -48,7 +48,7 @@ pub(crate) fn node_failed(node: &str, error: &NodeError) {
 
 /// A node that is up refuses commands, so that it has no vote.
 pub(crate) fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
-    guarded(|| {
+    catch_panic(|| {
         let Some(suppressed) = limits.refused.pass(now) else {
             return;
         };
@@ -78,7 +78,7 @@ impl Connected {
         news: bool,
     ) -> Self {
         meter::change(meter::NODES_UP, 1.0, Some(("node", &*node)));
-        guarded(|| match after.map(millis) {
+        catch_panic(|| match after.map(millis) {
             Some(away_ms) if news => {
                 info!(target: TARGET, node = &*node, epoch, server, away_ms, "node is back")
             }
@@ -96,7 +96,7 @@ impl Drop for Connected {
 
 /// A connection ended; it was the last of `in_a_row` short ones.
 pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
-    guarded(|| {
+    catch_panic(|| {
         if news {
             warn!(target: TARGET, node, cause, in_a_row, help = AWAY, "node lost");
         } else {
@@ -107,7 +107,7 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
 
 /// The server at a node's address does not let the client listen.
 pub(crate) fn polled(node: &str) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "the node refuses HELLO or SUBSCRIBE, so waiters poll it every fifo_retry_delay: grant the user \
                     both commands and the channels redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling";
         warn!(target: TARGET, node, help, "node is polled");
@@ -116,7 +116,7 @@ pub(crate) fn polled(node: &str) {
 
 /// A server that serves as a node no longer lets the user run every command.
 pub(crate) fn withdrawn(node: &str, problem: &NodeError) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "locking continues where possible, but handoffs may be slower, and the node will stop voting after \
                     a reconnect: restore the permission";
         warn!(target: TARGET, node, %problem, help, "permission revoked");
@@ -125,7 +125,7 @@ pub(crate) fn withdrawn(node: &str, problem: &NodeError) {
 
 /// The server at a node's address cannot be used as a node.
 pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "this node cannot vote until its configuration is fixed";
         warn!(target: TARGET, node, %problem, help, "not a node");
     });
@@ -133,7 +133,7 @@ pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
 
 /// A server that connected drops keys when its memory is full.
 pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "if a lock key is evicted, its vote is lost: set maxmemory-policy to noeviction, or use dedicated \
                     servers for locks";
         warn!(target: TARGET, node, policy, maxmemory, help, "node may evict locks");
@@ -142,7 +142,7 @@ pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
 
 /// The clock of a node that connected is `ahead` microseconds ahead of that of `other`, or behind if negative.
 pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "a node that loses its data may repeat fencing tokens: synchronize the clocks with NTP, or use a \
                     longer restart_grace on all clients";
         let (ahead_ms, limit_ms) = (ahead / 1000, millis(limit));
@@ -152,7 +152,7 @@ pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration)
 
 /// A node's address alternates between servers.
 pub(crate) fn several_servers(node: &str) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "a node's address must always reach the same server: a host name or load balancer in front of \
                     several servers lets two clients hold the same lock";
         warn!(target: TARGET, node, help, "several servers behind one address");
@@ -161,7 +161,7 @@ pub(crate) fn several_servers(node: &str) {
 
 /// A node's address no longer leads to the connected server.
 pub(crate) fn moved(node: &str) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "this client is switching to the new server; until all clients have switched, two can hold the same \
                     lock: stop a server before reassigning its address";
         warn!(target: TARGET, node, help, "address leads to another server");
@@ -170,7 +170,7 @@ pub(crate) fn moved(node: &str) {
 
 /// A node is still connected, but new connections to it fail.
 pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "the node can vote only until its current connection closes: check its address, password and \
                     certificates";
         warn!(target: TARGET, node, %cause, help, "new connections fail");
@@ -179,7 +179,7 @@ pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
 
 /// The name of a node's host has several addresses of one family.
 pub(crate) fn several_addresses(node: &str, addresses: &str) {
-    guarded(|| {
+    catch_panic(|| {
         let help = "if these addresses belong to different servers, two clients can hold the same lock: give each \
                     server its own host name";
         warn!(target: TARGET, node, addresses, help, "several addresses of one name");
@@ -189,7 +189,7 @@ pub(crate) fn several_addresses(node: &str, addresses: &str) {
 /// Another client uses `other` nodes, so that both can hold a lock at once.
 pub(crate) fn other_nodes(own: &str, other: &str) {
     meter::count(meter::OTHER_NODES, None);
-    guarded(|| {
+    catch_panic(|| {
         let help = "both clients can hold the same lock: change the list one node at a time, or use next_node; see \
                     changing_nodes in the manual";
         warn!(target: TARGET, own, other, help, "another client uses different nodes");
@@ -198,7 +198,7 @@ pub(crate) fn other_nodes(own: &str, other: &str) {
 
 /// There is no connection to a node: the first failure of an outage, or a later one.
 pub(crate) fn not_reachable(node: &str, cause: &NodeError, news: bool) {
-    guarded(|| {
+    catch_panic(|| {
         if news {
             warn!(target: TARGET, node, %cause, help = AWAY, "node not reachable");
         } else {

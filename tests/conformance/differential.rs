@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::subject::{self, Scripts, resource};
 use crate::{
     holder::{ClientId, HolderId, is_shared},
-    message::{CallTerms, Enqueue, Enqueued, Extend, Extended, Release, Released, Report},
+    message::{CallParams, Enqueue, Enqueued, Extend, Extended, Release, Released, Report},
     node::NodeEvent,
     runtime::rng::Rng,
 };
@@ -48,13 +48,13 @@ impl Subject {
         Self { subject, numbers: BTreeSet::new(), start: 0 }
     }
 
-    fn terms(&self, lease: Duration, more: More) -> CallTerms {
-        CallTerms {
+    fn params(&self, lease: Duration, more: More) -> CallParams {
+        CallParams {
             waiter_ttl: lease,
             unheard: Duration::from_millis(more.unheard),
             lead: if more.distrust { 1 << 55 } else { i64::MIN },
             start: self.start,
-            ..self.subject.terms()
+            ..self.subject.params()
         }
     }
 
@@ -201,7 +201,7 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                 })
                 .collect();
             let answers =
-                node.enqueue(&asks, subject.terms(lease, more)).await.expect("carried out").value;
+                node.enqueue(&asks, subject.params(lease, more)).await.expect("carried out").value;
             answers
                 .into_iter()
                 .map(|answer| match answer {
@@ -210,15 +210,15 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                         subject.rank(seq),
                         about(left.as_millis() as u64)
                     ),
-                    Enqueued::Waiting { number, ahead, holder_left, seq, .. } => format!(
+                    Enqueued::Waiting { number, ahead, holder_ttl, seq, .. } => format!(
                         "waiting {} {ahead} {:?} {};",
                         if number == 0 { 0 } else { 1 + subject.rank(number) },
-                        holder_left.map(|left| about(left.as_millis() as u64)),
+                        holder_ttl.map(|left| about(left.as_millis() as u64)),
                         subject.rank(seq)
                     ),
-                    Enqueued::Full { waiting, holder_left } => format!(
+                    Enqueued::Full { waiting, holder_ttl } => format!(
                         "full {waiting} {:?};",
-                        holder_left.map(|left| about(left.as_millis() as u64))
+                        holder_ttl.map(|left| about(left.as_millis() as u64))
                     ),
                 })
                 .collect()
@@ -235,7 +235,7 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                 })
                 .collect();
             let answers = node
-                .extend(&asks, subject.terms(Duration::from_secs(5), more))
+                .extend(&asks, subject.params(Duration::from_secs(5), more))
                 .await
                 .expect("carried out")
                 .value;
@@ -261,7 +261,7 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                 })
                 .collect();
             let answers: Vec<Released> = node
-                .release(&asks, subject.terms(Duration::from_secs(5), more))
+                .release(&asks, subject.params(Duration::from_secs(5), more))
                 .await
                 .expect("carried out")
                 .value;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::subject::{LEASE, Scripts, Subject, TTL, on_both, only};
-use crate::message::{CallTerms, Enqueue, Enqueued, Released};
+use crate::message::{CallParams, Enqueue, Enqueued, Released};
 
 on_both!(
     a_free_resource_is_granted_for_the_full_ttl,
@@ -73,7 +73,7 @@ async fn a_full_line_takes_nobody_in(s: Subject) {
     s.join(&waiter).await;
     let ask = Enqueue { room: Some(1), ..s.ask(&late) };
     let standing = s.enqueue(&ask).await;
-    assert!(matches!(standing, Enqueued::Full { waiting: 1, holder_left: Some(_) }));
+    assert!(matches!(standing, Enqueued::Full { waiting: 1, holder_ttl: Some(_) }));
     s.release(&waiter).await;
     assert!(matches!(s.enqueue(&ask).await, Enqueued::Waiting { ahead: 0, .. }));
 }
@@ -190,10 +190,10 @@ async fn a_counter_starts_from_the_clock_that_the_client_names_and_again_when_it
     let start = 1 << 51;
     let minute = 60_000_000;
     let lock = async |start| {
-        let terms = CallTerms { start, ..s.terms() };
+        let params = CallParams { start, ..s.params() };
         let ask = s.ask(&s.id());
         let Enqueued::Voted { seq, left: TTL, outranked: false } =
-            only(s.node.enqueue(std::slice::from_ref(&ask), terms).await)
+            only(s.node.enqueue(std::slice::from_ref(&ask), params).await)
         else {
             panic!("not free");
         };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::subject::{LEASE, Scripts, Subject, TTL, on_both, only, resource};
-use crate::message::{CallTerms, Enqueue, Enqueued, Extend, Extended};
+use crate::message::{CallParams, Enqueue, Enqueued, Extend, Extended};
 
 on_both!(
     a_lease_is_prolonged_and_never_shortened,
@@ -87,20 +87,20 @@ async fn a_new_counter_is_above_a_lost_one(s: Subject) {
 async fn s2_a_counter_from_before_this_run_of_the_server_is_not_trusted(s: Subject) {
     let id = s.id();
     let before = s.join(&id).await;
-    let terms = CallTerms {
+    let params = CallParams {
         at: s.node.incarnation().expect("connected").up_since,
         start: before + 1_000_000,
         lead: 0,
-        ..s.terms()
+        ..s.params()
     };
     let extend =
         |token| Extend { resource: resource("r"), id: id.clone(), ttl: TTL, token, repair: false };
     // As if the server had started after that: the counter starts again from the clock, and is never lowered.
     for (token, least) in [(before, before + 1_000_000), (before + 3_000_000, before + 3_000_000)] {
-        let extended = only(s.node.extend(&[extend(token)], terms).await);
+        let extended = only(s.node.extend(&[extend(token)], params).await);
         assert_eq!(extended, Extended::Stands { seq: least });
     }
     let ask = s.ask(&s.id());
-    let waiting = only(s.node.enqueue(&[ask], terms).await);
+    let waiting = only(s.node.enqueue(&[ask], params).await);
     assert!(matches!(waiting, Enqueued::Waiting { number, .. } if number == before + 3_000_001));
 }

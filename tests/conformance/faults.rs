@@ -43,8 +43,8 @@ async fn a_call_that_runs_late_does_nothing() {
     let server = Server::start();
     let rig = Rig::open(&server.url()).up().await;
     server.pause();
-    let terms = rig.terms_until(Duration::from_millis(30));
-    let late = rig.enqueue_by(terms, "late", &rig.id()).await;
+    let params = rig.terms_until(Duration::from_millis(30));
+    let late = rig.enqueue_by(params, "late", &rig.id()).await;
     assert_eq!(late, Err(NodeError::TimedOut));
     server.resume();
     // One connection keeps the order, so the late one has run by the time this one is answered.
@@ -61,8 +61,8 @@ async fn a_release_runs_however_late_unless_its_request_may_come_back() {
     rig.enqueue("parked", &parked).await.expect("carried out");
     server.pause();
     for (name, id, is_final) in [("parked", &parked, false), ("over", &over, true)] {
-        let terms = rig.terms_until(Duration::from_millis(30));
-        let unheard = rig.release_by(terms, name, id, is_final).await;
+        let params = rig.terms_until(Duration::from_millis(30));
+        let unheard = rig.release_by(params, name, id, is_final).await;
         assert_eq!(unheard, Err(NodeError::TimedOut));
     }
     server.resume();
@@ -104,8 +104,8 @@ async fn leases_too_short_for_the_way_say_nothing_about_the_connection() {
     let rig = Rig::open(&server.url()).up().await;
     server.pause();
     for _ in 0..5 {
-        let terms = rig.terms_until(Duration::from_millis(3));
-        let timed_out = rig.enqueue_by(terms, "r", &rig.id()).await;
+        let params = rig.terms_until(Duration::from_millis(3));
+        let timed_out = rig.enqueue_by(params, "r", &rig.id()).await;
         assert_eq!(timed_out, Err(NodeError::TimedOut));
     }
     server.resume();
@@ -120,7 +120,7 @@ async fn a_restart_is_a_new_era() {
     assert_eq!(rig.event().await, NodeEvent::Up);
     let before = rig.node.incarnation().expect("up");
     server.pause();
-    let call = rig.node.enqueue(&[rig.ask("r", &rig.id())], rig.terms());
+    let call = rig.node.enqueue(&[rig.ask("r", &rig.id())], rig.params());
     let (call, ()) = future::join(call, async { server.kill() }).await;
     assert_eq!(call.map(|answer| answer.value), Err(NodeError::Broken));
     until(|| async { matches!(rig.node.incarnation(), Err(NodeError::Down(_))) }).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::subject::{LEASE, Scripts, Subject, on_both, only};
-use crate::message::{CallTerms, Enqueue, Enqueued};
+use crate::message::{CallParams, Enqueue, Enqueued};
 
 on_both!(
     f4_a_newcomer_passes_no_waiter_behind_many_dead,
@@ -17,9 +17,9 @@ async fn line(subject: &Subject, dead: usize) -> Enqueue {
         subject.join(&subject.id()).await;
     }
     let ask = subject.ask(&subject.id());
-    let terms = CallTerms { waiter_ttl: 12 * LEASE, ..subject.terms() };
+    let params = CallParams { waiter_ttl: 12 * LEASE, ..subject.params() };
     let Enqueued::Waiting { number, .. } =
-        only(subject.node.enqueue(std::slice::from_ref(&ask), terms).await)
+        only(subject.node.enqueue(std::slice::from_ref(&ask), params).await)
     else {
         panic!("not in line");
     };
@@ -35,8 +35,8 @@ async fn f4_a_newcomer_passes_no_waiter_behind_many_dead(subject: Subject) {
 
 async fn f3_a_waiter_behind_many_dead_hears_that_nobody_holds(subject: Subject) {
     let live = line(&subject, 2500).await;
-    let Enqueued::Waiting { holder_left, .. } = subject.enqueue(&live).await else {
+    let Enqueued::Waiting { holder_ttl, .. } = subject.enqueue(&live).await else {
         return;
     };
-    assert_eq!(holder_left, Some(Duration::ZERO), "F3: it is to ask again");
+    assert_eq!(holder_ttl, Some(Duration::ZERO), "F3: it is to ask again");
 }

@@ -6,7 +6,7 @@ on_both!(the_number_before_is_told_for_a_minute);
 
 async fn the_number_before_is_told_for_a_minute(s: Subject) {
     let note = async |permits| {
-        let noted = s.node.note_permits(&resource("r"), permits, s.terms().deadline);
+        let noted = s.node.note_permits(&resource("r"), permits, s.params().deadline);
         noted.await.expect("carried out").value
     };
     assert_eq!([note(3).await, note(5).await, note(2).await], [0, 3, 5]);

@@ -36,7 +36,7 @@ async fn a_foreign_value_of_any_length_is_no_reason_to_disconnect() {
     let server = Server::start();
     let rig = Rig::open(&server.url()).up().await;
     server.command(&["SET", "r", &"x".repeat(2 << 20)]);
-    let deadline = rig.terms().deadline;
+    let deadline = rig.params().deadline;
     let report = rig.node.inspect(&resource("r"), deadline).await;
     let (holder, _) = report.expect("answered").value.holder.expect("held");
     assert_eq!(holder, "x".repeat(1024));
@@ -50,7 +50,7 @@ async fn a_batch_is_one_command_and_answers_in_order() {
     rig.enqueue("b", &rig.id()).await.expect("carried out");
     let before = server.commandstats()["evalsha"];
     let batch: Vec<_> = ["a", "b", "c"].map(|name| rig.ask(name, &rig.id())).into();
-    let answer = rig.node.enqueue(&batch, rig.terms()).await.expect("carried out");
+    let answer = rig.node.enqueue(&batch, rig.params()).await.expect("carried out");
     assert!(matches!(
         answer.value[..],
         [Enqueued::Voted { .. }, Enqueued::Waiting { .. }, Enqueued::Voted { .. }]
@@ -59,7 +59,7 @@ async fn a_batch_is_one_command_and_answers_in_order() {
         .iter()
         .map(|ask| Release { resource: ask.resource.clone(), id: ask.id.clone(), is_final: true })
         .collect();
-    let answer = rig.node.release(&releases, rig.terms()).await.expect("carried out");
+    let answer = rig.node.release(&releases, rig.params()).await.expect("carried out");
     assert_eq!(answer.value, [Released::Vote, Released::Ticket, Released::Vote]);
     assert_eq!(server.commandstats()["evalsha"], before + 2);
 }
@@ -78,8 +78,8 @@ async fn a_node_that_is_dropped_leaves_no_connection() {
 async fn a_call_that_is_never_polled_sends_nothing() {
     let server = Server::start();
     let rig = Rig::open(&server.url()).up().await;
-    drop(rig.node.enqueue(&[rig.ask("r", &rig.id())], rig.terms()));
-    let inspection = rig.node.inspect(&resource("r"), rig.terms().deadline);
+    drop(rig.node.enqueue(&[rig.ask("r", &rig.id())], rig.params()));
+    let inspection = rig.node.inspect(&resource("r"), rig.params().deadline);
     inspection.await.expect("carried out");
     assert_eq!(server.keys(), [""; 0]);
 }

@@ -77,7 +77,7 @@ async fn a_vote_that_nobody_heard_of_is_short(s: Subject) {
     s.release(&holder).await;
     let (held, left) = s.inspect().await.holder.expect("handed over");
     assert_eq!(held, **gone.text());
-    assert!(left.is_some_and(|left| left <= s.terms().unheard), "{left:?}");
+    assert!(left.is_some_and(|left| left <= s.params().unheard), "{left:?}");
 }
 
 async fn the_waiters_of_a_process_that_does_not_hear_end_together(mut s: Subject) {
@@ -94,7 +94,7 @@ async fn the_waiters_of_a_process_that_does_not_hear_end_together(mut s: Subject
     let (told, ..) = s.told().await;
     assert_eq!(*told, **living.text(), "it is to look when the vote ends");
     let report = s.inspect().await;
-    let unheard = s.terms().unheard.as_millis() as u64;
+    let unheard = s.params().unheard.as_millis() as u64;
     let ends: Vec<u64> = report.line.iter().map(|waiting| waiting.waiter_end).collect();
     let soon = report.clock + unheard;
     assert!(ends[0] <= soon && ends[2] <= soon, "{ends:?}, at {}", report.clock);

@@ -62,7 +62,7 @@ async fn names_are_found_in_steps_among_many_other_keys() {
         ask(&s, name).await;
     }
     s.fill(20_000);
-    let first = s.node.resources("", 0, s.terms().deadline).await.expect("carried out").value;
+    let first = s.node.resources("", 0, s.params().deadline).await.expect("carried out").value;
     assert!(first.next.is_some() && first.locks.len() < names.len(), "{}", first.locks.len());
     assert_eq!(s.resources("").await, names);
 }
@@ -74,7 +74,7 @@ async fn a_user_without_the_right_to_scan_is_told_so_and_stays_connected() {
     server.command(&user);
     let url = server.url() + "?user=lock&pass=secret";
     let rig = Rig::open(&url).up().await;
-    let refused = rig.node.resources("", 0, rig.terms().deadline).await.map(|answer| answer.value);
+    let refused = rig.node.resources("", 0, rig.params().deadline).await.map(|answer| answer.value);
     let right = "scan".to_owned();
     assert_eq!(refused, Err(NodeError::WrongServer(WrongServer::MissingRights { right })));
     rig.enqueue("r", &rig.id()).await.expect("still connected");

@@ -12,7 +12,7 @@ use crate::{
     config::Config,
     error::{NodeError, WrongServer},
     holder::{ClientId, HolderId},
-    message::{CallTerms, Enqueue, Enqueued, Extend, Extended, Release, Released},
+    message::{CallParams, Enqueue, Enqueued, Extend, Extended, Release, Released},
     node::{
         Call, Context, EventSender, Node, NodeEvent, address::Address, punctual, redis::RedisNode,
         roster::Roster,
@@ -94,14 +94,14 @@ impl Rig {
         HolderId::new(Rng.uuid(), &self.signature, 1_700_000_000_000)
     }
 
-    pub(super) fn terms(&self) -> CallTerms {
+    pub(super) fn params(&self) -> CallParams {
         self.terms_until(self.context.config.node_timeout)
     }
 
-    pub(super) fn terms_until(&self, after: Duration) -> CallTerms {
+    pub(super) fn terms_until(&self, after: Duration) -> CallParams {
         let now = self.context.clock.now();
         let node = self.node.incarnation();
-        CallTerms {
+        CallParams {
             deadline: now.plus(after),
             waiter_ttl: LEASE,
             unheard: Duration::from_millis(400),
@@ -126,17 +126,17 @@ impl Rig {
     }
 
     pub(super) async fn enqueue(&self, name: &str, id: &HolderId) -> Result<Enqueued, NodeError> {
-        self.enqueue_by(self.terms(), name, id).await
+        self.enqueue_by(self.params(), name, id).await
     }
 
     pub(super) async fn enqueue_by(
         &self,
-        terms: CallTerms,
+        params: CallParams,
         name: &str,
         id: &HolderId,
     ) -> Result<Enqueued, NodeError> {
-        let call = self.node.enqueue(&[self.ask(name, id)], terms);
-        self.only(terms, call).await
+        let call = self.node.enqueue(&[self.ask(name, id)], params);
+        self.only(params, call).await
     }
 
     pub(super) async fn extend(
@@ -147,27 +147,27 @@ impl Rig {
     ) -> Result<Extended, NodeError> {
         let request =
             Extend { resource: resource(name), id: id.clone(), ttl, token: 0, repair: false };
-        let terms = self.terms();
-        self.only(terms, self.node.extend(&[request], terms)).await
+        let params = self.params();
+        self.only(params, self.node.extend(&[request], params)).await
     }
 
     pub(super) async fn release(&self, name: &str, id: &HolderId) -> Result<Released, NodeError> {
-        self.release_by(self.terms(), name, id, true).await
+        self.release_by(self.params(), name, id, true).await
     }
 
     pub(super) async fn release_by(
         &self,
-        terms: CallTerms,
+        params: CallParams,
         name: &str,
         id: &HolderId,
         is_final: bool,
     ) -> Result<Released, NodeError> {
         let request = Release { resource: resource(name), id: id.clone(), is_final };
-        self.only(terms, self.node.release(&[request], terms)).await
+        self.only(params, self.node.release(&[request], params)).await
     }
 
-    async fn only<T: Copy>(&self, terms: CallTerms, call: Call<Vec<T>>) -> Result<T, NodeError> {
-        let answer = punctual(self.context.clock, terms.deadline, call).await?;
+    async fn only<T: Copy>(&self, params: CallParams, call: Call<Vec<T>>) -> Result<T, NodeError> {
+        let answer = punctual(self.context.clock, params.deadline, call).await?;
         Ok(answer.value[0])
     }
 

@@ -71,7 +71,7 @@ async fn f3_a_reader_is_told_when_the_place_of_the_writer_ahead_ends(s: Subject)
     s.join(&s.id().shared()).await;
     s.join(&s.id()).await;
     let answer = s.enqueue(&s.ask(&s.id().shared())).await;
-    let Enqueued::Waiting { ahead: 1, holder_left: Some(left), .. } = answer else {
+    let Enqueued::Waiting { ahead: 1, holder_ttl: Some(left), .. } = answer else {
         panic!("{answer:?}");
     };
     assert!(left <= LEASE, "{left:?}");
@@ -98,7 +98,7 @@ async fn f5_the_reader_that_one_call_cannot_admit_is_told_to_ask(mut s: Subject)
     let (writer, last) = (s.id(), s.id().shared());
     s.join(&writer).await;
     let readers: Vec<_> = (0..1000).map(|_| s.ask(&s.id().shared().without_channel())).collect();
-    s.node.enqueue(&readers, s.terms()).await.expect("carried out");
+    s.node.enqueue(&readers, s.params()).await.expect("carried out");
     s.join(&last).await;
     s.release(&writer).await;
     assert_eq!(s.told().await, (last.text().to_string(), 0, 0));
@@ -136,6 +136,6 @@ async fn l6_readers_are_renewed_and_released_on_a_full_server() {
     assert!(matches!(s.extend(&first, TTL * 2, token, false).await, Extended::Stands { .. }));
     assert_eq!(s.release(&first).await, Released::Vote);
     assert!(has_vote(&s, &second).await);
-    let joined = s.node.enqueue(&[s.ask(&s.id().shared())], s.terms()).await;
+    let joined = s.node.enqueue(&[s.ask(&s.id().shared())], s.params()).await;
     assert!(joined.is_err(), "new readers would starve the writers, who cannot get in line");
 }

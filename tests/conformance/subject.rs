@@ -13,7 +13,7 @@ use crate::{
     error::NodeError,
     holder::{ClientId, HolderId},
     message::{
-        Answer, CallTerms, Command, Enqueue, Enqueued, Extend, Extended, Release, Released,
+        Answer, CallParams, Command, Enqueue, Enqueued, Extend, Extended, Release, Released,
         Replies, Reply, Report,
     },
     node::{
@@ -35,25 +35,25 @@ pub(super) const LEASE: Duration = Duration::from_secs(5);
 
 /// The commands of each kind by themselves.
 pub(super) trait Scripts {
-    fn enqueue(&self, batch: &[Enqueue], terms: CallTerms) -> Call<Vec<Enqueued>>;
-    fn extend(&self, batch: &[Extend], terms: CallTerms) -> Call<Vec<Extended>>;
-    fn release(&self, batch: &[Release], terms: CallTerms) -> Call<Vec<Released>>;
+    fn enqueue(&self, batch: &[Enqueue], params: CallParams) -> Call<Vec<Enqueued>>;
+    fn extend(&self, batch: &[Extend], params: CallParams) -> Call<Vec<Extended>>;
+    fn release(&self, batch: &[Release], params: CallParams) -> Call<Vec<Released>>;
 }
 
 impl<N: Node + ?Sized> Scripts for N {
-    fn enqueue(&self, batch: &[Enqueue], terms: CallTerms) -> Call<Vec<Enqueued>> {
+    fn enqueue(&self, batch: &[Enqueue], params: CallParams) -> Call<Vec<Enqueued>> {
         let batch: Vec<_> = batch.iter().cloned().map(Command::Enqueue).collect();
-        read(self.call(&batch, terms), Reply::enqueued)
+        read(self.call(&batch, params), Reply::enqueued)
     }
 
-    fn extend(&self, batch: &[Extend], terms: CallTerms) -> Call<Vec<Extended>> {
+    fn extend(&self, batch: &[Extend], params: CallParams) -> Call<Vec<Extended>> {
         let batch: Vec<_> = batch.iter().cloned().map(Command::Extend).collect();
-        read(self.call(&batch, terms), Reply::extended)
+        read(self.call(&batch, params), Reply::extended)
     }
 
-    fn release(&self, batch: &[Release], terms: CallTerms) -> Call<Vec<Released>> {
+    fn release(&self, batch: &[Release], params: CallParams) -> Call<Vec<Released>> {
         let batch: Vec<_> = batch.iter().cloned().map(Command::Release).collect();
-        read(self.call(&batch, terms), Reply::released)
+        read(self.call(&batch, params), Reply::released)
     }
 }
 
@@ -112,8 +112,8 @@ impl Subject {
     }
 
     /// Terms by the node's own clock, under which every counter is trusted.
-    pub(super) fn terms(&self) -> CallTerms {
-        CallTerms {
+    pub(super) fn params(&self) -> CallParams {
+        CallParams {
             deadline: self.clock.now().plus(Duration::from_secs(5)),
             waiter_ttl: LEASE,
             unheard: Duration::from_millis(500),
@@ -139,7 +139,7 @@ impl Subject {
     }
 
     pub(super) async fn enqueue(&self, ask: &Enqueue) -> Enqueued {
-        let enqueue = || self.node.enqueue(std::slice::from_ref(ask), self.terms());
+        let enqueue = || self.node.enqueue(std::slice::from_ref(ask), self.params());
         only(again_if_late(enqueue).await)
     }
 
@@ -160,13 +160,13 @@ impl Subject {
         repair: bool,
     ) -> Extended {
         let ask = Extend { resource: resource("r"), id: id.clone(), ttl, token, repair };
-        let extend = || self.node.extend(std::slice::from_ref(&ask), self.terms());
+        let extend = || self.node.extend(std::slice::from_ref(&ask), self.params());
         only(again_if_late(extend).await)
     }
 
     pub(super) async fn release(&self, id: &HolderId) -> Released {
         let ask = Release { resource: resource("r"), id: id.clone(), is_final: true };
-        let release = || self.node.release(std::slice::from_ref(&ask), self.terms());
+        let release = || self.node.release(std::slice::from_ref(&ask), self.params());
         only(again_if_late(release).await)
     }
 
@@ -175,14 +175,14 @@ impl Subject {
     }
 
     pub(super) async fn report(&self, name: &str) -> Report {
-        self.node.inspect(&resource(name), self.terms().deadline).await.expect("carried out").value
+        self.node.inspect(&resource(name), self.params().deadline).await.expect("carried out").value
     }
 
     /// The names that are in use, sorted.
     pub(super) async fn resources(&self, prefix: &str) -> Vec<String> {
         let (mut names, mut from) = (BTreeSet::new(), Some(0));
         while let Some(step) = from {
-            let used = self.node.resources(prefix, step, self.terms().deadline);
+            let used = self.node.resources(prefix, step, self.params().deadline);
             let used = used.await.expect("carried out").value;
             names.extend(used.locks);
             from = used.next;
@@ -191,7 +191,7 @@ impl Subject {
     }
 
     pub(super) async fn take_away(&self, name: &str, id: &str, at_once: bool) -> bool {
-        let taken = self.node.take_away(&resource(name), id, at_once, self.terms().deadline);
+        let taken = self.node.take_away(&resource(name), id, at_once, self.params().deadline);
         taken.await.expect("carried out").value
     }
 

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     message::{
-        self, CallTerms, Command, Enqueue, Enqueued, Extend, Extended, Incarnation, Release,
+        self, CallParams, Command, Enqueue, Enqueued, Extend, Extended, Incarnation, Release,
         Released, Report,
     },
     node::{
@@ -30,9 +30,9 @@ use crate::{
 /// What is asked of a node.
 #[derive(Clone, Debug)]
 pub(super) enum Ask {
-    Enqueue(Vec<Enqueue>, CallTerms),
-    Extend(Vec<Extend>, CallTerms),
-    Release(Vec<Release>, CallTerms),
+    Enqueue(Vec<Enqueue>, CallParams),
+    Extend(Vec<Extend>, CallParams),
+    Release(Vec<Release>, CallParams),
     Inspect(Arc<Resource>),
 }
 
@@ -221,7 +221,7 @@ impl Server {
         line.filter(move |(_, (_, end))| *end > now).map(|(call, _)| *call)
     }
 
-    fn header(&self, terms: &CallTerms, now: Ms) -> Header {
+    fn header(&self, params: &CallParams, now: Ms) -> Header {
         let micros = self.micros(now);
         // As a client knows it: uptime counts whole seconds, and one is taken off.
         let incarnation = Incarnation {
@@ -233,7 +233,7 @@ impl Server {
             clock_uncertainty: Duration::ZERO,
             pushes: true,
         };
-        Header::of(micros, terms, &incarnation)
+        Header::of(micros, params, &incarnation)
     }
 }
 
@@ -250,7 +250,7 @@ impl World {
             count("batch of several");
         }
         match ask {
-            Ask::Enqueue(batch, terms) => Reply::Enqueued(
+            Ask::Enqueue(batch, params) => Reply::Enqueued(
                 batch
                     .iter()
                     .map(|one| {
@@ -264,7 +264,7 @@ impl World {
                         let in_line = self.servers[node].seen.get(&resource).is_some_and(|seen| {
                             seen.line.contains_key(&who) || seen.votes.contains_key(&who)
                         });
-                        let reply = self.apply(node, &Command::Enqueue(one.clone()), who, terms);
+                        let reply = self.apply(node, &Command::Enqueue(one.clone()), who, params);
                         let standing = reply.enqueued().expect("the reply to an enqueue");
                         if let (None, false, Some(past), Enqueued::Voted { .. }) =
                             (one.number, in_line, past, standing)
@@ -277,20 +277,20 @@ impl World {
                     })
                     .collect(),
             ),
-            Ask::Extend(batch, terms) => Reply::Extended(
+            Ask::Extend(batch, params) => Reply::Extended(
                 batch
                     .iter()
                     .map(|one| {
                         let who = call_of(one.id.text()).unwrap_or(0);
                         let had = self.servers[node].has_key(place_of(&one.resource), who, now);
-                        let reply = self.apply(node, &Command::Extend(one.clone()), who, terms);
+                        let reply = self.apply(node, &Command::Extend(one.clone()), who, params);
                         let extended = reply.extended().expect("the reply to an extend");
                         self.count_extended(one, had, extended);
                         extended
                     })
                     .collect(),
             ),
-            Ask::Release(batch, terms) => Reply::Released(
+            Ask::Release(batch, params) => Reply::Released(
                 batch
                     .iter()
                     .map(|one| {
@@ -298,7 +298,7 @@ impl World {
                         if one.is_final && !self.servers[node].released.insert(who) {
                             count("release repeated");
                         }
-                        let reply = self.apply(node, &Command::Release(one.clone()), who, terms);
+                        let reply = self.apply(node, &Command::Release(one.clone()), who, params);
                         reply.released().expect("the reply to a release")
                     })
                     .collect(),
@@ -316,11 +316,11 @@ impl World {
         node: usize,
         command: &Command,
         who: u16,
-        terms: &CallTerms,
+        params: &CallParams,
     ) -> message::Reply {
         let now = self.now();
         let server = &mut self.servers[node];
-        let header = server.header(terms, now);
+        let header = server.header(params, now);
         let mut told = Vec::new();
         let listeners = &server.listeners;
         let mut publish = |message: &Push| {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    message::{self, Answer, CallTerms, Command, Enqueue, Extend, Incarnation, Release, Report},
+    message::{self, Answer, CallParams, Command, Enqueue, Extend, Incarnation, Release, Report},
     node::{BATCH, Call, Node, unless_overdue},
     resource::Resource,
     runtime::clock::Clock,
@@ -33,15 +33,15 @@ impl Node for Wire {
         &self.name
     }
 
-    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<message::Replies> {
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<message::Replies> {
         let ask = match batch {
-            [Command::Release(_), ..] => Ask::Release(of(batch, release), terms),
-            [Command::Extend(_), ..] => Ask::Extend(of(batch, extend), terms),
-            _ => Ask::Enqueue(of(batch, enqueue), terms),
+            [Command::Release(_), ..] => Ask::Release(of(batch, release), params),
+            [Command::Extend(_), ..] => Ask::Extend(of(batch, extend), params),
+            _ => Ask::Enqueue(of(batch, enqueue), params),
         };
         let harmless = batch.first().is_some_and(Command::has_no_deadline);
-        let refused_after = (!harmless).then_some(terms.deadline);
-        self.ask(ask, terms.deadline, refused_after, |reply| {
+        let refused_after = (!harmless).then_some(params.deadline);
+        self.ask(ask, params.deadline, refused_after, |reply| {
             Some(match reply {
                 Reply::Enqueued(all) => all.into_iter().map(message::Reply::Enqueued).collect(),
                 Reply::Extended(all) => all.into_iter().map(message::Reply::Extended).collect(),

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::{Condition, Header, Server, State};
 use crate::{
     error::NodeError,
-    message::{Answer, CallTerms, Command, Incarnation, Replies, Report, Used},
+    message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
     node::{BATCH, Call, Context, Node, node_clock::NodeClock, unless_overdue},
     resource::Resource,
     runtime::{clock::Clock, task},
@@ -77,12 +77,12 @@ impl Node for MemoryLink {
         &self.server.name
     }
 
-    fn call(&self, batch: &[Command], terms: CallTerms) -> Call<Replies> {
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
         let harmless = batch.first().is_some_and(Command::has_no_deadline);
-        let refused_after = (!harmless).then_some(terms.deadline);
+        let refused_after = (!harmless).then_some(params.deadline);
         let batch = batch.to_vec();
         let all = move |state: &mut State, header| state.each(header, &batch);
-        self.ask(Some(terms), terms.deadline, refused_after, all)
+        self.ask(Some(params), params.deadline, refused_after, all)
     }
 
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report> {
@@ -153,7 +153,7 @@ impl MemoryLink {
 
     fn ask<T: Send + 'static>(
         &self,
-        terms: Option<CallTerms>,
+        params: Option<CallParams>,
         deadline: Time,
         refused_after: Option<Time>,
         act: impl Fn(&mut State, Header) -> T + Send + Sync + 'static,
@@ -164,7 +164,7 @@ impl MemoryLink {
             node_clock: self.node_clock.clone(),
             way: self.way.clone(),
             clock,
-            terms,
+            params,
             refused_after,
             act: Arc::new(act),
         };
@@ -182,7 +182,7 @@ struct Round<F> {
     node_clock: Arc<NodeClock>,
     way: Arc<Way>,
     clock: Clock,
-    terms: Option<CallTerms>,
+    params: Option<CallParams>,
     refused_after: Option<Time>,
     act: Arc<F>,
 }
@@ -200,7 +200,7 @@ where
         };
         let (answer, answered) = oneshot::channel();
         let arrival = self.arrival(run, answer);
-        if self.terms.is_some() {
+        if self.params.is_some() {
             self.way.send(self.clock, epoch, latency / 2, arrival);
         } else {
             // Operator calls bypass the ordered delivery, so they block no other call, whichever runtime they use.
@@ -231,7 +231,7 @@ where
         answer: oneshot::Sender<Result<Outcome<T>, NodeError>>,
     ) -> impl FnOnce() + Send + 'static {
         let known = self.node_clock.known();
-        let (act, terms) = (self.act.clone(), self.terms);
+        let (act, params) = (self.act.clone(), self.params);
         let (clock, lag) = (self.server.clock, self.server.lag(self.clock));
         let refused_after = self.refused_after;
         let job = move |state: &mut State| -> Outcome<T> {
@@ -242,7 +242,7 @@ where
             if limit.is_some_and(|limit| now > limit) {
                 return (incarnation, now, None);
             }
-            let header = state.header(clock, terms.as_ref(), lag);
+            let header = state.header(clock, params.as_ref(), lag);
             (incarnation, now, Some(act(state, header)))
         };
         let server = self.server.clone();

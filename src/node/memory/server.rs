@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    message::{CallTerms, Command, Incarnation, Replies},
+    message::{CallParams, Command, Incarnation, Replies},
     node::{
         Context, EventSender, NodeEvent,
         table::{Header, Push, Table},
@@ -146,10 +146,15 @@ impl State {
         (self.offset(), Duration::ZERO)
     }
 
-    pub(super) fn header(&self, clock: Clock, terms: Option<&CallTerms>, lag: Duration) -> Header {
+    pub(super) fn header(
+        &self,
+        clock: Clock,
+        params: Option<&CallParams>,
+        lag: Duration,
+    ) -> Header {
         let micros = self.micros(clock);
-        match terms {
-            Some(terms) => Header::of(micros, terms, &self.incarnation(self.exactly(), lag)),
+        match params {
+            Some(params) => Header::of(micros, params, &self.incarnation(self.exactly(), lag)),
             None => Header { micros, ..Header::default() },
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Publish, Push};
-use crate::holder::Parts;
+use crate::holder::ParsedId;
 
 /// Notifies a waiter of its vote; zeros ask it to poll instead. Returns whether the waiter's client is subscribed, or
 /// `None` if that is unknown or the id names no channel.
@@ -13,5 +13,5 @@ pub(super) fn tell(id: &Arc<str>, waiter_end: u64, seq: u64, publish: Publish<'_
 
 /// The channel of a waiter's client; `None` if the client polls.
 pub(super) fn channel(id: &str) -> Option<String> {
-    Parts::of(id)?.channel()
+    ParsedId::of(id)?.channel()
 }

@@ -9,7 +9,7 @@ mod votes;
 
 use std::{collections::HashMap, sync::Arc};
 
-use crate::message::{CallTerms, Command, Incarnation, Reply, Report, Used, millis_up};
+use crate::message::{CallParams, Command, Incarnation, Reply, Report, Used, millis_up};
 use slot::Slot;
 
 /// Everything on one node, by lock key.
@@ -23,7 +23,7 @@ pub(crate) struct Table {
 pub(crate) struct Header {
     /// The node's clock, in microseconds.
     pub(crate) micros: u64,
-    /// For `start` and `floor`, see [`CallTerms`].
+    /// For `start` and `floor`, see [`CallParams`].
     pub(crate) start: u64,
     pub(crate) floor: u64,
     /// This and the following fields are in milliseconds.
@@ -34,14 +34,14 @@ pub(crate) struct Header {
 
 impl Header {
     /// Builds the header for a call that runs at `micros` on the node's clock.
-    pub(crate) fn of(micros: u64, terms: &CallTerms, incarnation: &Incarnation) -> Self {
+    pub(crate) fn of(micros: u64, params: &CallParams, incarnation: &Incarnation) -> Self {
         Self {
             micros,
-            start: terms.start,
-            floor: terms.floor(incarnation),
-            keep: millis_up(terms.keep),
-            unheard: millis_up(terms.unheard),
-            waiter_ttl: millis_up(terms.waiter_ttl),
+            start: params.start,
+            floor: params.floor(incarnation),
+            keep: millis_up(params.keep),
+            unheard: millis_up(params.unheard),
+            waiter_ttl: millis_up(params.waiter_ttl),
         }
     }
 

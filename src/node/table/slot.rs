@@ -92,7 +92,7 @@ impl Slot {
             // A request outside the line that gives back must leave the freed place to the next request (L1).
             let no_room = ask.gives_back || ask.room.is_some_and(|room| waiting >= room);
             if no_room && mine.is_none() {
-                return Enqueued::Full { waiting, holder_left: self.holder_left(header.now()) };
+                return Enqueued::Full { waiting, holder_ttl: self.holder_ttl(header.now()) };
             }
         }
         let seq = self.count(header, asked);
@@ -110,7 +110,7 @@ impl Slot {
             number,
             ahead: self.ahead(number, id) as u64,
             waiter_end: header.now() + header.waiter_ttl,
-            holder_left: self.blocked_for(header.now(), id),
+            holder_ttl: self.blocked_for(header.now(), id),
             seq,
         }
     }
@@ -123,8 +123,8 @@ impl Slot {
                 ids.sort();
                 if is_shared(id) != is_shared(before) || !ids.iter().any(|id| self.votes.remove(id))
                 {
-                    let holder_left = self.holder_left(header.now());
-                    return Enqueued::Full { waiting: 0, holder_left };
+                    let holder_ttl = self.holder_ttl(header.now());
+                    return Enqueued::Full { waiting: 0, holder_ttl };
                 }
                 self.forget(id);
                 self.votes.give(id, header.now() + ttl);
@@ -150,14 +150,14 @@ impl Slot {
             return Extended::Gone;
         }
         if self.votes.is_taken_away(id) {
-            return Extended::InLine { taken_for: self.holder_left(header.now()) };
+            return Extended::InLine { taken_for: self.holder_ttl(header.now()) };
         }
         if !self.votes.is_open_to(id) {
             self.record(header.now(), id, 0, ttl);
             for other in self.votes.holders().take(DEAD_AT_ONCE) {
                 tell(other, 0, 0, publish);
             }
-            return Extended::InLine { taken_for: self.holder_left(header.now()) };
+            return Extended::InLine { taken_for: self.holder_ttl(header.now()) };
         }
         self.forget(id);
         if is_shared(id) && self.votes.is_free() {
@@ -202,7 +202,7 @@ impl Slot {
         let readers = self.votes.readers().take(MAX_REPORTED);
         Report {
             clock: now,
-            holder: self.votes.key().map(|(id, _)| (id.to_string(), self.holder_left(now))),
+            holder: self.votes.key().map(|(id, _)| (id.to_string(), self.holder_ttl(now))),
             readers: readers.map(|(id, ends)| (id.to_string(), millis(ends - now))).collect(),
             seq: self.seq.map(|(seq, _)| seq),
             waiting: self.queue.len() as u64,
@@ -337,7 +337,7 @@ impl Slot {
         DEAD_AT_ONCE
     }
 
-    fn holder_left(&self, now: u64) -> Option<Duration> {
+    fn holder_ttl(&self, now: u64) -> Option<Duration> {
         Some(millis(self.votes.key().map_or(0, |(_, ends)| ends.saturating_sub(now))))
     }
 
@@ -346,7 +346,7 @@ impl Slot {
     fn blocked_for(&self, now: u64, id: &str) -> Option<Duration> {
         let head = self.head().filter(|_| self.votes.is_open_to(id));
         let head_left = head.map_or(Duration::MAX, |(_, ends)| millis(ends.saturating_sub(now)));
-        Some(self.holder_left(now)?.min(head_left))
+        Some(self.holder_ttl(now)?.min(head_left))
     }
 
     /// Drops expired keys. Returns true if nothing is left.

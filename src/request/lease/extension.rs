@@ -24,21 +24,21 @@ impl Request {
     pub(crate) fn ask_to_extend(&mut self, ttl: Ttl, now: Time) -> u32 {
         let renewed = self.lease().filter(|lease| lease.renews());
         let least = renewed.map_or(Duration::ZERO, |lease| lease.least_ttl);
-        let (ttl, serials) = (ttl.get().max(least), self.serials);
+        let (ttl, last_serial) = (ttl.get().max(least), self.last_serial);
         self.ttl = ttl;
         self.longest = self.longest.max(ttl);
         if let Some(lease) = self.lease_mut() {
             lease.wanted_until = lease.wanted_until.max(now.plus(ttl));
-            lease.extend_asked = Some(serials);
+            lease.extend_asked = Some(last_serial);
         }
-        serials
+        last_serial
     }
 
     /// Extends the lease once, to `span` from now. Renewals keep their previous ttl (L2).
     pub(crate) fn ask_to_outlast(&mut self, span: Ttl, now: Time) -> Extension {
-        let asked = self.serials;
+        let asked = self.last_serial;
         // Skip a serial, so that a later extension can be distinguished from this one.
-        self.serials = self.serials.wrapping_add(1);
+        self.last_serial = self.last_serial.wrapping_add(1);
         let before = self.lease_mut().map(|lease| {
             let before = (lease.wanted_until, lease.extend_asked);
             lease.wanted_until = lease.wanted_until.max(now.plus(span.get()));
@@ -93,11 +93,11 @@ impl Request {
 
     /// Asks all nodes to confirm their votes. Returns the serial to pass to `verdict`.
     pub(crate) fn ask_to_check(&mut self) -> u32 {
-        let serials = self.serials;
+        let last_serial = self.last_serial;
         if let Some(lease) = self.lease_mut() {
-            lease.check_asked = Some(serials);
+            lease.check_asked = Some(last_serial);
         }
-        serials
+        last_serial
     }
 
     /// Starts renewing the lease to `ttl` at the given interval.

@@ -24,7 +24,7 @@ fn l6_an_answer_from_before_a_vote_does_not_undo_the_push_that_told_of_it() {
     // All answers fall within one millisecond, so they have the same `waiter_end`.
     let waits = |node: &mut NodeState, seq| {
         let value =
-            Enqueued::Waiting { number: 7, ahead: 0, waiter_end: 14_000, holder_left: None, seq };
+            Enqueued::Waiting { number: 7, ahead: 0, waiter_end: 14_000, holder_ttl: None, seq };
         let answer = Answer { sent: now, incarnation: Incarnation::test(1, 1), value };
         node.on_enqueued(now, waiter_ttl, &asked, &answer, waiter_ttl, &Config::default())
     };

@@ -6,7 +6,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use crate::{
     config::Config,
-    message::{CallTerms, Incarnation, LEAST_COUNTER},
+    message::{CallParams, Incarnation, LEAST_COUNTER},
     quorum::{NodeIndex, PerNode, Quorum},
     request::servers::grace::Grace,
     time::Time,
@@ -46,12 +46,12 @@ const KEEP: Duration = Duration::from_secs(120);
 
 /// Computes the shared call parameters; each call then sets its own deadline and waiter ttl. All commands in a round
 /// use the same `now`, so that new counters start from the same value.
-pub(crate) fn terms(
+pub(crate) fn params(
     incarnations: impl Iterator<Item = Incarnation>,
     quorum: Quorum,
     config: &Config,
     now: Time,
-) -> CallTerms {
+) -> CallParams {
     // All nodes get the same `extra`. Numbers spread from a node in its grace to the others, and must not decrease if
     // those nodes also lose their data.
     let mut extra = 0;
@@ -67,7 +67,7 @@ pub(crate) fn terms(
     let behind = clock.zip(clocks.get(last)).map(|(clock, last)| clock.saturating_sub(*last));
     let grace = i64::try_from(config.restart_grace.as_micros()).unwrap_or(i64::MAX);
     let unheard = config.fifo_retry_delay.saturating_mul(2);
-    CallTerms {
+    CallParams {
         deadline: now,
         waiter_ttl: config.fifo_ephemeral_ttl,
         unheard: unheard.max(SHORTEST_UNHEARD),
@@ -97,15 +97,15 @@ impl Servers {
     }
 
     /// Records the current connection to every node.
-    pub(crate) fn see_all(&mut self, incarnations: impl Iterator<Item = Option<Incarnation>>) {
+    pub(crate) fn refresh_all(&mut self, incarnations: impl Iterator<Item = Option<Incarnation>>) {
         self.grace.look();
         for (index, incarnation) in incarnations.enumerate() {
-            self.see(index, incarnation);
+            self.refresh(index, incarnation);
         }
     }
 
     /// Records the current connection to a node, or that there is none.
-    pub(crate) fn see(&mut self, index: NodeIndex, incarnation: Option<Incarnation>) {
+    pub(crate) fn refresh(&mut self, index: NodeIndex, incarnation: Option<Incarnation>) {
         if let Some(incarnation) = &incarnation {
             self.grace.learn(index, incarnation);
             if let Some(last) = self.last.get_mut(index) {

@@ -28,7 +28,7 @@ fn holder(servers: &Servers, renewal: Renewal) -> Request {
 
 fn graced(cold: bool) -> Servers {
     let mut servers = Servers::new(Quorum::of(3), Duration::from_secs(30), cold);
-    (0..3).for_each(|node| servers.see(node, Some(Incarnation::test(1, 1))));
+    (0..3).for_each(|node| servers.refresh(node, Some(Incarnation::test(1, 1))));
     servers
 }
 
@@ -39,14 +39,14 @@ fn s3_a_holder_is_told_at_its_next_renewal_that_all_nodes_have_started_anew() {
     let mut request = holder(&servers, Renewal::Third);
     let fresh = started(2, 2, 101_000);
     let mut others = Servers::new(Quorum::of(3), Duration::from_secs(30), false);
-    (0..3).for_each(|node| others.see(node, Some(fresh)));
+    (0..3).for_each(|node| others.refresh(node, Some(fresh)));
     assert!(
         others.grace_left(fresh.up_since, at(101_500)).is_zero(),
         "the other's votes count at once"
     );
-    servers.see(2, None);
+    servers.refresh(2, None);
     for node in 0..2 {
-        servers.see(node, Some(fresh));
+        servers.refresh(node, Some(fresh));
         request.on_reconnect(node);
     }
     let mut lost_at = None;
@@ -87,7 +87,7 @@ fn l5_extend_does_not_say_lost_of_a_lease_that_is_being_repaired() {
     let mut request = holder(&servers, Renewal::Third);
     let runs = [started(2, 2, 101_000)];
     for (node, run) in runs.iter().enumerate() {
-        servers.see(node, Some(*run));
+        servers.refresh(node, Some(*run));
         request.on_reconnect(node);
     }
     let cx = Cx { now: at(107_500), servers: &servers };
@@ -129,7 +129,7 @@ fn l6_a_new_connection_is_asked_at_once_for_what_the_old_one_left_open() {
     let mut request = holder(&servers, Renewal::Third);
     let asked = round(&mut request, Cx { now: at(104_000), servers: &servers }, |_| None);
     assert_eq!(asked.len(), 3);
-    servers.see(0, Some(Incarnation::test(1, 2)));
+    servers.refresh(0, Some(Incarnation::test(1, 2)));
     request.on_reconnect(0);
     let due = queued(&mut request, Cx { now: at(104_100), servers: &servers });
     assert_eq!(due.into_iter().map(|(node, _)| node).collect::<Vec<_>>(), [0]);

@@ -169,7 +169,7 @@ fn look(stage: Stage, request: &mut Request, cx: Cx<'_>) -> Stage {
             Taken::NotYet => Stage::Waiting,
             Taken::Ended(_) => Stage::Over,
         },
-        Stage::Held(_) if request.check(cx.now).is_some() => Stage::Lost,
+        Stage::Held(_) if request.detect_loss(cx.now).is_some() => Stage::Lost,
         stage => stage,
     }
 }

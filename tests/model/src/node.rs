@@ -84,7 +84,7 @@ impl Node {
             return None;
         }
         let micros = asked.incarnation.node_micros(now);
-        let header = Header::of(micros, &asked.terms, &self.incarnation(asked.incarnation.epoch));
+        let header = Header::of(micros, &asked.params, &self.incarnation(asked.incarnation.epoch));
         let repeats = lie == Lie::RepeatsItsCounter;
         let mut publish = |told: &crate::table::Push| {
             if lie != Lie::TellsNobody {

@@ -13,7 +13,7 @@ use crate::{
     client::{Client, Stage},
     config::Config,
     error::NodeError,
-    message::{Answer, CallTerms, Command, Incarnation, Reply},
+    message::{Answer, CallParams, Command, Incarnation, Reply},
     node::{Lie, Node, Push},
     quorum::Quorum,
     request::Outgoing,
@@ -93,7 +93,7 @@ pub(crate) struct Asked {
     pub(crate) outgoing: Outgoing,
     pub(crate) sent: Time,
     pub(crate) deadline: Time,
-    pub(crate) terms: CallTerms,
+    pub(crate) params: CallParams,
     pub(crate) incarnation: Incarnation,
 }
 
@@ -135,7 +135,7 @@ impl World {
     fn connect(&mut self, client: usize, node: usize) {
         self.links[client][node].epoch += 1;
         let incarnation = self.incarnation(client, node);
-        self.clients[client].servers.see(node, Some(incarnation));
+        self.clients[client].servers.refresh(node, Some(incarnation));
     }
 
     pub(crate) fn start(&mut self, me: usize) {
@@ -189,10 +189,10 @@ impl World {
         let incarnations: Vec<Incarnation> =
             (0..self.nodes.len()).map(|node| self.incarnation(me, node)).collect();
         let known = incarnations.iter().copied();
-        let terms = CallTerms {
+        let params = CallParams {
             deadline,
             waiter_ttl: outgoing.waiter_ttl,
-            ..servers::terms(known, self.quorum, &self.config, now)
+            ..servers::params(known, self.quorum, &self.config, now)
         };
         let link = &mut self.links[me][node];
         link.waiting.push((outgoing.clone(), deadline));
@@ -200,7 +200,7 @@ impl World {
             outgoing,
             sent: now,
             deadline,
-            terms,
+            params,
             incarnation: incarnations[node],
         });
     }
