@@ -23,8 +23,8 @@ impl LockGuard {
     /// Afterwards, this guard reports [`LeaseLost::Released`]. If its lease is shared, so is the next holder's.
     ///
     /// This call waits until a quorum has extended the lease, then up to `node_timeout` for the other nodes. An
-    /// unreachable node keeps the old lease until it expires or the next holder takes it over. If a node hangs, a
-    /// shared lease may wait for one more `node_timeout`. These waits count towards `within`.
+    /// unreachable node keeps the old lease until it expires or the next holder takes it over. If a node hangs, the
+    /// call may wait for one more `node_timeout`. These waits count towards `within`.
     ///
     /// The text contains the names of the resource and of this client, but no password. Anyone who has the text can
     /// take the lock.

@@ -16,7 +16,7 @@ impl Request {
             None if self.is_silent(node) => Some(NodeError::TimedOut),
             None if self.lease().is_some() || node.ended_serial == 0 => None,
             None => {
-                let left = cx.servers.grace_left(node.up_since, cx.now);
+                let left = self.grace_left(node, cx);
                 (!left.is_zero()).then_some(NodeError::RestartGrace { left })
             }
         };

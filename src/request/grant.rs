@@ -2,7 +2,7 @@
 
 use crate::{
     quorum::Majority,
-    request::{Cx, End, HoldOptions, Phase, Renewal, Request, may_vote, node_state::NodeState},
+    request::{Cx, End, HoldOptions, Phase, Renewal, Request, node_state::NodeState},
     time::Time,
 };
 
@@ -168,7 +168,7 @@ impl Request {
 
     /// The lowest safe fencing token, given what the voting nodes may have forgotten (S2).
     fn least_token(&self, cx: Cx<'_>) -> u64 {
-        let voted = |node: &&NodeState| node.vote().is_some() && may_vote(node, cx);
+        let voted = |node: &&NodeState| node.vote().is_some() && self.may_vote(node, cx);
         let voted = self.nodes.iter().filter(voted);
         let least = voted.map(|node| cx.servers.least_token(node.up_since));
         least.max().unwrap_or(0)
@@ -178,7 +178,7 @@ impl Request {
     /// counters would raise the token after it was written (S2).
     fn fenced_majority(&self, token: u64, cx: Cx<'_>) -> Option<Majority> {
         let is_fenced = |node: &NodeState| {
-            node.vote().and_then(|vote| vote.fenced) == Some(token) && may_vote(node, cx)
+            node.vote().and_then(|vote| vote.fenced) == Some(token) && self.may_vote(node, cx)
         };
         self.majority_of(cx.now, is_fenced).filter(|_| self.votes_coincide(cx, is_fenced))
     }

@@ -328,7 +328,7 @@ impl Request {
     pub(crate) fn is_answered(&self, cx: Cx<'_>) -> bool {
         let answered = |node: &&NodeState| {
             let answered = node.ended_serial > 0 && node.failure.is_none();
-            answered && may_vote(node, cx)
+            answered && self.may_vote(node, cx)
         };
         self.nodes.iter().filter(answered).count() >= self.quorum.size()
     }
@@ -346,7 +346,7 @@ impl Request {
 
     /// The majority of the nodes whose votes count now.
     fn majority(&self, cx: Cx<'_>) -> Option<Majority> {
-        self.majority_of(cx.now, |node| may_vote(node, cx))
+        self.majority_of(cx.now, |node| self.may_vote(node, cx))
     }
 
     fn majority_of(
@@ -360,11 +360,6 @@ impl Request {
         });
         Majority::of(self.quorum, votes, now)
     }
-}
-
-/// Whether the node's restart grace is over.
-fn may_vote(node: &NodeState, cx: Cx<'_>) -> bool {
-    cx.servers.grace_left(node.up_since, cx.now).is_zero()
 }
 
 /// Whether `serial` comes after `than`, allowing for wraparound. They must be less than 2^31 apart.

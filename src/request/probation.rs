@@ -6,7 +6,7 @@
 //!
 //! - A holder counts a vote only once its server has run for [`PROBATION`], unless its earlier vote there still counts.
 //! - A lease begins only if, at some moment, the request had a quorum of votes from servers that had all been running
-//!   within the last [`PROBATION`].
+//!   within the last [`PROBATION`], past their grace.
 //!
 //! At that moment no earlier holder could count any node of this quorum, so its lease was over.
 
@@ -22,6 +22,17 @@ use crate::{
 const PROBATION: Duration = Duration::from_secs(2);
 
 impl Request {
+    /// Whether the node's restart grace is over, so that its vote can start a lease (S5).
+    pub(super) fn may_vote(&self, node: &NodeState, cx: Cx<'_>) -> bool {
+        self.grace_left(node, cx).is_zero()
+    }
+
+    pub(super) fn grace_left(&self, node: &NodeState, cx: Cx<'_>) -> Duration {
+        // A takeover cannot outwait the grace. It would prolong a vote from a snapshot, which may be spent (S9).
+        let at = if self.takes_over() { self.made_at } else { cx.now };
+        cx.servers.grace_left(node.up_since, at)
+    }
+
     /// When a server that has just answered ends its probation; `None` if its vote may back a lease already.
     pub(super) fn probation(&self, index: NodeIndex, up_since: Time, cx: Cx<'_>) -> Option<Time> {
         let grace_ends = cx.servers.votes_from(up_since).filter(|ends| *ends > cx.now)?;
@@ -34,14 +45,15 @@ impl Request {
 
     /// Whether a quorum of the nodes that `count` had their votes at one moment, from servers seen running just before.
     pub(super) fn votes_coincide(&self, cx: Cx<'_>, count: impl Fn(&NodeState) -> bool) -> bool {
-        // A lease that needs every node is never repaired.
-        let window = if self.quorum.possible_without(1) { PROBATION } else { Duration::MAX };
+        // A single node's vote is never restored. With two, the holder may be a client that already has a third.
+        let window = if self.quorum.nodes() > 1 { PROBATION } else { Duration::MAX };
         let period = |node: &NodeState| {
             let vote = node.vote().filter(|vote| vote.until > cx.now && count(node))?;
             let seen = vote.sent.max(node.extended_sent);
-            // A holder may inherit its vote past a run that ended within its grace.
-            let was_past_grace = cx.servers.grace_left(node.up_since, seen).is_zero();
-            (was_past_grace && node.probation.is_none()).then(|| vote.since..seen.plus(window))
+            // Until the grace ends, a holder may count the vote that this run forgot, or inherit it on the next run.
+            let grace_ends = cx.servers.votes_from(node.up_since).unwrap_or_default();
+            (seen >= grace_ends && node.probation.is_none())
+                .then(|| vote.since.max(grace_ends)..seen.plus(window))
         };
         let periods: PerNode<_> = self.nodes.iter().filter_map(period).collect();
         let votes_at = |moment| periods.iter().filter(|period| period.contains(moment)).count();

@@ -72,11 +72,11 @@ impl Request {
         asked.is_some_and(|asked| self.verdict(asked, true, now) == Some(Verdict::Stands))
     }
 
-    /// Prepares a shared lease for its hand-over. Returns how long to wait if a repair may still run: it would put this
-    /// reader back beside its successor, for a second taker to find (S9). An exclusive successor's vote blocks repairs.
+    /// Prepares a hand-over. Returns how long to wait if a repair may still run. A late repair would put this holder
+    /// back beside or behind its successor, for a second taker to find (S9).
     pub(crate) fn pause_repairs(&mut self, now: Time) -> Option<Time> {
         let until = self.nodes.iter().map(NodeState::takes_until).max();
-        let until = until.filter(|until| *until > now && self.is_shared())?;
+        let until = until.filter(|until| *until > now)?;
         // The pause ends by itself, because the caller may never be polled again (L5).
         self.lease_mut()?.repairs_from = until.plus(self.config.node_timeout);
         Some(until)

@@ -134,3 +134,65 @@ fn l6_a_new_connection_is_asked_at_once_for_what_the_old_one_left_open() {
     let due = queued(&mut request, Cx { now: at(104_100), servers: &servers });
     assert_eq!(due.into_iter().map(|(node, _)| node).collect::<Vec<_>>(), [0]);
 }
+
+/// A waiter to which the first two of `nodes` have given their votes, at these times.
+fn voted_at(nodes: usize, servers: &Servers, times: [u64; 2]) -> Request {
+    let mut request = request(nodes);
+    request.config = Arc::new(Config { fifo_ephemeral_ttl: request.ttl, ..Config::default() });
+    let vote = Enqueued::Voted { seq: 7, left: request.ttl, outranked: false };
+    round(&mut request, Cx { now: at(times[0]), servers }, |asked| {
+        Some(if asked.node == 0 { vote } else { WAITING })
+    });
+    round(&mut request, Cx { now: at(times[1]), servers }, |asked| {
+        (asked.node == 1).then_some(vote)
+    });
+    request
+}
+
+/// With two nodes as well, because the holder may have a third.
+#[test]
+fn s1_a_vote_whose_server_has_been_silent_for_a_probation_starts_no_lease() {
+    for (nodes, later) in [(2, 1900), (2, 2100), (3, 1900), (3, 2100)] {
+        let servers = servers(nodes, 1);
+        let mut request = voted_at(nodes, &servers, [100_000, 100_000 + later]);
+        let cx = Cx { now: at(100_000 + later), servers: &servers };
+        assert_eq!(request.votes_coincide(cx, |_| true), later < 2000, "{nodes} nodes");
+        assert!(later < 2000 || request.take(cx, HoldOptions::default()) == Taken::NotYet);
+    }
+}
+
+/// During the grace, a holder may still have counted the vote that node 1 forgot.
+#[test]
+fn s1_votes_do_not_coincide_during_a_grace() {
+    let mut servers = graced(false);
+    servers.refresh(1, Some(started(2, 2, 75_000)));
+    let mut request = voted_at(3, &servers, [100_000, 100_100]);
+    let cx = Cx { now: at(106_000), servers: &servers };
+    request.nodes[1].extended_sent = cx.now;
+    assert!(!request.votes_coincide(cx, |_| true));
+    request.nodes[0].extended_sent = cx.now;
+    assert!(request.votes_coincide(cx, |_| true));
+}
+
+#[test]
+fn s9_a_hand_over_waits_until_no_repair_can_run() {
+    let mut servers = graced(false);
+    let mut request = holder(&servers, Renewal::Third);
+    servers.refresh(0, Some(Incarnation::test(1, 2)));
+    request.on_reconnect(0);
+    let cx = Cx { now: at(100_100), servers: &servers };
+    assert!(round(&mut request, cx, |_| None).iter().any(|asked| asked.command.can_grant()));
+    assert!(request.pause_repairs(cx.now) > Some(cx.now));
+}
+
+/// The server may have restored a lease that has been taken over since.
+#[test]
+fn s9_a_vote_taken_over_during_a_grace_never_counts() {
+    let mut servers = graced(false);
+    servers.refresh(1, Some(started(2, 2, 71_000)));
+    let mut request = request(3).taking_over("before".into());
+    request.count_from(at(100_000));
+    let cx = |millis| Cx { now: at(millis), servers: &servers };
+    round(&mut request, cx(100_000), |asked| (asked.node < 2).then_some(granted(false)));
+    assert_eq!(request.majority(cx(102_000)), None);
+}
