@@ -44,7 +44,7 @@ impl Request {
             self.agree(now);
         }
         self.hurry();
-        self.shorten_votes();
+        self.shorten_votes(now);
         self.give_back_without_room();
         self.end_attempt(cx);
     }

@@ -129,8 +129,8 @@ impl Request {
 
     /// Trades first-round votes, which last for the full ttl, for votes of one waiter ttl once it is clear that the
     /// request has to wait. Otherwise, its death would block those nodes for the full ttl (F3).
-    pub(super) fn shorten_votes(&mut self) {
-        let has_to_wait = self.eager == 0 || self.nodes.iter().any(|node| node.failure.is_some());
+    pub(super) fn shorten_votes(&mut self, now: Time) {
+        let has_to_wait = self.eager == 0 || now.since(self.made_at) >= self.config.head_poll();
         if has_to_wait && matches!(self.phase, Phase::Waiting) && !self.is_try_lock() {
             let waiter_ttl = self.waiter_ttl();
             let is_long =
