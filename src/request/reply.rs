@@ -260,6 +260,7 @@ impl Request {
         let Some(node) = self.nodes.get_mut(node) else {
             return;
         };
+        node.end_release_pause();
         if asking {
             // A first-round command in flight fails by itself, but an answer already received needs confirming (L5).
             if node.ahead().is_some() {

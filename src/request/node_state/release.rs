@@ -218,7 +218,14 @@ impl NodeState {
     pub(crate) fn release_anew(&mut self) {
         if let Some(release) = &mut self.release {
             release.failures = u32::from(release.failure.is_some());
-            release.failed_at = Time::default();
+        }
+        self.end_release_pause();
+    }
+
+    /// Makes a failed release due at once.
+    pub(crate) fn end_release_pause(&mut self) {
+        if let Some(release) = &mut self.release {
+            release.failed_at = Time::ORIGIN;
         }
     }
 
