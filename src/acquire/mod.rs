@@ -47,6 +47,7 @@ use crate::{
 /// owns what it needs, so you can spawn it or join it. You can also poll it as `&mut lock` in each turn of a loop, and
 /// it keeps its place in line. When its turn comes, poll it within one `fifo_ephemeral_ttl`, or within the ttl if that
 /// is shorter. Otherwise the turn passes to the next request, and this request is first again once it is polled.
+/// After three unused turns, it goes to the back of the line.
 ///
 /// # Cancel safety
 ///

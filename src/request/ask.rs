@@ -168,7 +168,7 @@ impl Request {
     /// Applies the transitions that depend only on time.
     fn tick(&mut self, cx: Cx<'_>) {
         let now = cx.now;
-        self.check_caller(now);
+        self.check_caller(cx);
         match self.phase {
             Phase::Asking if self.parks_at().is_some_and(|at| at <= now) => {
                 self.trace("the first round has failed, and nobody asks again");
@@ -180,13 +180,14 @@ impl Request {
                 let granted = now.since(since);
                 self.emit(EventKind::Unpolled { granted });
                 self.keep_number();
+                self.waste_turn(cx);
                 self.park();
             }
             Phase::Fencing { done: false, .. } if self.is_fencing_over(cx) => {
                 self.rejoin_line(now);
             }
             Phase::Parked if self.rests_until.is_some_and(|until| until <= now) => {
-                self.end_rest();
+                self.end_rest(cx);
             }
             Phase::Held(_) => {
                 self.check_lease(now);

@@ -288,9 +288,25 @@ impl Request {
 
     /// Rejoins the line after a rest, even if the caller is not polled (F2). This does not count as progress, so the
     /// wait timeout keeps running.
-    pub(super) fn end_rest(&mut self) {
+    pub(super) fn end_rest(&mut self, cx: Cx<'_>) {
+        // A rest during an outage must not cost the request its place (F2).
+        if self.has_short_timeout() || self.missed_turns >= MISSED_TURNS {
+            self.waste_turn(cx);
+        }
         self.rests_until = None;
         self.stand_in_line();
+    }
+
+    /// Sends a request that keeps wasting its turns to the back of the line. If several such requests kept their
+    /// numbers, one of them could always be first (L1).
+    pub(super) fn waste_turn(&mut self, cx: Cx<'_>) {
+        self.wasted_turns = self.wasted_turns.saturating_add(1);
+        if self.wasted_turns >= MISSED_TURNS {
+            // Tickets come from counters that start from the clock, and then usually fall behind it.
+            let counters = self.nodes.iter().filter_map(NodeState::vote).map(|vote| vote.seq);
+            let last = counters.fold(cx.servers.clock(cx.now), u64::max);
+            self.number = self.number.map(|number| number.max(last));
+        }
     }
 
     fn stand_in_line(&mut self) {

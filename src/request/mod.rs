@@ -90,6 +90,8 @@ pub(crate) struct Request {
     /// How many turns in a row expired before the caller could take them.
     missed_turns: u8,
     rests_until: Option<Time>,
+    /// How often the request has stood aside or rested through its own fault.
+    wasted_turns: u8,
     /// The last command's serial, which matches answers to commands. It is small because thousands may be waiting.
     last_serial: u32,
     /// The holder whose lease this request takes over.
@@ -138,6 +140,7 @@ impl Request {
             vote_serial: 0,
             missed_turns: 0,
             rests_until: None,
+            wasted_turns: 0,
             last_serial: 0,
             before: None,
             asks_by: None,

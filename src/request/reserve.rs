@@ -115,8 +115,8 @@ impl Request {
     }
 
     /// Stands aside if the caller has not been polled in time.
-    pub(super) fn check_caller(&mut self, now: Time) {
-        if self.asks_by.is_none_or(|by| by > now) || !self.needs_polling() {
+    pub(super) fn check_caller(&mut self, cx: Cx<'_>) {
+        if self.asks_by.is_none_or(|by| by > cx.now) || !self.needs_polling() {
             return;
         }
         if !matches!(self.phase, Phase::NoRoom | Phase::Waiting) {
@@ -124,5 +124,6 @@ impl Request {
             self.emit(EventKind::Unpolled { granted });
         }
         self.stand_aside();
+        self.waste_turn(cx);
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use redlock_fifo::{FifoRedlock, MemoryCluster, NodeInspection};
 use tokio::time::{sleep, timeout};
 
-use crate::rig::{millis, nodes, patient, settle};
+use crate::rig::{client, millis, nodes, patient, settle};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -216,5 +216,43 @@ async fn l1_who_waits_for_room_gets_in_once_all_nodes_have_it() {
         for served in outside {
             timeout(Duration::from_secs(60), served).await.expect("served").unwrap();
         }
+    }
+}
+
+/// Each poll puts a ticket first again, so together they could fill all the time with unused turns.
+#[tokio::test(start_paused = true)]
+async fn l1_tickets_that_are_never_polled_in_their_turn_go_to_the_back() {
+    let (cluster, ttl) = (nodes(&[2; 3]), millis(10_000));
+    let (slow, other) = (client(&cluster).await, client(&cluster).await);
+    let guard = slow.lock("r", ttl).await.unwrap();
+    for place in 0..3 {
+        let mut ticket = slow.enqueue("r", ttl).await.unwrap();
+        tokio::spawn(async move {
+            sleep(millis(4000 * place)).await;
+            while futures::FutureExt::now_or_never(ticket.acquire()).is_none() {
+                sleep(millis(12_000)).await;
+            }
+        });
+    }
+    sleep(millis(10)).await;
+    drop(guard);
+    drop(other.lock("r", ttl).wait_timeout(3 * 4 * millis(5000)).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_many_waiters_whose_ttl_is_too_short_do_not_take_turns_for_ever() {
+    for (latency, waiter_ttl, many) in [(200, 250, 5), (50, 60, 20)] {
+        let (cluster, ttl) = (nodes(&[latency; 3]), millis(10_000));
+        let hasty = patient(&cluster).fifo_ephemeral_ttl(millis(waiter_ttl));
+        let (hasty, other) = (hasty.connect().await.unwrap(), client(&cluster).await);
+        let guard = other.lock("r", ttl).await.unwrap();
+        for _ in 0..many {
+            tokio::spawn(hasty.lock("r", ttl).wait_forever());
+            sleep(millis(137)).await;
+        }
+        sleep(millis(1000)).await;
+        let mut ticket = other.lock("r", ttl).wait_timeout(3 * ttl).enqueue().await.unwrap();
+        drop(guard);
+        drop(ticket.acquire().await.unwrap());
     }
 }

@@ -138,7 +138,7 @@ impl Servers {
 
     /// The reference clock for counters at `now`, in microseconds; 0 if unknown. If no node is connected, the last
     /// connections are used, because a caller may still take a grant (S2).
-    fn clock(&self, now: Time) -> u64 {
+    pub(crate) fn clock(&self, now: Time) -> u64 {
         let connected = self.incarnations.iter().any(Option::is_some);
         let known = if connected { &self.incarnations } else { &self.last };
         let incarnations = known.iter().flatten();
