@@ -86,7 +86,7 @@ pub enum NodeError {
     )]
     NotALock,
     /// A key that the crate keeps beside the lock, for its line or its counter, holds something that the crate cannot
-    /// use. The crate does not overwrite it.
+    /// use. A new request does not overwrite it, but a holder or waiter replaces a counter that is not a number.
     #[error(
         "the key `{key}` is damaged (delete it, or set key_prefix if it belongs to another application)"
     )]

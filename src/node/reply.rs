@@ -22,7 +22,9 @@ const EXACT: u64 = 1 << 53;
 
 /// Whether `reply` is a bare counter value, even one that is too high to use.
 pub(super) fn is_counter(reply: &Value) -> bool {
-    matches!(reply, Value::Int(seq) if u64::try_from(*seq).is_ok_and(|seq| seq >= LEAST_COUNTER))
+    // Lua rounds the highest counters up to 2^63, which the server may send as this.
+    matches!(reply, Value::Int(i64::MIN))
+        || matches!(reply, Value::Int(seq) if u64::try_from(*seq).is_ok_and(|seq| seq >= LEAST_COUNTER))
 }
 
 /// Splits a reply into the server's clock, in milliseconds, and the remaining values.

@@ -148,3 +148,13 @@ async fn a_search_for_names_ends_when_it_is_dropped() {
     redlock.resources().await.unwrap();
     assert!(scans() < whole * 5 / 2, "{} steps, {whole} for one search", scans());
 }
+
+/// Lua rounds this counter up to 2^63, which the server may send as a negative number.
+#[tokio::test]
+async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
+    let servers = crate::clients::servers(1);
+    let redlock = crate::clients::client(&servers).await;
+    servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
+    let error = redlock.lock("r", TTL).await.expect_err("damaged");
+    assert!(error.to_string().contains("{r}:redlock-fifo:seq"), "{error}");
+}
