@@ -72,6 +72,7 @@ impl Scenario<'_> {
                 (Some("crowd"), _) | (None, 0..=2) => self.crowd().await,
                 (Some("longer_way"), _) | (None, 3..=6) => self.longer_way().await,
                 (Some("burst") | None, _) => self.burst().await,
+                (Some("shifting_views"), _) => self.shifting_views().await,
                 (Some(other), _) => panic!("there is no scenario {other}"),
             };
         }
@@ -79,7 +80,8 @@ impl Scenario<'_> {
             return self.of_other_kinds().await;
         }
         match self.chance.below(124) {
-            115..=121 => self.vote_given_twice().await,
+            119..=121 => self.shifting_views().await,
+            115..=118 => self.vote_given_twice().await,
             122 | 123 => self.dies_with_a_first_vote().await,
             12 | 13 => self.pestered().await,
             14..=16 => self.late_taker().await,

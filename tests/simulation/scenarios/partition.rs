@@ -42,6 +42,41 @@ impl Scenario<'_> {
         }
     }
 
+    /// S1: a holder and a waiter gain and lose sight of single nodes, while servers restart and the waiter stalls.
+    pub(super) async fn shifting_views(&mut self) {
+        let settings = self.stage.settings().clone();
+        let (nodes, long) = (settings.nodes, settings.grace);
+        let parties = [self.enter(), self.enter_with(Settings { ephemeral: long, ..settings })];
+        self.one_may_read(&parties);
+        let ttl = self.chance.between(300, long);
+        let (first, guard) = self.lock(parties[0], ttl).await;
+        let (second, waits) = self.waits(parties[1], long);
+        for _ in 0..self.chance.between(3, 10) {
+            let (node, sees) =
+                (self.chance.below(nodes as u64) as usize, self.chance.pick(&parties));
+            for party in parties {
+                self.cut(party, node..node + 1, party != sees);
+            }
+            // One server keeps running, so that the others are never taken for a new deployment.
+            if node > 0 && self.chance.is(50) {
+                let on = format!("node {node}, seen by client {sees} only");
+                self.stage.sim.with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
+            }
+            if self.chance.is(15) {
+                let lasts = self.chance.below(long);
+                self.stage
+                    .sim
+                    .with(|world| chaos::pause(world, parties[1], lasts, "the waiter".to_owned()));
+            }
+            sleep(self.chance.millis(2 * ttl)).await;
+        }
+        self.stage.sim.with(chaos::heal);
+        self.let_go(first, guard);
+        if let Ok(guard) = waits.await {
+            self.let_go(second, guard);
+        }
+    }
+
     /// F3: a waiter wins a vote in its first round, waits with it, and dies. The next one needs that vote.
     pub(super) async fn dies_with_a_first_vote(&mut self) {
         let Settings { nodes, quorum, ephemeral, node_timeout, .. } = *self.stage.settings();
