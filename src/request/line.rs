@@ -22,7 +22,8 @@ const MISSED_TURNS: u8 = 3;
 
 impl Request {
     /// Handles a vote from a node where the request had none.
-    pub(super) fn on_first_vote(&mut self) {
+    pub(super) fn on_first_vote(&mut self, seq: u64) {
+        self.latest_vote = self.latest_vote.max(seq);
         self.eager = EAGER_ROUNDS;
         self.vote_serial = self.last_serial;
     }
@@ -300,11 +301,15 @@ impl Request {
     /// Sends a request that keeps wasting its turns to the back of the line. If several such requests kept their
     /// numbers, one of them could always be first (L1).
     pub(super) fn waste_turn(&mut self, cx: Cx<'_>) {
-        self.wasted_turns = self.wasted_turns.saturating_add(1);
-        if self.wasted_turns >= MISSED_TURNS {
+        let (turns, last_wasted) = self.wasted;
+        if self.latest_vote == last_wasted {
+            // Without a vote, the request was in no one's way (C2).
+            return;
+        }
+        self.wasted = (turns.saturating_add(1), self.latest_vote);
+        if turns >= MISSED_TURNS - 1 {
             // Tickets come from counters that start from the clock, and then usually fall behind it.
-            let counters = self.nodes.iter().filter_map(NodeState::vote).map(|vote| vote.seq);
-            let last = counters.fold(cx.servers.clock(cx.now), u64::max);
+            let last = cx.servers.clock(cx.now).max(self.latest_vote);
             self.number = self.number.map(|number| number.max(last));
         }
     }

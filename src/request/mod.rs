@@ -90,8 +90,10 @@ pub(crate) struct Request {
     /// How many turns in a row expired before the caller could take them.
     missed_turns: u8,
     rests_until: Option<Time>,
-    /// How often the request has stood aside or rested through its own fault.
-    wasted_turns: u8,
+    /// The counter of the latest vote that the request has heard of.
+    latest_vote: u64,
+    /// How many turns the request has wasted, and `latest_vote` at the last of them.
+    wasted: (u8, u64),
     /// The last command's serial, which matches answers to commands. It is small because thousands may be waiting.
     last_serial: u32,
     /// The holder whose lease this request takes over.
@@ -140,7 +142,8 @@ impl Request {
             vote_serial: 0,
             missed_turns: 0,
             rests_until: None,
-            wasted_turns: 0,
+            latest_vote: 0,
+            wasted: (0, 0),
             last_serial: 0,
             before: None,
             asks_by: None,

@@ -76,7 +76,7 @@ impl Request {
                     self.trace("a push came before its answer");
                 }
                 if has_vote && !had_vote {
-                    self.on_first_vote();
+                    self.on_first_vote(answer.value.counter());
                 }
             }
             Err(error) => {
@@ -233,6 +233,9 @@ impl Request {
             return;
         };
         let plausible = cx.servers.is_plausible(seq, now);
+        if plausible {
+            self.latest_vote = self.latest_vote.max(seq);
+        }
         if !plausible || !node.on_push(waiter_end, seq, &self.config, now) {
             // The push names a place that this client does not know. Only the node can tell whether the vote still
             // stands.

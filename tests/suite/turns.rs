@@ -256,3 +256,21 @@ async fn l1_many_waiters_whose_ttl_is_too_short_do_not_take_turns_for_ever() {
         drop(ticket.acquire().await.unwrap());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn c4_a_ticket_is_first_again_until_it_has_left_three_turns_unused() {
+    let (cluster, ttl) = (nodes(&[2; 3]), millis(10_000));
+    let redlock = client(&cluster).await;
+    let mut guard = redlock.lock("r", ttl).await.unwrap();
+    let mut line = Vec::new();
+    for _ in 0..5 {
+        line.push(redlock.lock("r", ttl).wait_forever().enqueue().await.unwrap());
+    }
+    let mut idle = line.remove(0);
+    for position in [0, 0, 1] {
+        drop(guard);
+        guard = line.remove(0).acquire().await.unwrap();
+        assert!(timeout(millis(100), idle.acquire()).await.is_err());
+        assert_eq!(idle.position(), position);
+    }
+}

@@ -10,10 +10,10 @@ use crate::{
     message::{Answer, Reply},
     node::Push,
     quorum::Quorum,
-    request::{Cx, End, Outgoing, HoldOptions, Request, Taken},
+    request::servers::Servers,
+    request::{Cx, End, HoldOptions, Outgoing, Request, Taken},
     resource::{Resource, Ttl},
     runtime::rng::{Rng, draw_for},
-    request::servers::Servers,
     time::Time,
 };
 

@@ -55,7 +55,10 @@ pub(crate) fn walks() -> Vec<Scenario> {
         },
         Scenario { nodes: 5, ..whole("2 clients and 5 nodes", 2, false) },
         Scenario { readers: &[0, 2], ..whole("2 readers and a writer, to the end", 3, false) },
-        Scenario { readers: &[1], ..forgets(whole("a reader, 2 writers, a node forgets", 3, false)) },
+        Scenario {
+            readers: &[1],
+            ..forgets(whole("a reader, 2 writers, a node forgets", 3, false))
+        },
     ]
 }
 
@@ -102,6 +105,10 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario { readers: &[0], ..with("a reader and a writer", |_| {}, 18) },
         Scenario { readers: &[0], ..behind("a writer behind a reader, to the end", |_| {}, 0) },
         Scenario { readers: &[1], ..behind("a reader behind a writer, to the end", |_| {}, 0) },
-        Scenario { readers: &[0, 2], clients: 3, ..behind("both kinds behind a reader", |_| {}, 13) },
+        Scenario {
+            readers: &[0, 2],
+            clients: 3,
+            ..behind("both kinds behind a reader", |_| {}, 13)
+        },
     ]
 }

@@ -17,7 +17,7 @@ use crate::{
     node::{Lie, Node, Push},
     quorum::Quorum,
     request::Outgoing,
-    servers,
+    request::servers,
     time::Time,
 };
 

@@ -30,17 +30,29 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
         let mut votes: BTreeSet<usize> = BTreeSet::new();
         // A node may come back with a memory from before.
         let mut seen: BTreeSet<(usize, u64)> = BTreeSet::new();
+        // How often it has left each node since its first vote.
+        let mut left: Option<BTreeMap<usize, u32>> = None;
         for note in history.of(call) {
+            if let (What::Out { node, .. }, Some(left)) = (&note.what, &mut left) {
+                *left.entry(*node).or_default() += 1;
+            }
+            // It may be wasting its third turn, and then goes to the back (L1).
+            if left.iter().flat_map(BTreeMap::values).any(|times| *times >= 2) {
+                break;
+            }
             match note.what {
                 What::Recorded(_) => recorded = true,
                 What::Votes { node, .. } => {
                     // What it proposed before is no ticket.
                     numbers.remove(&node);
                     votes.insert(node);
+                    left.get_or_insert_default();
                 }
                 What::Had(..) | What::Given(_) | What::Failed(..) => break,
-                // A first round that is tried again takes back what it had, and gets another number.
-                What::Out { node, why: Out::Own, .. } if !recorded => {
+                // A first round that is tried again gets another number if its place is gone.
+                What::Out { node, why: Out::Own | Out::Expired { vote: false, .. }, .. }
+                    if !recorded =>
+                {
                     numbers.remove(&node);
                 }
                 What::Lines { node, number, .. } => {
