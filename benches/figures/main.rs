@@ -11,6 +11,7 @@ mod counts;
 mod deaths;
 mod floor;
 mod handoff;
+mod profile;
 #[path = "../../tests/redis/chaos/proxy.rs"]
 #[allow(dead_code)]
 mod proxy;
@@ -67,6 +68,11 @@ fn main() {
     }
     let wanted: Vec<String> =
         std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    if let [first, work] = &wanted[..]
+        && first == "profile"
+    {
+        return profile::run(work);
+    }
     let figures: [(&str, fn()); 8] = [
         ("uncontended", uncontended::run),
         ("sick", sick::run),
