@@ -35,7 +35,7 @@ local function blocked_for(lock, queue, waiters, holder, id)
 end
 
 local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_back)
-  local waiting, holder = redis.call('ZCARD', queue), holder_of(lock, waiters)
+  local waiting, holder = ARGV.waiting or redis.call('ZCARD', queue), holder_of(lock, waiters)
   local own = math.min(ttl, waiter_ttl)
   if gives_back and holder == id then
     redis.call('DEL', lock)

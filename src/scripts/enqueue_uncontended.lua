@@ -7,9 +7,9 @@
 
 local KEYS, ARGV, redis = KEYS, ARGV, redis
 if #ARGV == 5 then
-  local seq
-  if redis.call('ZCARD', KEYS[2]) == 0 then
-    local clock = redis.call('TIME')
+  local waiting, clock, seq = redis.call('ZCARD', KEYS[2]), nil, nil
+  if waiting == 0 then
+    clock = redis.call('TIME')
     -- Use pcall, because running out of memory must not fail a request that already has the vote.
     local set = clock[1] * 1000 + clock[2] / 1000 < ARGV[3] + 1
       and redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
@@ -24,5 +24,7 @@ if #ARGV == 5 then
     return seq
   end
   ARGV = { ARGV[3], start, ARGV[4], keep, unheard, waiter_ttl, ARGV[1], '', ARGV[2], room, '0' }
+  -- The general form need not read these again.
+  ARGV.waiting, ARGV.clock = waiting, clock
 end
 

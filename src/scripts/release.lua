@@ -8,7 +8,7 @@
 -- Upholds S4, C1, C3.
 
 local function release(lock, queue, waiters, seq, id)
-  local holder = holder_of(lock, waiters)
+  local holder = ARGV.head and id or holder_of(lock, waiters)
   if holder == id then
     if not settle(lock, queue, waiters, seq, false) then redis.call('DEL', lock) end
     return 2

@@ -7,11 +7,14 @@
 
 local KEYS, ARGV, redis = KEYS, ARGV, redis
 if #ARGV == 2 then
-  if redis.call('ZCARD', KEYS[2]) == 0 and redis.call('GET', KEYS[1]) == ARGV[1] then
+  local holds = redis.call('GET', KEYS[1]) == ARGV[1]
+  local head = holds and redis.call('ZPOPMIN', KEYS[2])
+  if holds and not head[1] then
     redis.call('DEL', KEYS[1])
     return 2
   end
   local start, floor, keep, unheard = string.match(ARGV[2], '(%d+) (%d+) (%d+) (%d+)')
-  ARGV = { 0, start, floor, keep, unheard, ARGV[1] }
+  -- `head` tells the general form that this request has the vote, and which waiter has been popped for it.
+  ARGV = { 0, start, floor, keep, unheard, ARGV[1], head = head }
 end
 

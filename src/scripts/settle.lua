@@ -116,7 +116,8 @@ local function next_in_line(queue, waiters, holder)
   local least, turn, ends = budget - line_budget(), {}, {}
   while budget > least do
     budget = budget - 1
-    local head = (holder and redis.call('ZRANGE', queue, 0, 0) or redis.call('ZPOPMIN', queue))[1]
+    local head = (ARGV.head or holder and redis.call('ZRANGE', queue, 0, 0) or redis.call('ZPOPMIN', queue))[1]
+    ARGV.head = nil
     if not head then break end
     ends[head] = tonumber(redis.call('ZSCORE', waiters, head) or 0)
     if ends[head] > now and not is_open(holder, head) then break end

@@ -5,7 +5,7 @@
 -- Each is a member of `waiters` with a negative score: minus the ms clock at which the vote ends.
 -- Upholds S6.
 
-local clock = redis.call('TIME')
+local clock = ARGV.clock or redis.call('TIME')
 local micros = clock[1] * 1000000 + clock[2]
 local now = math.floor(micros / 1000)
 local SHARED = 'redlock-fifo:shared'

@@ -128,9 +128,9 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
     assert_eq!(spent(), 4, "a free lock");
     let waiting = rig.enqueue("r", &waiter).await;
     assert!(matches!(waiting, Ok(Enqueued::Waiting { .. })), "{waiting:?}");
-    assert!(spent() <= 12, "the first request for a held lock");
+    assert!(spent() <= 10, "the first request for a held lock");
     assert_eq!(rig.release("r", &holder).await, Ok(Released::Vote));
-    assert!(spent() <= 10, "a handoff");
+    assert!(spent() <= 9, "a handoff");
     assert_eq!(rig.event().await, NodeEvent::Up);
     assert!(matches!(rig.event().await, NodeEvent::Voted { .. }));
     rig.extend("r", &waiter, TTL).await.expect("carried out");

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// What the scripts call; the servers count that too, and it is no round trip.
-const WITHIN_SCRIPTS: [&str; 16] = [
+const WITHIN_SCRIPTS: [&str; 17] = [
     "get",
     "set",
     "del",
@@ -21,6 +21,7 @@ const WITHIN_SCRIPTS: [&str; 16] = [
     "zadd",
     "zrem",
     "zcard",
+    "zpopmin",
     "zrange",
     "zrank",
     "zrangebyscore",
