@@ -250,7 +250,7 @@ impl NodeState {
             Extended::Stands { seq } => {
                 // If we held the vote throughout, only arriving waiters can have raised the counter. The token need not
                 // follow those increases.
-                let ours = self.vote().filter(|vote| vote.until > answer.sent);
+                let ours = self.vote().filter(|vote| vote.until > now);
                 let seq = ours.map_or(seq, |vote| vote.seq.max(asked.token));
                 let until = answer.sent.plus(config.validity(ttl));
                 let mut vote = NodeVote::new(until, seq, answer.sent, run, now);

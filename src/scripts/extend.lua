@@ -32,8 +32,8 @@ local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
     return { redis.call('PTTL', lock) }
   end
   redis.call('ZREM', queue, id)
-  -- Joining readers use the counter as their token. Raise it, since a late repair may find a writer's token (S7).
-  if is_shared(id) and not holder then count(seq) end
+  -- A lease may start on the vote of a late repair, and must not repeat a newer token (S2, S7).
+  if not holder then count(seq) end
   give(lock, waiters, holder, id, ttl)
   return count(seq, token)
 end

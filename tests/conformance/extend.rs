@@ -10,6 +10,7 @@ on_both!(
     nothing_but_a_repair_creates_a_lease,
     a_repair_takes_a_forgotten_vote_again,
     a_holder_waits_first_in_line_for_a_vote_that_another_has,
+    s2_a_repair_raises_the_counter_like_any_new_vote,
     the_counter_is_raised_to_the_token,
     a_new_counter_is_above_a_lost_one,
     s2_a_counter_from_before_this_run_of_the_server_is_not_trusted,
@@ -103,4 +104,12 @@ async fn s2_a_counter_from_before_this_run_of_the_server_is_not_trusted(s: Subje
     let ask = s.ask(&s.id());
     let waiting = only(s.node.enqueue(&[ask], params).await);
     assert!(matches!(waiting, Enqueued::Waiting { number, .. } if number == before + 3_000_001));
+}
+
+/// A reserved lease returns under the same id, and may find the vote of its own late repair.
+async fn s2_a_repair_raises_the_counter_like_any_new_vote(s: Subject) {
+    let other = s.id();
+    let token = s.join(&other).await;
+    s.enqueue(&Enqueue { gives_back: true, ..s.ask(&other) }).await;
+    assert!(s.extend(&s.id(), TTL, 0, true).await.counter() > token);
 }

@@ -160,8 +160,8 @@ impl Slot {
             return Extended::InLine { taken_for: self.holder_ttl(header.now()) };
         }
         self.forget(id);
-        if is_shared(id) && self.votes.is_free() {
-            // Joining readers use the counter as their token. After a late repair, it may be a newer writer's (S7).
+        if self.votes.is_free() {
+            // A lease may start on the vote of a late repair, and must not repeat a newer token (S2, S7).
             self.count(header, None);
         }
         self.votes.give(id, header.now() + ttl);

@@ -196,3 +196,16 @@ fn s9_a_vote_taken_over_during_a_grace_never_counts() {
     round(&mut request, cx(100_000), |asked| (asked.node < 2).then_some(granted(false)));
     assert_eq!(request.majority(cx(102_000)), None);
 }
+
+/// Another request may have held the lock before a stray command won the vote again.
+#[test]
+fn s2_a_vote_that_ended_while_its_extend_was_in_flight_has_the_new_counter() {
+    let (mut request, servers) = (request(3), servers(3, 1));
+    let cx = |millis| Cx { now: at(millis), servers: &servers };
+    round(&mut request, cx(1000), |_| Some(granted(false)));
+    assert_eq!(request.take(cx(5800), HoldOptions::default()), Taken::NotYet);
+    let asked = round(&mut request, cx(5800), |_| None).remove(0);
+    let stands = extended(Incarnation::test(1, 1), at(5800), Extended::Stands { seq: 9 });
+    request.on_reply(&asked, cx(6200), stands);
+    assert!(matches!(request.phase, Phase::Fencing { token: 9, .. }));
+}
