@@ -7,6 +7,11 @@ use std::time::Duration;
 pub(crate) struct Sample(Vec<Duration>);
 
 impl Sample {
+    #[allow(dead_code, reason = "benches/peers uses it")]
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn add(&mut self, duration: Duration) {
         self.0.push(duration);
     }
