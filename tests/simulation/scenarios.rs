@@ -12,6 +12,7 @@ mod memory;
 mod partition;
 mod rivals;
 mod several;
+mod stray;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -51,7 +52,7 @@ async fn within_life<F: Future>(life: &Life, future: F) -> F::Output {
     std::future::poll_fn(|cx| life::within(life, || future.as_mut().poll(cx))).await
 }
 
-/// Scenarios some promises.
+/// Plays three scenarios, one after the other.
 pub(super) async fn run(stage: &Stage, chance: &mut Chance, parties: &mut Vec<Party>) {
     sleep(stage.past_grace()).await;
     for turn in 0..3 {
@@ -79,7 +80,12 @@ impl Scenario<'_> {
         if self.stage.readers > 0 && self.chance.is(40) {
             return self.of_other_kinds().await;
         }
-        match self.chance.below(124) {
+        match self.chance.below(136) {
+            124 | 125 => self.repair_after_hand_over().await,
+            126 | 127 => self.hand_over_in_a_snapshot().await,
+            128..=130 => self.vote_won_again_while_fencing().await,
+            131..=133 => self.lease_begins_on_a_repair().await,
+            134 | 135 => self.never_polled_in_their_turn().await,
             119..=121 => self.shifting_views().await,
             115..=118 => self.vote_given_twice().await,
             122 | 123 => self.dies_with_a_first_vote().await,

@@ -52,6 +52,8 @@ pub(super) struct Weather {
     pub(super) cut_there: bool,
     /// Nothing gets from the node to the client.
     pub(super) cut_back: bool,
+    /// Requests wait for [`World::deliver_detained`].
+    pub(super) detains: bool,
 }
 
 pub(super) struct Way {
@@ -72,6 +74,7 @@ pub(super) struct Way {
     lingering: BTreeMap<u64, BTreeMap<u64, oneshot::Sender<Outcome>>>,
     /// What is under way while nothing gets through.
     held_up: Vec<Message>,
+    detained: Vec<Message>,
     /// Since when everything that is sent arrives in time.
     healthy: Option<Ms>,
 }
@@ -138,6 +141,7 @@ impl Weather {
             late_pushes: delay.1,
             cut_there: false,
             cut_back: false,
+            detains: false,
         }
     }
 }
@@ -156,6 +160,7 @@ impl Way {
             last: (0, 0),
             lingering: BTreeMap::new(),
             held_up: Vec::new(),
+            detained: Vec::new(),
             healthy: None,
         }
     }
@@ -205,6 +210,7 @@ impl World {
             && loses_requests + loses_answers == 0
             && !cut_there
             && !cut_back
+            && !way.weather.detains
             && way.held_up.is_empty();
         let (there, back) = way.last;
         way.healthy = if awake && runs && fair && way.link.is_some() {
@@ -277,12 +283,24 @@ impl World {
             count("request lost");
             return Some((epoch, receiver));
         }
+        if weather.detains {
+            self.ways[client][node].detained.push(message);
+            return Some((epoch, receiver));
+        }
         let arrives = now + self.chance.between(weather.delay.0, weather.delay.1);
         let last = &mut self.ways[client][node].last.0;
         *last = arrives.max(*last);
         let arrives = *last;
         self.at(arrives, move |world| world.arrive(message));
         Some((epoch, receiver))
+    }
+
+    /// Delivers the detained requests in order, even those whose connection has ended, and detains no more.
+    pub(super) fn deliver_detained(&mut self, client: usize, node: usize) {
+        self.set_weather(client, node, |weather| weather.detains = false);
+        for message in std::mem::take(&mut self.ways[client][node].detained) {
+            self.arrive(Message { stray: true, ..message });
+        }
     }
 
     /// A request reaches its node, or what is in the way there.

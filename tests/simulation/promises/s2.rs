@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::broken;
+use super::{broken, liveness};
 use crate::simulation::history::{Call, History, Note, Violation, What};
 
 /// How that part is called in the table.
@@ -15,7 +15,9 @@ pub(super) const IN_SEQUENCE: &str = "S2 in sequence";
 const TOO_HIGH: u64 = 1 << 53;
 
 pub(super) fn validate(history: &History) -> Vec<Violation> {
-    falls(history, "S2", 0)
+    let mut found = falls(history, "S2", 0);
+    found.extend(liveness::scenarios(history, "S2"));
+    found
 }
 
 pub(super) fn s7(history: &History) -> Vec<Violation> {

@@ -11,7 +11,14 @@ use tokio::{
 };
 
 use super::{NEVER, Scenario};
-use crate::simulation::{chaos, history::Ms, server::Server, way::Weather, work::Cut};
+use crate::simulation::{
+    chaos,
+    history::{Ms, What},
+    server::Server,
+    way::Weather,
+    work::Cut,
+    world::World,
+};
 
 const TTL: Ms = 4000;
 
@@ -111,6 +118,50 @@ impl Scenario<'_> {
         if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
             self.releases(second, guard).await;
         }
+    }
+
+    /// L1: two tickets are polled only between their turns. Each poll puts one first again, so that their unused turns
+    /// could fill all the time.
+    pub(super) async fn never_polled_in_their_turn(&mut self) {
+        let (holder, idle, next) = (self.enter(), self.enter(), self.enter());
+        let (first, guard) = self.lock(holder, TTL).await;
+        let mut tickets = Vec::new();
+        for _ in 0..2 {
+            let (call, ticket) = self.ticket(idle, TTL).await;
+            self.note(What::Unpolled(call));
+            tickets.push((call, ticket));
+        }
+        let (last, waits) = self.waits(next, TTL);
+        self.in_line().await;
+        self.releases(first, guard).await;
+        let (free, turn) = (self.now(), self.stage.settings().ephemeral);
+        let polls = async {
+            // Each is polled while the other has the votes.
+            for waiting in (0..2).cycle() {
+                let call = tickets[waiting].0;
+                let has_left = |world: &mut World| {
+                    let now = world.now();
+                    world.servers.iter_mut().all(|server| !server.standing(now).contains(&call))
+                };
+                while !self.stage.sim.with(has_left) {
+                    sleep(Duration::from_millis(turn / 4)).await;
+                }
+                sleep(Duration::from_millis(turn / 4)).await;
+                let (call, ticket) = &mut tickets[waiting];
+                self.note(What::Polled(*call));
+                assert!(Cut::new(ticket.acquire(), 1, *call).await.is_none());
+                self.note(What::Unpolled(*call));
+            }
+            None
+        };
+        let served = tokio::select! {
+            biased;
+            served = self.served(waits) => served,
+            never = polls => never,
+        };
+        tickets.iter().for_each(|(call, _)| self.note(What::Given(*call)));
+        let bound = 2 * 3 * (turn + self.poll() + self.round_trips(6));
+        self.tell("L1", vec![last], free, served, bound, "two tickets ahead used no turn");
     }
 
     /// Changes the weather between a client and each node.

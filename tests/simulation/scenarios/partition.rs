@@ -98,7 +98,7 @@ impl Scenario<'_> {
     }
 
     /// Drops everything between a client and these nodes, or stops doing so.
-    fn cut(&self, party: usize, nodes: Range<usize>, is_cut: bool) {
+    pub(super) fn cut(&self, party: usize, nodes: Range<usize>, is_cut: bool) {
         for node in nodes {
             self.stage.sim.with(|world| {
                 world.set_weather(party, node, |it| (it.cut_there, it.cut_back) = (is_cut, is_cut));
