@@ -54,8 +54,7 @@ impl Request {
                 let extend = Extend { resource, id, ttl: self.ttl, token: *token, repair: false };
                 (Command::Extend(extend), self.extend_timeout(self.ttl, now))
             }
-            // The previous holder may still have this node's vote.
-            Phase::Held(_) if self.takes_over() && matches!(node.has, Belief::Nothing) => {
+            Phase::Held(_) if self.has_yet_to_take_over(node) => {
                 (Command::Enqueue(self.enqueue(id, false)), config.timeout(self.ttl))
             }
             Phase::Held(lease) => {
@@ -71,6 +70,11 @@ impl Request {
                 (Command::Extend(extend), self.extend_timeout(ttl, now))
             }
         })
+    }
+
+    /// Whether the holder that handed the lease over may still have this node's vote.
+    pub(super) fn has_yet_to_take_over(&self, node: &NodeState) -> bool {
+        self.takes_over() && matches!(node.has, Belief::Nothing)
     }
 
     fn enqueue(&self, id: HolderId, gives_back: bool) -> Enqueue {

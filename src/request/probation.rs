@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use crate::{
+    message::Answer,
     quorum::{NodeIndex, PerNode},
     request::{Cx, Request, node_state::NodeState},
     time::Time,
@@ -34,7 +35,13 @@ impl Request {
     }
 
     /// When a server that has just answered ends its probation; `None` if its vote may back a lease already.
-    pub(super) fn probation(&self, index: NodeIndex, up_since: Time, cx: Cx<'_>) -> Option<Time> {
+    pub(super) fn probation<T>(
+        &self,
+        index: NodeIndex,
+        answer: Option<&Answer<T>>,
+        cx: Cx<'_>,
+    ) -> Option<Time> {
+        let up_since = answer?.incarnation.up_since;
         let grace_ends = cx.servers.votes_from(up_since).filter(|ends| *ends > cx.now)?;
         let node = self.nodes.get(index)?;
         // The earlier run cannot have voted for another request while this vote stood.

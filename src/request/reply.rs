@@ -46,10 +46,7 @@ impl Request {
     ) {
         let now = cx.now;
         self.detect_loss(now);
-        let probation = outcome
-            .as_ref()
-            .ok()
-            .and_then(|answer| self.probation(outgoing.node, answer.incarnation.up_since, cx));
+        let probation = self.probation(outgoing.node, outcome.as_ref().ok(), cx);
         let Some(node) = finish_command(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
@@ -125,10 +122,7 @@ impl Request {
         let now = cx.now;
         // A late answer must not revive an expired lease.
         self.detect_loss(now);
-        let probation = outcome
-            .as_ref()
-            .ok()
-            .and_then(|answer| self.probation(outgoing.node, answer.incarnation.up_since, cx));
+        let probation = self.probation(outgoing.node, outcome.as_ref().ok(), cx);
         let Some(node) = finish_command(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
