@@ -34,10 +34,7 @@ pub(super) fn no_connection(error: &RedisError) -> NodeError {
     if error.is_io_error() {
         return NodeError::Down(error.to_string());
     }
-    match failure(error, false) {
-        NodeError::Garbled => WrongServer::NotRedis.into(),
-        other => other,
-    }
+    in_handshake(error, false)
 }
 
 /// Why a socket could not be opened.
@@ -53,6 +50,11 @@ pub(super) fn missing(error: &RedisError, command: &str, handed: bool) -> NodeEr
         Some("ERR") => return unknown(command),
         _ => {}
     }
+    in_handshake(error, handed)
+}
+
+/// Like [`failure`], but a garbled answer in a handshake means that the server is not Redis.
+pub(super) fn in_handshake(error: &RedisError, handed: bool) -> NodeError {
     match failure(error, handed) {
         NodeError::Garbled => WrongServer::NotRedis.into(),
         other => other,

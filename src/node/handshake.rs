@@ -6,7 +6,7 @@ mod identity;
 use std::{sync::Arc, time::Duration};
 
 use futures::future::join;
-use redis::{Cmd, RedisError, RedisResult, Value, cmd};
+use redis::{Cmd, RedisResult, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
@@ -56,7 +56,8 @@ pub(super) async fn shake(
     let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
     let cmds = first.into_iter().chain(Script::ALL.map(Script::load)).collect();
     let sent = context.clock.now();
-    let replies = connection.requests(cmds).await.map_err(|error| refused(&error, handed))?;
+    let replies =
+        connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error, handed))?;
     let received = context.clock.now();
     let Ok([server, replication, memory, time, loads @ ..]) = <[_; 4 + SCRIPTS]>::try_from(replies)
     else {
@@ -100,7 +101,7 @@ pub(super) async fn shake(
 /// Fetches the server's run id over a connection that the crate opened. This is far cheaper than a handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
     let replies = connection.requests(vec![info("server"), info("replication")]).await;
-    let replies = replies.map_err(|error| refused(&error, false))?;
+    let replies = replies.map_err(|error| fault::in_handshake(&error, false))?;
     let [server, replication] = replies.try_into().map_err(|_| WrongServer::NotRedis)?;
     Ok(Identity::of(server, replication, false)?.run_id)
 }
@@ -160,13 +161,6 @@ fn info(section: &str) -> Cmd {
 
 fn has(reply: RedisResult<Value>, command: &str, handed: bool) -> Result<Value, NodeError> {
     reply.map_err(|error| fault::missing(&error, command, handed))
-}
-
-fn refused(error: &RedisError, handed: bool) -> NodeError {
-    match fault::failure(error, handed) {
-        NodeError::Garbled => WrongServer::NotRedis.into(),
-        other => other,
-    }
 }
 
 fn sha(reply: &Value) -> Option<Box<str>> {
