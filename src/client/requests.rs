@@ -296,19 +296,31 @@ impl Requests {
         items: impl IntoIterator<Item = (u64, I)>,
         change: impl FnMut(&mut Request, Cx<'_>, I),
     ) {
-        self.nodes.refresh_one(node, &mut self.state().servers);
-        self.each(items, change);
+        self.in_chunks(Some(node), items, change);
     }
 
-    /// Changes each listed request that still exists, unlocking the table between chunks.
+    /// Changes each listed request that still exists.
     pub(crate) fn each<I>(
         &self,
+        items: impl IntoIterator<Item = (u64, I)>,
+        change: impl FnMut(&mut Request, Cx<'_>, I),
+    ) {
+        self.in_chunks(None, items, change);
+    }
+
+    /// Unlocks the table between chunks, and reads the connection of `node` anew for each.
+    fn in_chunks<I>(
+        &self,
+        node: Option<NodeIndex>,
         items: impl IntoIterator<Item = (u64, I)>,
         mut change: impl FnMut(&mut Request, Cx<'_>, I),
     ) {
         let mut items = items.into_iter().peekable();
         while items.peek().is_some() {
             let (mut state, mut effects) = self.lock_for_update();
+            if let Some(node) = node {
+                self.nodes.refresh_one(node, &mut state.servers);
+            }
             for (key, item) in items.by_ref().take(MOST_AT_ONCE) {
                 let change = |request: &mut Request, cx: Cx<'_>| change(request, cx, item);
                 state.change(key, change, &mut effects);

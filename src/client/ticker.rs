@@ -349,8 +349,9 @@ impl Ticker {
                 continue;
             };
             if std::mem::replace(known, incarnation.epoch) != incarnation.epoch {
+                self.requests.refresh_servers();
                 let all = self.requests.all();
-                self.requests.each_on(index, all, |request, _, ()| request.on_reconnect(index));
+                self.requests.each(all, |request, _, ()| request.on_reconnect(index));
             }
         }
     }
