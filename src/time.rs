@@ -1,19 +1,19 @@
 //! The core's timestamps, which come from the [`clock`](crate::runtime::clock).
 
-use std::time::Duration;
+use std::{num::NonZeroU64, time::Duration};
 
 /// An instant, in nanoseconds since its clock's origin. This covers 584 years in half the size of a `Duration`, which
-/// matters because each waiter stores many.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Time(u64);
+/// matters because each waiter stores many. The count starts at one, so that an `Option<Time>` is no larger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Time(NonZeroU64);
 
 impl Time {
     /// The earliest possible time.
-    pub(crate) const ORIGIN: Self = Self(0);
+    pub(crate) const ORIGIN: Self = Self(NonZeroU64::MIN);
 
     /// The time elapsed since `earlier`, saturating at zero.
     pub(crate) fn since(self, earlier: Self) -> Duration {
-        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+        Duration::from_nanos(self.0.get().saturating_sub(earlier.0.get()))
     }
 
     /// Adds `span`, saturating on overflow.
@@ -23,13 +23,19 @@ impl Time {
 
     /// Subtracts `span`, saturating at the origin.
     pub(crate) fn minus(self, span: Duration) -> Self {
-        Self(self.0.saturating_sub(nanos(span)))
+        NonZeroU64::new(self.0.get().saturating_sub(nanos(span))).map_or(Self::ORIGIN, Self)
     }
 
     /// Rounds down to a multiple of `grid`, so that commands due at about the same time share a batch.
     pub(crate) fn aligned(self, grid: Duration) -> Self {
-        let grid = nanos(grid).max(1);
-        Self(self.0 / grid * grid)
+        let (elapsed, grid) = (self.0.get() - 1, nanos(grid).max(1));
+        Self(NonZeroU64::MIN.saturating_add(elapsed / grid * grid))
+    }
+}
+
+impl Default for Time {
+    fn default() -> Self {
+        Self::ORIGIN
     }
 }
 

@@ -151,7 +151,7 @@ impl Request {
 
     fn fence_due(&self, node: &NodeState, token: u64) -> Time {
         let missing = match node.has {
-            Belief::Vote(vote) => vote.fenced != Some(token),
+            Belief::Vote(vote) => vote.fenced() != Some(token),
             Belief::Gone { .. } => false,
             Belief::Nothing | Belief::NoRoom { .. } | Belief::Waiting(_) => true,
         };

@@ -153,7 +153,7 @@ impl Request {
             return;
         };
         // Another request may have had the vote in the meantime, so the token must rise to that node's counter.
-        let fenced = |node: &NodeState| node.vote()?.fenced;
+        let fenced = |node: &NodeState| node.vote()?.fenced();
         let highest = self.nodes.iter().filter_map(fenced).max();
         let token = token.max(highest.unwrap_or(0));
         let done = self.fenced_majority(token, cx).is_some();
@@ -178,7 +178,7 @@ impl Request {
     /// counters would raise the token after it was written (S2).
     fn fenced_majority(&self, token: u64, cx: Cx<'_>) -> Option<Majority> {
         let is_fenced = |node: &NodeState| {
-            node.vote().and_then(|vote| vote.fenced) == Some(token) && self.may_vote(node, cx)
+            node.vote().and_then(|vote| vote.fenced()) == Some(token) && self.may_vote(node, cx)
         };
         self.majority_of(cx.now, is_fenced).filter(|_| self.votes_coincide(cx, is_fenced))
     }

@@ -63,7 +63,7 @@ pub(crate) struct NodeState {
     pub(crate) sent: Time,
     pub(crate) ended: Time,
     pub(crate) ended_serial: u32,
-    /// The last_serial of the last answered command that checked the vote, and of the last that extended it.
+    /// The serial of the last answered command that checked the vote, and of the last that extended it.
     pub(crate) checked_serial: u32,
     pub(crate) extended_serial: u32,
     /// When the last command that prolonged the lease was sent.
@@ -263,7 +263,7 @@ impl NodeState {
                     seq,
                     since: ours.map_or(now, |vote| vote.since),
                     full_ttl: vote.full_ttl || !ttl.is_zero(),
-                    fenced: Some(seq),
+                    is_fenced: true,
                     doubtful: false,
                     ..vote
                 })

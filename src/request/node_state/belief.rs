@@ -44,8 +44,8 @@ pub(crate) struct NodeVote {
     pub(crate) brief: bool,
     /// Whether another waiter on this node comes first, although the vote is ours.
     pub(crate) outranked: bool,
-    /// The fencing token that the node confirmed in the last extend.
-    pub(crate) fenced: Option<u64>,
+    /// Whether an extend has confirmed `seq`.
+    pub(super) is_fenced: bool,
     /// Whether the vote needs confirmation, because the connection is new or another node's vote is gone.
     pub(crate) doubtful: bool,
 }
@@ -80,9 +80,14 @@ impl NodeVote {
             full_ttl: false,
             brief: until.since(now) <= now.since(sent),
             outranked: false,
-            fenced: None,
+            is_fenced: false,
             doubtful: false,
         }
+    }
+
+    /// The fencing token that the node confirmed in the last extend.
+    pub(crate) fn fenced(&self) -> Option<u64> {
+        self.is_fenced.then_some(self.seq)
     }
 
     /// The fields needed to compute a majority.

@@ -5,11 +5,13 @@
 //! the command is answered or can no longer run. This applies on any connection, because a connection may be replaced
 //! silently.
 
+use smallvec::SmallVec;
+
 use crate::time::Time;
 
-/// The commands that may still run. There is rarely more than one.
+/// The commands that may still run. There is usually none, and rarely more than one.
 #[derive(Clone, Debug, Default)]
-pub(super) struct GiveBacks(Vec<GiveBack>);
+pub(super) struct GiveBacks(Option<Box<SmallVec<[GiveBack; 1]>>>);
 
 #[derive(Clone, Copy, Debug)]
 struct GiveBack {
@@ -23,19 +25,20 @@ struct GiveBack {
 impl GiveBacks {
     /// Records command `serial`, which the node may run as late as `until`.
     pub(super) fn sent(&mut self, serial: u32, until: Time, run: u64, now: Time) {
-        let serial = Some(serial);
-        self.0.retain(|it| it.until > now);
-        self.0.push(GiveBack { serial, until, run });
+        let all = self.0.get_or_insert_default();
+        all.retain(|it| it.until > now);
+        all.push(GiveBack { serial: Some(serial), until, run });
     }
 
     /// Ends command `serial`. If it `may_still_run`, it is tracked until its deadline, even if a resend succeeds.
     pub(super) fn ended(&mut self, serial: u32, may_still_run: bool) {
+        let Some(all) = &mut self.0 else { return };
         let of_it = |it: &GiveBack| it.serial == Some(serial);
         if may_still_run {
-            let its = self.0.iter_mut().filter(|it| of_it(it));
+            let its = all.iter_mut().filter(|it| of_it(it));
             its.for_each(|it| it.serial = None);
         } else {
-            self.0.retain(|it| !of_it(it));
+            all.retain(|it| !of_it(it));
         }
     }
 
@@ -43,7 +46,7 @@ impl GiveBacks {
     /// no longer execute.
     pub(super) fn until(&self, run: u64) -> Time {
         let may_run = |it: &&GiveBack| it.run == run || it.run == 0 || run == 0;
-        let until = self.0.iter().filter(may_run).map(|it| it.until);
+        let until = self.0.iter().flat_map(|all| all.iter()).filter(may_run).map(|it| it.until);
         until.max().unwrap_or_default()
     }
 }

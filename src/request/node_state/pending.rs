@@ -12,8 +12,8 @@ pub(super) struct Pending {
     awaited: Option<Awaited>,
     /// Whether any command may have reached the node.
     may_know: bool,
-    /// How many commands have ended, successfully or not.
-    ended: u32,
+    /// How many commands have ended, successfully or not. It may wrap, since at most one ends during a release.
+    ended: u8,
     /// `stray_until` from before the first command; `None` once a second one may have reached the node.
     before_first: Option<Time>,
     /// The last time at which a command that is no longer awaited may run.
@@ -41,7 +41,7 @@ pub(super) struct CarriedOut {
     pub(super) after: Time,
     /// How many commands have ended: an answer that came after the release was sent does not prove that its
     /// command was carried out before the release.
-    pub(super) ended: u32,
+    pub(super) ended: u8,
     /// Set if only one command was ever sent. It replaces `after` once a release finds a vote or ticket, since that
     /// proves the command has run.
     pub(super) after_find: Option<Time>,
@@ -52,7 +52,7 @@ impl Pending {
         Self { before_first: Some(Time::default()), ..Self::default() }
     }
 
-    /// Records a command sent on the route `answered`. `takes_until` is its deadline, if it can take a vote or a place.
+    /// Records a command sent on `connection`. `takes_until` is its deadline, if it can take a vote or a place.
     pub(super) fn send(
         &mut self,
         serial: u32,
@@ -122,11 +122,11 @@ impl Pending {
         self.may_know || self.is_awaited()
     }
 
-    pub(super) fn ended(&self) -> u32 {
+    pub(super) fn ended(&self) -> u8 {
         self.ended
     }
 
-    /// Whether an earlier command can still take the vote after a release was answered on the route `answered`. Commands on the
+    /// Whether an earlier command can still take the vote after a release was answered on this route. Commands on the
     /// same connection ran before the release, and commands sent to an earlier server run can no longer execute.
     pub(super) fn may_take(&self, answered: Route, pushes: bool, now: Time) -> bool {
         // A user-supplied connection may have reconnected silently.
@@ -205,7 +205,7 @@ mod tests {
         assert!(!one.may_take(over(3, 2), true, later));
         assert!(one.may_take(over(0, 2), true, now), "the run is not known");
         let two = sent(&[Some(route(3, 1)), Some(route(3, 2))]);
-        assert!(two.may_take(over(3, 2), true, now), "the first went connection another");
+        assert!(two.may_take(over(3, 2), true, now), "the first went over another");
         assert!(!two.may_take(over(4, 3), true, now));
         let restarted = sent(&[Some(route(3, 1)), Some(route(4, 2))]);
         assert!(!restarted.may_take(over(4, 2), true, now));

@@ -19,7 +19,7 @@ pub(super) struct Releasing {
     failure: Option<Box<NodeError>>,
     /// When the release failed last, and how many times in a row.
     failed_at: Time,
-    failures: u32,
+    failures: u8,
 }
 
 /// A release whose answer is awaited.
@@ -27,7 +27,7 @@ pub(super) struct Releasing {
 struct InFlight {
     serial: u32,
     /// How many commands to the node had ended when the release was sent.
-    after: u32,
+    after: u8,
 }
 
 /// A release that the node confirmed.
@@ -35,7 +35,7 @@ struct InFlight {
 struct Confirmed {
     sent: Time,
     /// How many commands to the node had ended when the release was sent.
-    after: u32,
+    after: u8,
     /// What the first confirmed release found; `None` if that is inconclusive.
     had: Option<Released>,
     /// What the last release found.
@@ -58,7 +58,7 @@ pub(crate) enum Outcome {
 }
 
 /// After this many failed releases in a row, a shutdown may stop waiting for the node.
-const FAILURES: u32 = 5;
+const FAILURES: u8 = 5;
 
 /// The delay before retrying a failed release. It doubles with each failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -217,7 +217,7 @@ impl NodeState {
     /// Restarts the failure count and retries immediately, because a caller is now waiting for the release.
     pub(crate) fn release_anew(&mut self) {
         if let Some(release) = &mut self.release {
-            release.failures = u32::from(release.failure.is_some());
+            release.failures = u8::from(release.failure.is_some());
         }
         self.end_release_pause();
     }
