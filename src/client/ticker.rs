@@ -130,11 +130,11 @@ impl Ticker {
     async fn serve(mut self, mut events: EventReceiver) {
         let mut heard = Vec::with_capacity(EVENTS_AT_ONCE);
         let clock = self.nodes.clock;
-        // The timer only ever moves forward by firing. Setting it for each call would cost more than waking in vain.
+        // Reset a running timer only to an earlier time: a needless wakeup costs less than a reset per call.
         let (mut timer, mut fires_at) = (pin!(clock.sleep_until(Time::ORIGIN)), None);
         let (mut woken, mut busy, mut turns) = (clock.now(), Duration::ZERO, 0);
         loop {
-            // This also starts the calls of the last turn.
+            // This also polls, and so starts, the calls that the previous iteration created.
             let was_answered = self.take_answers();
             let now = clock.now();
             busy += now.since(woken);

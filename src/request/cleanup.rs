@@ -86,7 +86,7 @@ impl Request {
         self.has_ended() && released >= self.quorum.size()
     }
 
-    /// Like `is_released_on_quorum`, but an unreachable node does not count, since the next request may not reach it either.
+    /// Like `is_released_on_quorum`, but only reachable nodes count, since the next request needs their votes.
     pub(crate) fn is_confirmed(&self) -> bool {
         let confirms =
             |node: &&NodeState| node.is_released() && (node.may_know() || node.failure.is_none());

@@ -130,9 +130,9 @@ impl Request {
         until.plus(Duration::from_millis(1)).max(node.ended.plus(shortest))
     }
 
-    /// The start of a waiter's poll interval. Outside the line, this is the latest answer from any node, so that all
-    /// nodes are polled together and minority places can be given back between rounds. The delay is capped, so that a
-    /// node that keeps prompting polls cannot postpone the others forever.
+    /// The start of a waiter's poll interval. While the request waits for room, the interval starts when the latest
+    /// answer arrived. All nodes are then polled together, and the request can use the pause between rounds to give
+    /// back places on a minority. The delay is capped, so that one busy node cannot postpone the others forever.
     fn polled_at(&self, node: &NodeState) -> Time {
         if !matches!(self.phase, Phase::NoRoom) {
             return node.sent;
