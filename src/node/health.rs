@@ -1,8 +1,11 @@
 //! Tracks whether a connection is still usable.
 
-use std::sync::{
-    Mutex, OnceLock, PoisonError,
-    atomic::{AtomicBool, AtomicU32, Ordering},
+use std::{
+    sync::{
+        Mutex, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+    time::Duration,
 };
 
 use tokio::sync::Notify;
@@ -12,6 +15,9 @@ use crate::{error::NodeError, time::Time};
 /// After this many timeouts in a row, the connection counts as dead. One timeout may be a fluke, but waiting longer
 /// piles up commands that a hung server would run later.
 const MAX_TIMEOUTS: u32 = 3;
+
+/// A call starts a little after its deadline was set, so even a full timeout may fall short by this much.
+const SETUP: Duration = Duration::from_millis(2);
 
 /// The cause recorded when an answer exceeds the size limit.
 pub(crate) const TOO_LONG: &str = "an answer was too long";
@@ -113,11 +119,15 @@ impl Health {
 
     /// Records a timeout of a call sent at `sent`. If the server has answered other calls since, it is merely slow.
     /// Reconnecting would then put all leases in doubt, and slow the server further.
-    pub(crate) fn unanswered(&self, sent: Time) {
-        if self.last() > sent {
+    ///
+    /// A command for a short lease may time out in less than a round trip, so only a call that `waited` for the full
+    /// `node_timeout` can end the session (L6).
+    pub(crate) fn unanswered(&self, sent: Time, waited: Duration, node_timeout: Duration) {
+        if self.last() > sent || waited < node_timeout / 2 {
             return;
         }
-        if self.timeouts.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_TIMEOUTS {
+        let earlier = self.timeouts.fetch_add(1, Ordering::Relaxed);
+        if earlier >= MAX_TIMEOUTS - 1 && waited + SETUP >= node_timeout {
             self.lose("no answer in time");
         }
     }
@@ -125,20 +135,20 @@ impl Health {
 
 #[cfg(all(test, feature = "_tests"))]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+
+    const FULL_WAIT: Duration = Duration::from_millis(500);
 
     #[test]
     fn only_timeouts_in_a_row_end_a_session() {
         let (health, sent) = (Health::default(), Time::default());
-        health.unanswered(sent);
-        health.unanswered(sent);
+        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
         health.heard(sent);
-        health.unanswered(sent);
-        health.unanswered(sent);
+        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
         assert_eq!(health.cause(), None);
-        health.unanswered(sent);
+        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
         assert_eq!(health.cause(), Some("no answer in time"));
     }
 
@@ -148,11 +158,11 @@ mod tests {
         let later = sent.plus(Duration::from_millis(1));
         health.heard(later);
         for _ in 0..10 {
-            health.unanswered(sent);
+            health.unanswered(sent, FULL_WAIT, FULL_WAIT);
         }
         assert_eq!(health.cause(), None);
         for _ in 0..3 {
-            health.unanswered(later);
+            health.unanswered(later, FULL_WAIT, FULL_WAIT);
         }
         assert_eq!(health.cause(), Some("no answer in time"));
     }

@@ -14,7 +14,7 @@ mod encode;
 mod fault;
 mod foreign;
 mod handshake;
-mod health;
+pub(crate) mod health;
 mod link;
 pub(crate) mod memory;
 mod neighbours;

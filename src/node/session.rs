@@ -214,8 +214,10 @@ impl Session {
         let time = cmd("TIME");
         match timeout(self.node_timeout, self.connection.request(&time)).await {
             Err(_) => self.unanswered(sent),
-            // A user-supplied connection may time out sooner.
-            Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => self.unanswered(sent),
+            // A user-supplied connection may time out sooner, and then no call can wait for longer.
+            Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
+                self.health.unanswered(sent, self.node_timeout, self.node_timeout);
+            }
             Ok(Err(_)) => {}
             Ok(Ok(time)) => {
                 let now = self.clock.now();
@@ -349,15 +351,10 @@ impl Session {
     }
 
     fn unanswered(&self, started: Time) {
-        // Ignore timeouts that say nothing about the server. A command for a short lease may time out in less than a
-        // round trip. A timeout that fires late means that this process was busy, so the connection's task may not have
-        // run either.
-        let took = self.clock.now().since(started);
-        let usual = self.found.node_clock.known().1 * 2;
-        let full = self.node_timeout.saturating_sub(LATE);
-        let least = usual.min(full).max(self.node_timeout / 2);
-        if took >= least && took <= self.node_timeout + LATE {
-            self.health.unanswered(started);
+        // A timeout that fires late means that this process was busy, so the connection's task may not have run either.
+        let waited = self.clock.now().since(started);
+        if waited <= self.node_timeout + LATE {
+            self.health.unanswered(started, waited, self.node_timeout);
         }
     }
 

@@ -337,7 +337,6 @@ impl Stage {
                 client,
                 node,
                 name: format!("node {node}").into(),
-                patience: millis(settings.node_timeout),
             }) as Arc<dyn Node>
         };
         let connect = || builder.on_nodes(self.clock, settings.listed(), open);

@@ -21,12 +21,9 @@ use super::{
 };
 use crate::{
     message::Incarnation,
-    node::{Context, EventSender, NodeClock, NodeEvent, READ_EVERY},
+    node::{Context, EventSender, NodeClock, NodeEvent, READ_EVERY, health::Health},
     time::Time,
 };
-
-/// After so many timeouts in a row a connection is replaced, as the real ones are.
-const MAX_TIMEOUTS: u32 = 3;
 
 /// For so long an earlier connection may still bring answers.
 const LINGERS: Ms = 2000;
@@ -65,9 +62,6 @@ pub(super) struct Way {
     pub(super) fair: Weather,
     link: Option<Link>,
     epochs: u64,
-    timeouts: u32,
-    /// When the last answer came.
-    heard: Ms,
     /// When what was sent last arrives, there and back.
     last: (Ms, Ms),
     /// What is waited for over earlier connections, by their epochs.
@@ -87,6 +81,7 @@ struct Link {
     up_since: Time,
     earliest_start: Time,
     clock: Arc<NodeClock>,
+    health: Health,
     waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
     /// The calls whose release went out here, for good.
     released: BTreeSet<u16>,
@@ -155,8 +150,6 @@ impl Way {
             fair,
             link: None,
             epochs: 0,
-            timeouts: 0,
-            heard: 0,
             last: (0, 0),
             lingering: BTreeMap::new(),
             held_up: Vec::new(),
@@ -441,7 +434,7 @@ impl World {
             });
             return self.unread.entry(client).or_default().push(read);
         }
-        let now = self.now();
+        let now = self.clock.now();
         let way = &mut self.ways[client][node];
         let Some(link) = way.link.as_mut().filter(|link| link.epoch == epoch) else {
             let lingering = way.lingering.get_mut(&epoch);
@@ -456,8 +449,7 @@ impl World {
             return self
                 .after(wait, move |world| world.answer(client, node, epoch, number, outcome));
         }
-        way.timeouts = 0;
-        way.heard = now;
+        link.health.heard(now);
         if let Some(sender) = link.waiting.remove(&number) {
             // Whoever asked may be gone.
             let _ = sender.send(outcome);
@@ -505,18 +497,19 @@ impl World {
         node: usize,
         epoch: u64,
         number: u64,
-        began: Ms,
+        began: Time,
     ) {
         let way = &mut self.ways[client][node];
         let Some(link) = way.link.as_mut().filter(|link| link.epoch == epoch) else {
             return;
         };
         link.waiting.remove(&number);
-        if way.heard > began {
+        if link.health.last() > began {
             return count("unanswered by a server that answers others");
         }
-        way.timeouts += 1;
-        if way.timeouts >= MAX_TIMEOUTS {
+        let waited = self.clock.now().since(began);
+        link.health.unanswered(began, waited, way.context.config.node_timeout);
+        if link.health.cause().is_some() {
             count("connection replaced after timeouts");
             self.reset(client, node);
         }
@@ -529,7 +522,6 @@ impl World {
         let Some(link) = way.link.take() else {
             return;
         };
-        way.timeouts = 0;
         if self.chance.is(40) {
             // Some of what was asked over it may still be answered.
             let epoch = link.epoch;
@@ -621,6 +613,7 @@ impl World {
             up_since: received.minus(Duration::from_secs(uptime.saturating_sub(1))),
             earliest_start: sent.minus(Duration::from_secs(uptime + 1)),
             clock: Arc::new(NodeClock::read(millis, sent, received)),
+            health: Health::default(),
             waiting: BTreeMap::new(),
             released: BTreeSet::new(),
         });

@@ -25,7 +25,6 @@ pub(super) struct Wire {
     pub(super) client: usize,
     pub(super) node: usize,
     pub(super) name: Arc<str>,
-    pub(super) patience: std::time::Duration,
 }
 
 impl Node for Wire {
@@ -118,17 +117,14 @@ impl Wire {
         let wire = self.clone();
         async move {
             let started = wire.clock.now();
-            let began = wire.sim.with(|world| world.now());
             let mut sent = None;
             let outcome = {
                 let attempt = pin!(wire.attempt(&ask, refused_after, read, &mut sent));
                 unless_overdue(wire.clock, deadline, attempt).await
             };
-            if let (Err(NodeError::TimedOut), Some((epoch, number))) = (&outcome, sent)
-                && wire.clock.now().since(started) >= wire.patience / 2
-            {
+            if let (Err(NodeError::TimedOut), Some((epoch, number))) = (&outcome, sent) {
                 wire.sim
-                    .with(|world| world.unanswered(wire.client, wire.node, epoch, number, began));
+                    .with(|world| world.unanswered(wire.client, wire.node, epoch, number, started));
             }
             outcome
         }
