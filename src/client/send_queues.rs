@@ -57,10 +57,10 @@ struct Queues {
     timeout: Duration,
     /// When the last answer came.
     heard: Time,
-    /// How many calls in a row went unanswered for the full `timeout`.
+    /// How many calls in a row went unanswered.
     unanswered: u32,
-    /// Whether the last unanswered call marked the node as silent.
-    silent: bool,
+    /// Set if the node has just become silent: the longest timeout that it missed.
+    silent: Option<Duration>,
 }
 
 impl Queues {
@@ -79,7 +79,7 @@ impl Queues {
             timeout: Duration::ZERO,
             heard: Time::ORIGIN,
             unanswered: 0,
-            silent: false,
+            silent: None,
         }
     }
 
@@ -187,11 +187,16 @@ impl SendQueues {
             queues.timeout = queues.timeout.max(sample.timeout);
             if let Some(answer) = sample.answer {
                 queues.rtt.learn(answer, sample.at);
-                (queues.heard, queues.unanswered, queues.silent) = (sample.at, 0, false);
+                (queues.heard, queues.unanswered, queues.silent) = (sample.at, 0, None);
+            } else if queues.heard <= since {
+                queues.unanswered = queues.unanswered.saturating_add(1);
+                if queues.unanswered >= SILENT || others_answer {
+                    queues.silent = queues.silent.max(Some(sample.timeout));
+                }
             }
         }
         queues.needed = None;
-        // A waiter with a short ttl uses a shorter timeout. Missing that one says nothing about the node (L6).
+        // A waiter with a short ttl uses a shorter timeout. Missing that one is no sign of congestion (L6).
         let longest = queues.timeout;
         let sample = sample.filter(|it| it.answer.is_some() || it.timeout >= longest);
         let rtt = queues.rtt.get();
@@ -200,11 +205,6 @@ impl SendQueues {
             Lane::Asking => !(queues.ask.is_empty() && queues.release.is_empty()),
         };
         queues.window(lane).end(size, sample, rtt, holds_back);
-        let unanswered = sample.filter(|it| it.answer.is_none());
-        if unanswered.is_some() && queues.heard <= since {
-            queues.unanswered = queues.unanswered.saturating_add(1);
-            queues.silent = queues.unanswered >= SILENT || others_answer;
-        }
     }
 
     /// Whether a quorum of the other nodes has answered since the given time.
@@ -214,17 +214,13 @@ impl SendQueues {
         others.count() >= self.quorum.size()
     }
 
-    /// Drains a node's queues if it has just become silent.
-    pub(crate) fn take_if_silent(&mut self, node: NodeIndex) -> Vec<u64> {
-        let Some(queues) = self.queues.get_mut(node) else {
-            return Vec::new();
-        };
-        if !std::mem::take(&mut queues.silent) {
-            return Vec::new();
-        }
+    /// Drains a node's queues if it has just become silent, and returns the timeout that it missed.
+    pub(crate) fn take_if_silent(&mut self, node: NodeIndex) -> Option<(Duration, Vec<u64>)> {
+        let queues = self.queues.get_mut(node)?;
+        let missed = queues.silent.take()?;
         let keep = std::mem::take(&mut queues.keep).into_values();
         let others = queues.ask.drain(..).chain(queues.release.drain(..));
-        keep.chain(others).collect()
+        Some((missed, keep.chain(others).collect()))
     }
 }
 
@@ -308,7 +304,7 @@ mod tests {
             let mut send_queues = SendQueues::new(quorum);
             send_queues.queues[1..].iter_mut().for_each(|other| other.heard = at(1000));
             took(&mut send_queues, Lane::Asking, 1, None, at(1000));
-            assert_eq!(send_queues.queues[0].silent, silent);
+            assert_eq!(send_queues.queues[0].silent.is_some(), silent);
         }
     }
 

@@ -303,15 +303,11 @@ impl Ticker {
     /// after the other (L4, C3).
     fn fail_unsent(&mut self) {
         for node in 0..self.nodes.list.len() {
-            let keys = self.send_queues.take_if_silent(node);
-            if keys.is_empty() {
-                continue;
+            if let Some((missed, keys)) = self.send_queues.take_if_silent(node) {
+                let keys = keys.into_iter().map(|key| (key, ()));
+                self.requests
+                    .each_on(node, keys, |request, cx, ()| request.on_silence(node, missed, cx));
             }
-            let unsent = self.requests.next_commands(&keys, node);
-            self.requests.each(unsent, |request, cx, sent| {
-                let silent = NodeError::Down("no answer in time".to_owned());
-                request.on_reply(&sent, cx, Err(silent));
-            });
         }
     }
 

@@ -77,6 +77,16 @@ impl Request {
         Some(outgoing)
     }
 
+    /// Fails the queued command of a node that has just `missed` a timeout. A command with a longer timeout might be
+    /// answered, so it becomes due again instead (L6).
+    pub(crate) fn on_silence(&mut self, index: NodeIndex, missed: Duration, cx: Cx<'_>) {
+        if self.command(index, cx).is_some_and(|(_, timeout)| timeout > missed) {
+            self.nodes[index].queued = None;
+        } else if let Some(unsent) = self.next_command(index, cx) {
+            self.on_reply(&unsent, cx, Err(NodeError::Down("no answer in time".to_owned())));
+        }
+    }
+
     /// Records that a command is resent after `error`. Returns false if it is no longer wanted and must not be sent.
     pub(crate) fn resend(&mut self, outgoing: &Outgoing, error: &NodeError, cx: Cx<'_>) -> bool {
         let may_have_run_partly = *error != NodeError::Late;
