@@ -23,9 +23,9 @@ const FEW: u32 = 4;
 /// between retries. A waiter that never learns of its turn must not block the others (L1).
 pub(super) const MISSES: u8 = 3;
 
-/// The minimum wait for a holder's lease to expire. Without it, a node that always reports an imminent expiry would be
-/// polled in a busy loop.
-const SHORTEST_EXPIRY: Duration = Duration::from_millis(10);
+/// The minimum wait before an extra poll. Without it, a node that always reports an imminent expiry would be polled
+/// in a busy loop.
+const SHORTEST_POLL: Duration = Duration::from_millis(10);
 
 /// The delay before a handed-off vote is extended to the full ttl. A lease released sooner saves that command.
 const EXTEND_DELAY: Duration = Duration::from_millis(5);
@@ -118,6 +118,13 @@ impl Request {
             return Time::ORIGIN;
         }
         let due = next(self.polled_at(node), span);
+        if node.vote().is_some() && matches!(self.phase, Phase::Waiting) {
+            // The other votes may have been pushed to an earlier waiter, which this node can tell (L3). Allow time
+            // for the other pushes, and then ask at doubling intervals.
+            let least = SHORTEST_POLL.max(2 * node.ended.since(node.sent));
+            let from = node.ended.max(self.voted_at);
+            return due.min(from.plus(from.since(self.voted_at).max(least)));
+        }
         // Poll when the lease expires: a dead holder cannot pass the vote on (L2), and the waiters ahead may be dead
         // too (F3).
         let expiry = node.place().and_then(|place| place.holder_until);
@@ -126,7 +133,7 @@ impl Request {
 
     /// When to ask a node whose vote another request has `until` then. An expiry runs no script, so it sends no push.
     fn after_expiry(&self, node: &NodeState, until: Time) -> Time {
-        let shortest = self.config.head_poll().min(SHORTEST_EXPIRY);
+        let shortest = self.config.head_poll().min(SHORTEST_POLL);
         until.plus(Duration::from_millis(1)).max(node.ended.plus(shortest))
     }
 

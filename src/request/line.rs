@@ -22,10 +22,10 @@ const MISSED_TURNS: u8 = 3;
 
 impl Request {
     /// Handles a vote from a node where the request had none.
-    pub(super) fn on_first_vote(&mut self, seq: u64) {
+    pub(super) fn on_first_vote(&mut self, seq: u64, now: Time) {
         self.latest_vote = self.latest_vote.max(seq);
         self.eager = EAGER_ROUNDS;
-        self.vote_serial = self.last_serial;
+        (self.voted_at, self.vote_serial) = (now, self.last_serial);
     }
 
     /// Ends a failed attempt as soon as the outcome is certain, even if the caller is not polled. Its votes on a
@@ -141,18 +141,28 @@ impl Request {
     }
 
     /// Gives back the votes and places of a request that has no ticket, since they block others. A request with a vote
-    /// first polls all nodes again, in case one now has room.
+    /// first polls the nodes again, in case one now has room. It waits only for a quorum of those answers (L4).
     pub(super) fn give_back_without_room(&mut self) {
-        if self.is_in_the_way() {
-            self.trace("no place in the line, giving a vote back");
-            self.forget_all(true);
-        } else if self.waits_for_room() && !self.is_asking() {
-            if self.has_votes() {
-                self.mark_all_due();
-            } else {
+        if !self.waits_for_room() {
+            return;
+        }
+        let vote_serial = self.vote_serial;
+        let polled = |node: &NodeState| is_later(node.ended_serial, vote_serial);
+        let answered = self.nodes.iter().filter(|node| polled(node) && node.failure.is_none());
+        if !self.has_votes() {
+            if !self.is_asking() {
                 let places = self.nodes.iter_mut().filter(|node| node.place().is_some());
                 places.for_each(NodeState::give_back);
             }
+        } else if answered.count() >= self.quorum.size() || self.nodes.iter().all(polled) {
+            self.trace("no place in the line, giving a vote back");
+            // Other commands in flight stay awaited: a slow node may be the one with room.
+            let bound = self.nodes.iter_mut().filter(|node| node.ahead().is_some());
+            bound.for_each(NodeState::give_back);
+            self.nodes.iter_mut().for_each(|node| node.number = None);
+        } else {
+            let idle = self.nodes.iter_mut().filter(|node| !polled(node) && !node.is_asked());
+            idle.for_each(|node| node.urgent = true);
         }
     }
 
@@ -172,18 +182,12 @@ impl Request {
             return;
         }
         match self.phase {
-            // The vote is given back once all nodes have been asked.
+            // The vote is given back once a quorum has answered.
             Phase::NoRoom => self.mark_all_due(),
             // The first round has failed, and the caller may not retry for a long time.
             Phase::Asking if over => self.park(),
             _ => {}
         }
-    }
-
-    /// Whether the request has votes but no ticket, even after polling every node since its last vote.
-    fn is_in_the_way(&self) -> bool {
-        let over = |node: &NodeState| is_later(node.ended_serial, self.vote_serial);
-        matches!(self.phase, Phase::NoRoom) && self.has_votes() && self.nodes.iter().all(over)
     }
 
     fn has_votes(&self) -> bool {
@@ -309,7 +313,7 @@ impl Request {
         self.wasted = (turns.saturating_add(1), self.latest_vote);
         if turns >= MISSED_TURNS - 1 {
             // Tickets come from counters that start from the clock, and then usually fall behind it.
-            let last = cx.servers.clock(cx.now).max(self.latest_vote);
+            let last = cx.servers.counter_start(&self.config, cx.now).max(self.latest_vote);
             self.number = self.number.map(|number| number.max(last));
         }
     }

@@ -85,7 +85,8 @@ pub(crate) struct Request {
     progress: Time,
     /// How many back-to-back rounds remain after a split vote.
     eager: u8,
-    /// The value of `last_serial` when the last vote arrived.
+    /// When the last vote arrived, and the value of `last_serial` then.
+    voted_at: Time,
     vote_serial: u32,
     /// How many turns in a row expired before the caller could take them.
     missed_turns: u8,
@@ -139,6 +140,7 @@ impl Request {
             made_at: now,
             progress: now,
             eager: 0,
+            voted_at: now,
             vote_serial: 0,
             missed_turns: 0,
             rests_until: None,

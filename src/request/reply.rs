@@ -73,7 +73,7 @@ impl Request {
                     self.trace("a push came before its answer");
                 }
                 if has_vote && !had_vote {
-                    self.on_first_vote(answer.value.counter());
+                    self.on_first_vote(answer.value.counter(), now);
                 }
             }
             Err(error) => {
@@ -237,7 +237,7 @@ impl Request {
             self.trace("a push matches no known waiter ttl");
             return;
         }
-        self.vote_serial = self.last_serial;
+        (self.voted_at, self.vote_serial) = (now, self.last_serial);
         if !matches!(self.phase, Phase::Asking | Phase::NoRoom | Phase::Waiting) {
             // The vote counts from now on, and a holder soon extends it to the full ttl.
             self.trace("a push came after the verdict");

@@ -274,3 +274,23 @@ async fn c4_a_ticket_is_first_again_until_it_has_left_three_turns_unused() {
         assert_eq!(idle.position(), position);
     }
 }
+
+/// Counters run ahead of the clock during a restart grace.
+#[tokio::test(start_paused = true)]
+async fn c4_a_ticket_goes_to_the_back_during_a_restart_grace_too() {
+    let (cluster, ttl) = (nodes(&[2; 3]), millis(10_000));
+    sleep(10 * ttl).await;
+    cluster.node(0).restart();
+    let redlock = client(&cluster).await;
+    let mut idle = redlock.enqueue("r", millis(1000)).await.unwrap();
+    for _ in 0..2 {
+        sleep(millis(1100)).await;
+        assert!(futures::FutureExt::now_or_never(idle.acquire()).is_none());
+    }
+    sleep(millis(100)).await;
+    let mut first = redlock.enqueue("r", ttl).await.unwrap();
+    let _second = redlock.enqueue("r", ttl).await.unwrap();
+    let _guard = first.acquire().await.unwrap();
+    assert!(timeout(millis(100), idle.acquire()).await.is_err());
+    assert_eq!(idle.position(), 1);
+}

@@ -148,6 +148,11 @@ impl Servers {
         agreed_clock(&clocks, self.quorum).unwrap_or(0)
     }
 
+    /// The value from which a counter would start now; 0 if no node has ever been connected.
+    pub(crate) fn counter_start(&self, config: &Config, now: Time) -> u64 {
+        params(self.last.iter().flatten().copied(), self.quorum, config, now).start
+    }
+
     /// The lowest safe fencing token for a vote from a node that started at `up_since`. Any token that the node forgot
     /// is less than one grace ahead of that time: half for clock skew and half for `extra` (S2). A node that started
     /// together with the others has forgotten nothing.
