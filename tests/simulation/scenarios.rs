@@ -13,6 +13,7 @@ mod partition;
 mod rivals;
 mod several;
 mod stray;
+mod timeouts;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -80,7 +81,11 @@ impl Scenario<'_> {
         if self.stage.readers > 0 && self.chance.is(40) {
             return self.of_other_kinds().await;
         }
-        match self.chance.below(136) {
+        match self.chance.below(146) {
+            136..=138 => self.short_requests_time_out().await,
+            139 => self.short_requests_fail_together().await,
+            140 | 141 => self.split_by_pushes().await,
+            142..=145 => self.full_line_beside_a_hung_minority().await,
             124 | 125 => self.repair_after_hand_over().await,
             126 | 127 => self.hand_over_in_a_snapshot().await,
             128..=130 => self.vote_won_again_while_fencing().await,
