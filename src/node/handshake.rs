@@ -14,7 +14,7 @@ use super::{
     connection::Connection,
     encode::{SCRIPTS, Script, Scripts},
     fault,
-    node_clock::NodeClock,
+    node_clock::{NodeClock, VAGUE},
     reply,
 };
 use crate::{
@@ -69,6 +69,7 @@ pub(super) async fn shake(
     let into = time.as_ref().ok().copied().flatten();
     let into = Duration::from_millis(into.unwrap_or(0) % 1000);
     let node_clock = match time {
+        Ok(Some(_)) if received.since(sent) > VAGUE => read_clock(connection, context).await?,
         Ok(Some(millis)) => NodeClock::read(millis, sent, received),
         // A cluster's nodes each have a clock of their own.
         Ok(None) | Err(_) if handed => NodeClock::guess(context.clock.unix_millis(), received),
@@ -157,6 +158,17 @@ fn info(section: &str) -> Cmd {
     let mut info = cmd("INFO");
     info.arg(section);
     info
+}
+
+/// Reads the clock by itself, because a stall of this process or of the server has spoiled the first reading (S2).
+async fn read_clock(connection: &Connection, context: &Context) -> Result<NodeClock, NodeError> {
+    let sent = context.clock.now();
+    let time = has(connection.request(&cmd("TIME")).await, "time", connection.is_handed())?;
+    let received = context.clock.now();
+    if received.since(sent) > VAGUE.max(context.config.node_timeout) {
+        return Err(NodeError::TimedOut);
+    }
+    Ok(NodeClock::read(reply::time(&time).ok_or(WrongServer::NotRedis)?, sent, received))
 }
 
 fn has(reply: RedisResult<Value>, command: &str, handed: bool) -> Result<Value, NodeError> {

@@ -3,6 +3,9 @@
 //! A shorter round trip gives a more precise reading. A less precise reading does not replace the current one, or
 //! deadlines (S4) would shift with every delay. There are two exceptions: the current reading is old, so the clocks may
 //! have drifted, or the readings contradict each other, so the clock was set.
+//!
+//! If this process stalls during a call, the reading is off by half the stall. Counters start from these clocks, so
+//! such a reading is used only if nothing better is known (S2).
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -11,11 +14,14 @@ use std::{
 
 use crate::{message::Incarnation, time::Time};
 
-/// The maximum assumed drift between the client's and the server's clock, in microseconds.
+/// The most that the client's and the server's clock drift apart between two regular readings, in microseconds.
 const MOST_DRIFT: i64 = 50_000;
 
 /// The age at which a reading is refreshed. The clocks drift apart by at most `MOST_DRIFT` in this time.
 pub(crate) const READ_EVERY: Duration = Duration::from_secs(5);
+
+/// A reading that took longer than this is too vague to start counters from.
+pub(super) const VAGUE: Duration = Duration::from_secs(1);
 
 /// A server's clock, as read so far.
 #[derive(Debug)]
@@ -73,7 +79,10 @@ impl NodeClock {
     pub(crate) fn deadline(&self, deadline: Time, margin: Duration, now: Time) -> u64 {
         let known = *self.reading();
         let since = micros(deadline.since(Time::default()));
-        let doubt = known.doubt_at(now).saturating_sub(micros(margin)).max(0);
+        // The request allows for no more error than `known` reports, so any drift beyond that, as after a long pause,
+        // must shorten the deadline (S4).
+        let allowed = micros(margin).min(known.doubt.saturating_add(MOST_DRIFT));
+        let doubt = known.doubt_at(now).saturating_sub(allowed).max(0);
         let earliest = known.offset.saturating_sub(doubt);
         let at = earliest.saturating_add(since) / 1000;
         u64::try_from(at).unwrap_or_default().max(1)
@@ -81,7 +90,9 @@ impl NodeClock {
 
     /// Replaces the reading after the server rejected a call as late, since the old reading may have caused that.
     pub(crate) fn correct(&self, millis: u64, sent: Time, received: Time) {
-        *self.reading() = Reading::of(millis, sent, received);
+        if received.since(sent) <= VAGUE {
+            *self.reading() = Reading::of(millis, sent, received);
+        }
     }
 
     /// Takes another reading into account.
@@ -90,7 +101,7 @@ impl NodeClock {
         let mut known = self.reading();
         let doubt = known.doubt_at(received);
         let apart = new.offset.saturating_sub(known.offset).saturating_abs();
-        let is_old = received.since(known.at) >= READ_EVERY;
+        let is_old = received.since(known.at) >= READ_EVERY && received.since(sent) <= VAGUE;
         if new.doubt <= doubt || is_old || apart > doubt.saturating_add(new.doubt) {
             *known = new;
         }
@@ -108,10 +119,9 @@ impl Reading {
         Self { offset: Incarnation::offset(millis, sent, received), doubt, at: received }
     }
 
-    /// The uncertainty at `now`, given a drift of at most 1 % (S1). The drift is capped, so that a long silence cannot
-    /// use up a deadline. The pause before a repeated release covers the rest.
+    /// The uncertainty at `now`, given a drift of at most 1 % (S1).
     fn doubt_at(&self, now: Time) -> i64 {
-        let drift = micros(now.since(self.at) / 100).min(MOST_DRIFT);
+        let drift = micros(now.since(self.at) / 100);
         self.doubt.saturating_add(drift)
     }
 }
@@ -184,7 +194,13 @@ mod tests {
     fn a_deadline_is_later_than_meant_by_its_margin_at_most() {
         // Read somewhere between 100 and 140: the server is ahead by 880, or by 860 at least.
         let clock = NodeClock::read(1_000, at(100), at(140));
-        let cases = [(0, 140, 1_060), (0, 10_140, 1_010), (10, 140, 1_070), (500, 140, 1_082)];
+        let cases = [
+            (0, 140, 1_060),
+            (0, 10_140, 960),
+            (500, 10_140, 1_031),
+            (10, 140, 1_070),
+            (500, 140, 1_082),
+        ];
         for (margin, now, latest) in cases {
             let deadline = clock.deadline(at(200), Duration::from_millis(margin), at(now));
             assert!((latest - 2..=latest).contains(&deadline), "{deadline}");

@@ -1,6 +1,9 @@
-//! One node whose clock is far off rules nothing on the others.
+//! A clock that is far off, or badly read, does not set the counters.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use redlock_fifo::FifoRedlockBuilder;
 
@@ -12,6 +15,12 @@ use crate::{
 /// Forty days, in milliseconds.
 const AHEAD: u64 = 40 * 24 * 3600 * 1000;
 
+/// The answer to `TIME`.
+fn time(now: u64) -> String {
+    let (seconds, micros) = (now / 1000, format!("{:06}", now % 1000 * 1000));
+    format!("*2\r\n$10\r\n{seconds}\r\n$6\r\n{micros}\r\n")
+}
+
 /// A node that votes as a good server with such a clock would: every counter starts from what the client says.
 fn votes_from_the_future() -> Manner {
     Arc::new(|call: &Call| {
@@ -21,13 +30,9 @@ fn votes_from_the_future() -> Manner {
             format!("*{}\r\n:{now}\r\n{all}", call.ids().len() + 1)
         };
         let answer = match (call.words[0].as_str(), call.script) {
-            ("TIME", _) => {
-                let (seconds, micros) = (now / 1000, format!("{:06}", now % 1000 * 1000));
-                format!("*2\r\n$10\r\n{seconds}\r\n$6\r\n{micros}\r\n")
-            }
+            ("TIME", _) => time(now),
             (_, Some(Script::Enqueue)) => {
-                let keys: usize = call.words[2].parse().expect("a number of keys");
-                let start = &call.words[3 + keys + 1];
+                let start = call.counter_start();
                 groups(&format!("*4\r\n:1\r\n:{start}\r\n:9000\r\n:0\r\n"))
             }
             _ => return None,
@@ -60,4 +65,26 @@ async fn c1_a_clock_far_ahead_on_one_node_makes_no_other_keep_its_counters() {
         let long: Vec<_> = kept.filter(|(left, _)| !(0..=150_000).contains(left)).collect();
         assert!(long.is_empty(), "{} of 200 are kept for long, as {:?}", long.len(), long[0]);
     }
+}
+
+#[tokio::test]
+async fn s2_a_stall_during_the_handshake_starts_no_counter_in_the_future() {
+    const STALL: u64 = 2000;
+    let (stalled, ahead) = (OnceLock::new(), Arc::new(OnceLock::new()));
+    let seen = ahead.clone();
+    let fake = Fake::start(Arc::new(move |call: &Call| {
+        if call.script == Some(Script::Enqueue) {
+            let start = call.counter_start();
+            seen.get_or_init(|| (start / 1000).saturating_sub(now_millis()));
+        }
+        (call.words[0] == "TIME" && stalled.set(()).is_ok()).then(|| {
+            let then = time(now_millis() + STALL);
+            vec![Act::Pause(Duration::from_millis(STALL)), Act::Send(then.into_bytes())]
+        })
+    }))
+    .await;
+    let builder = builder(&[]).node(fake.url()).node_timeout(Duration::from_secs(3));
+    let redlock = builder.restart_grace(Duration::ZERO).connect().await.expect("connected");
+    let _ = redlock.try_lock("r", Duration::from_secs(9)).await;
+    assert!(ahead.get().is_some_and(|ahead| *ahead < STALL / 3), "{ahead:?} ms ahead");
 }

@@ -83,6 +83,15 @@ impl Call {
         ids.map(String::as_str).collect()
     }
 
+    /// The value from which an enqueue would start a counter.
+    pub(crate) fn counter_start(&self) -> u64 {
+        let keys: usize = self.words[2].parse().unwrap();
+        match &self.words[3 + keys..] {
+            [_, _, _, _, short] => short.split(' ').next().unwrap().parse().unwrap(),
+            general => general[1].parse().unwrap(),
+        }
+    }
+
     /// An answer with the same value for each group.
     pub(crate) fn envelope(&self, value: &str) -> Vec<u8> {
         let groups = self.ids().len();
