@@ -33,6 +33,10 @@ pub(crate) struct CallParams {
 /// expiry on every use.
 const OLD: u64 = 60_000_000;
 
+/// A longer `keep` means that the clocks are far apart. Every use then restarts the counter, and so sets its expiry: a
+/// client that saw only the latest clock may have set one that is too early (S2).
+const LONG_KEEP: Duration = Duration::from_secs(180);
+
 impl CallParams {
     /// The lowest counter value that is still trusted (S2). A server restored from a snapshot may have lost later
     /// increments, so a lower counter could repeat values.
@@ -47,7 +51,8 @@ impl CallParams {
         let clock = self.start.saturating_sub(self.extra);
         let start = clock.saturating_sub(u64::try_from(up).unwrap_or(u64::MAX));
         let first = start.saturating_add_signed(self.lead);
-        first.max(self.start.saturating_sub(OLD))
+        let old = if self.keep > LONG_KEEP { 0 } else { OLD };
+        first.max(self.start.saturating_sub(old))
     }
 }
 
