@@ -20,12 +20,12 @@ pub(crate) async fn take_over(
     handover: &str,
     ttl: Duration,
 ) -> Result<Option<LockGuard>, LockError> {
-    let Handover { resource, holder_id } = handover.parse()?;
-    let shared = is_shared(&holder_id);
+    let handover: Handover = handover.parse()?;
+    let (resource, shared) = (handover.resource.clone(), is_shared(&handover.holder_id));
     let options = LockOptions { shared, ..LockOptions::new(client.clone(), resource, ttl) };
     let resource = &*options.wanted;
     let take_over = async {
-        let request = options.named(resource, NEVER_WAITS)?.taking_over(holder_id.into());
+        let request = options.named(resource, NEVER_WAITS)?.taking_over(handover);
         Place::enter(client, request, options.served()).await?.take_at_once(options.hold).await
     };
     let token = |guard: &Option<LockGuard>| Some(guard.as_ref()?.fencing_token());

@@ -6,7 +6,6 @@ use super::LockGuard;
 use crate::{
     client::{entry::Entry, notifier::WaitStep},
     error::{ExtendError, LeaseLost},
-    holder::Handover,
     request::{Cx, Extension, Request},
     resource::Ttl,
 };
@@ -83,11 +82,9 @@ impl LockGuard {
             if let Some(until) = request.pause_repairs(cx.now) {
                 return WaitStep::Again(Some(until));
             }
-            request.hand_over(cx.now);
-            WaitStep::Done(Ok(request.id().text().to_string()))
+            WaitStep::Done(Ok(request.hand_over(cx.now).to_string()))
         };
-        let holder_id = self.entry.wait(hand_over).await.map_err(ExtendError::Stopped)??;
-        Ok(Handover { resource: self.resource().to_owned(), holder_id }.to_string())
+        self.entry.wait(hand_over).await.map_err(ExtendError::Stopped)?
     }
 }
 

@@ -5,7 +5,6 @@
 //! ([`link`](super::link)) opens another session. Calls in flight run until their deadlines.
 
 use std::{
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     net::SocketAddr,
     pin::pin,
     slice,
@@ -363,7 +362,8 @@ impl Session {
     }
 }
 
-/// Hashes a run id to a non-zero number.
+/// Hashes a run id to a non-zero number, with FNV-1a. All clients must agree, since a hand-over lists these.
 fn number_of(run_id: &str) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(run_id) | 1
+    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    run_id.bytes().fold(0xcbf2_9ce4_8422_2325, step) | 1
 }

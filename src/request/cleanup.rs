@@ -6,6 +6,7 @@
 
 use crate::{
     error::{LeaseLost, NodeError},
+    holder::Handover,
     message::Released,
     quorum::{NodeIndex, Quorum},
     request::{
@@ -130,8 +131,15 @@ impl Request {
 
     /// Ends the request but leaves its votes for another process to take over. Places where it is queued for a repair
     /// are released; otherwise they could win a vote after the lease has ended.
-    pub(crate) fn hand_over(&mut self, now: Time) {
+    pub(crate) fn hand_over(&mut self, now: Time) -> Handover {
+        let votes = self.nodes.iter().filter_map(NodeState::vote).filter(|vote| vote.until > now);
+        let runs = votes.map(|vote| vote.run).collect();
         self.end_without_release(End::Done, now);
+        Handover {
+            resource: self.resource.name().to_owned(),
+            holder_id: self.id.text().clone(),
+            runs,
+        }
     }
 
     /// Ends a lease whose work may still be running. A release would cut short the validity its guard reported (S3).

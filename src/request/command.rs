@@ -86,7 +86,7 @@ impl Request {
             ttl: self.ttl,
             room: self.room,
             gives_back,
-            before: self.before.clone(),
+            before: self.before.as_ref().map(|before| before.holder_id.clone()),
         }
     }
 

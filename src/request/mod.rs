@@ -30,7 +30,7 @@ use std::{mem::Discriminant, sync::Arc, time::Duration};
 use crate::{
     config::Config,
     event::{Event, EventKind, Interest, Subject},
-    holder::{HolderId, is_shared},
+    holder::{Handover, HolderId, is_shared},
     quorum::{Majority, Quorum},
     resource::{Resource, Ttl},
     time::Time,
@@ -97,8 +97,8 @@ pub(crate) struct Request {
     wasted: (u8, u64),
     /// The last command's serial, which matches answers to commands. It is small because thousands may be waiting.
     last_serial: u32,
-    /// The holder whose lease this request takes over.
-    before: Option<Arc<str>>,
+    /// The lease that this request takes over.
+    before: Option<Arc<Handover>>,
     /// When the request stands aside unless its caller is polled again; see [`reserve`](Self::reserve).
     asks_by: Option<Time>,
     /// The number of alternatives if the caller wants any one of several locks; zero otherwise.
@@ -158,9 +158,9 @@ impl Request {
         }
     }
 
-    /// Makes the request take over the lease of the holder `before`.
-    pub(crate) fn taking_over(self, before: Arc<str>) -> Self {
-        Self { before: Some(before), ..self }
+    /// Makes the request take over a lease that was handed over.
+    pub(crate) fn taking_over(self, before: Handover) -> Self {
+        Self { before: Some(Arc::new(before)), ..self }
     }
 
     /// Makes the request a reader. The nodes recognise readers by their ids.

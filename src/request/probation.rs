@@ -23,9 +23,12 @@ use crate::{
 const PROBATION: Duration = Duration::from_secs(2);
 
 impl Request {
-    /// Whether the node's restart grace is over, so that its vote can start a lease (S5).
+    /// Whether the node's vote can start a lease: its restart grace is over (S5), and a vote that was taken over is one
+    /// of those that were handed over (S9).
     pub(super) fn may_vote(&self, node: &NodeState, cx: Cx<'_>) -> bool {
+        let taken = self.before.as_ref().zip(node.vote());
         self.grace_left(node, cx).is_zero()
+            && taken.is_none_or(|(before, vote)| before.covers(vote.run))
     }
 
     pub(super) fn grace_left(&self, node: &NodeState, cx: Cx<'_>) -> Duration {

@@ -325,7 +325,8 @@ fn s9_a_text_with_an_overlong_holder_id_is_refused() {
         drop(client.take_over(&text, TTL).await.unwrap().expect("in time"));
 
         let id = format!("0199b0a4-7e5c-8f00-9c1d-2b7f6c1d2e3f:{longest}{longest}:1");
-        let refused = client.take_over(&format!("redlock-fifo/1/{}/{id}r;", id.len()), TTL).await;
+        let refused =
+            client.take_over(&format!("redlock-fifo/2/0./{}/{id}r;", id.len()), TTL).await;
         assert_eq!(refused.unwrap_err(), LockError::Argument(ArgumentError::NotHandedOver));
     });
 }

@@ -58,7 +58,7 @@ impl Server {
                 condition: Condition::Running,
                 table: Table::default(),
                 epoch: 1,
-                run: 1,
+                run: (index as u64) << 32 | 1,
                 started: clock.now(),
                 step: 0,
                 latency: Duration::ZERO,

@@ -37,7 +37,7 @@ pub(crate) struct NodeVote {
     /// The send time of the command from which `until` is measured.
     pub(crate) sent: Time,
     /// The run of the server that gave it; 0 if unknown.
-    pub(super) run: u64,
+    pub(crate) run: u64,
     /// Whether the vote lasts for the ttl, and not just for what was left of a waiter ttl.
     pub(crate) full_ttl: bool,
     /// Whether half the validity had passed when the vote arrived, so that it may expire before it can be renewed.

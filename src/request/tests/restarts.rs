@@ -190,7 +190,8 @@ fn s9_a_hand_over_waits_until_no_repair_can_run() {
 fn s9_a_vote_taken_over_during_a_grace_never_counts() {
     let mut servers = graced(false);
     servers.refresh(1, Some(started(2, 2, 71_000)));
-    let mut request = request(3).taking_over("before".into());
+    let unknown_runs = Handover { resource: "r".into(), holder_id: "before".into(), runs: vec![0] };
+    let mut request = request(3).taking_over(unknown_runs);
     request.count_from(at(100_000));
     let cx = |millis| Cx { now: at(millis), servers: &servers };
     round(&mut request, cx(100_000), |asked| (asked.node < 2).then_some(granted(false)));
