@@ -131,10 +131,10 @@ async fn play(
     let apart =
         if chance.is(80) { settings.clocks_apart().max(CLOCKS_APART) } else { CLOCKS_APART };
     let servers = (0..nodes)
-        .map(|_| {
+        .map(|node| {
             let rate = chance.below(2 * rates + 1) as i64 - rates as i64;
             let apart = 1000 * apart;
-            Server::new(rate, chance.below(apart + 1) as i64 - apart as i64 / 2)
+            Server::new(node, rate, chance.below(apart + 1) as i64 - apart as i64 / 2)
         })
         .collect();
     let clock = Clock::tokio();

@@ -81,7 +81,11 @@ impl Scenario<'_> {
         if self.stage.readers > 0 && self.chance.is(40) {
             return self.of_other_kinds().await;
         }
-        match self.chance.below(146) {
+        match self.chance.below(155) {
+            146 | 147 => self.place_left_at_a_hand_over().await,
+            148 | 149 => self.stalls_before_writing().await,
+            150..=152 => self.asks_after_a_long_pause().await,
+            153 | 154 => self.counter_started_by_a_lone_clock().await,
             136..=138 => self.short_requests_time_out().await,
             139 => self.short_requests_fail_together().await,
             140 | 141 => self.split_by_pushes().await,

@@ -117,11 +117,11 @@ struct Seen {
 }
 
 impl Server {
-    pub(super) fn new(rate: i64, ahead: i64) -> Self {
+    pub(super) fn new(node: usize, rate: i64, ahead: i64) -> Self {
         let mut server = Self {
             table: Table::default(),
             condition: Condition::Running,
-            run: 1,
+            run: (node as u64) << 32 | 1,
             started: 0,
             started_at: 0,
             rate,

@@ -165,7 +165,11 @@ impl Scenario<'_> {
     }
 
     /// Changes the weather between a client and each node.
-    fn weather(&mut self, client: usize, mut change: impl FnMut(&mut Weather, &mut super::Chance)) {
+    pub(super) fn weather(
+        &mut self,
+        client: usize,
+        mut change: impl FnMut(&mut Weather, &mut super::Chance),
+    ) {
         for node in 0..self.stage.settings().nodes {
             let chance = &mut *self.chance;
             self.stage

@@ -90,6 +90,31 @@ impl Scenario<'_> {
         self.set_right(far, ahead);
     }
 
+    /// S2: a client that sees only the clock that is ahead starts a counter with a short life. A lease then takes its
+    /// token from that counter.
+    pub(super) async fn counter_started_by_a_lone_clock(&mut self) {
+        let (nodes, quorum) = (self.stage.settings().nodes, self.stage.settings().quorum);
+        let (far, ahead) = (0, 3_600_000);
+        self.stage.sim.with(|world| chaos::step(world, far, ahead));
+        let (party, alone) = (self.enter(), self.enter());
+        for (party, away) in [(party, quorum..nodes), (alone, far + 1..nodes)] {
+            self.cut(party, away.clone(), true);
+            self.stage.sim.with(|world| away.for_each(|node| world.reset(party, node)));
+        }
+        for (asks, lost) in [(party, 100), (alone, 0), (party, 0)] {
+            self.stage
+                .sim
+                .with(|world| world.set_weather(party, far, |it| it.loses_requests = lost));
+            sleep(Duration::from_secs(2)).await;
+            self.tries(asks).await;
+        }
+        sleep(Duration::from_secs(140)).await;
+        let next = self.enter();
+        self.cut(next, far + 1..quorum, true);
+        self.tries(next).await;
+        self.set_right(far, ahead);
+    }
+
     /// C1: the clock of one node, however far it is ahead, does not rule for how long others keep a counter.
     pub(super) async fn far_clock(&mut self) {
         const NAMES: usize = 20;

@@ -1,5 +1,5 @@
-//! Scenarios in which a vote comes back after another request has held the lock: a command that was stranded on an old
-//! connection wins it, or a snapshot restores it.
+//! Scenarios in which a vote comes back after another request has held the lock: a stranded command or a forgotten place
+//! wins it, or a snapshot restores it. Also commands that are stranded around a long pause.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -7,10 +7,13 @@ use futures::future::join;
 use tokio::time::{sleep, timeout};
 
 use super::{NEVER, Scenario};
-use crate::simulation::{
-    chaos,
-    history::{Call, Kind, Ms, Settings, What},
-    work::{Cut, Several},
+use crate::{
+    holder::Handover,
+    simulation::{
+        chaos,
+        history::{Call, Kind, Ms, Settings, What},
+        work::{Cut, Several},
+    },
 };
 
 const TTL: Ms = 4000;
@@ -38,12 +41,80 @@ impl Scenario<'_> {
         let (holder, [first, second]) = (self.enter_patiently(), self.enter_on_two_quorums());
         let grace = self.stage.settings().grace;
         let Some(handed) = self.hands_over(holder, grace, async {}).await else { return };
+        // A list of the server runs would rule the restarted one out, but some servers report none.
+        let unlisted = Handover { runs: vec![0], ..handed.1.parse().expect("a hand-over") };
+        let handed = (handed.0, unlisted.to_string());
         let snapshot = self.stage.sim.with(|world| world.servers[SHARED].table.clone());
         self.takes_over(first, &handed, grace).await;
         let on = format!("node {SHARED}, as it was before the takeover");
         self.stage.sim.with(|world| chaos::restart_with(world, SHARED, snapshot, on));
         sleep(Duration::from_millis(grace - self.chance.below(500))).await;
         self.takes_over(second, &handed, grace).await;
+    }
+
+    /// S9: the old holder has a place on nodes that it cannot reach. That place becomes a vote after a failed takeover
+    /// has let a waiter in.
+    pub(super) async fn place_left_at_a_hand_over(&mut self) {
+        let Settings { nodes, quorum, .. } = *self.stage.settings();
+        let lasting =
+            Settings { ephemeral: TTL, node_timeout: 1000, ..self.stage.settings().clone() };
+        let (holder, waiter, failing) = (self.enter(), self.enter_with(lasting), self.enter());
+        self.cut(holder, quorum..nodes, true);
+        self.cut(failing, SHARED + 1..nodes, true);
+        let (mut between, taker) = (None, self.enter());
+        let leave_a_place = async {
+            between = Some(self.waits(waiter, TTL));
+            sleep(Duration::from_millis(500)).await;
+            self.cut(waiter, quorum..nodes, true);
+            self.cut(holder, quorum..nodes, false);
+            sleep(Duration::from_millis(700)).await;
+            self.cut(holder, quorum..nodes, true);
+        };
+        let Some(handed) = self.hands_over(holder, 3 * TTL, leave_a_place).await else { return };
+        self.takes_over(failing, &handed, TTL).await;
+        self.cut(waiter, quorum..nodes, false);
+        let (call, waits) = between.expect("a waiter");
+        if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
+            self.releases(call, guard).await;
+        }
+        self.takes_over(taker, &handed, TTL).await;
+    }
+
+    /// S2: a client stalls for minutes between reading its clock and writing a command. The answers then say little
+    /// about the clocks of the nodes.
+    pub(super) async fn stalls_before_writing(&mut self) {
+        let (party, next, nodes) =
+            (self.enter_patiently(), self.enter(), self.stage.settings().nodes);
+        self.weather(party, |weather, _| weather.detains = true);
+        let (call, waits) = self.waits(party, TTL);
+        sleep(Duration::from_millis(1)).await;
+        self.stalls(party, 400_000).await;
+        self.stage
+            .sim
+            .with(|world| (0..nodes).for_each(|node| world.deliver_detained(party, node)));
+        if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
+            self.releases(call, guard).await;
+        }
+        sleep(Duration::from_secs(130)).await;
+        self.tries(next).await;
+    }
+
+    /// S4: the clocks drift apart during a long pause. The first command after it arrives too late.
+    pub(super) async fn asks_after_a_long_pause(&mut self) {
+        let Settings { nodes, node_timeout, .. } = *self.stage.settings();
+        let party = self.enter();
+        self.stalls(party, 200_100).await;
+        self.weather(party, |weather, _| weather.detains = true);
+        self.tries(party).await;
+        sleep(Duration::from_millis(node_timeout + 20)).await;
+        self.stage
+            .sim
+            .with(|world| (0..nodes).for_each(|node| world.deliver_detained(party, node)));
+    }
+
+    async fn stalls(&self, party: usize, lasts: Ms) {
+        self.stage.sim.with(|world| chaos::pause(world, party, lasts, format!("client {party}")));
+        sleep(Duration::from_millis(lasts)).await;
     }
 
     /// S2: a vote expires while the token is on its way, and a stranded keep-alive wins the vote again.
