@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    acquire::{options::LockOptions, place::Place},
+    acquire::{options::LockOptions, pending::PendingLock},
     client::Client,
     error::LockError,
     guard::LockGuard,
@@ -26,7 +26,10 @@ pub(crate) async fn take_over(
     let resource = &*options.wanted;
     let take_over = async {
         let request = options.named(resource, NEVER_WAITS)?.taking_over(handover);
-        Place::enter(client, request, options.served()).await?.take_at_once(options.hold).await
+        PendingLock::enter(client, request, options.served())
+            .await?
+            .take_at_once(options.hold)
+            .await
     };
     let token = |guard: &Option<LockGuard>| Some(guard.as_ref()?.fencing_token());
     options.instrument("take_over", resource, take_over, token).await

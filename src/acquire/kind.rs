@@ -5,7 +5,7 @@ use std::fmt;
 use futures::future::BoxFuture;
 
 use crate::{
-    acquire::{options::LockOptions, place::Place, policy::WaitPolicy},
+    acquire::{options::LockOptions, pending::PendingLock, policy::WaitPolicy},
     error::{LockError, ReleaseError},
     guard::{LockGuard, Lost, MultiGuard, Permit},
     request::NEVER_WAITS,
@@ -57,12 +57,12 @@ pub trait Queued: Guard {
     fn enter(
         options: &LockOptions<Self::Wanted>,
         patience: WaitPolicy,
-    ) -> impl Future<Output = Result<Place, LockError>> + Send;
+    ) -> impl Future<Output = Result<PendingLock, LockError>> + Send;
 
     /// Waits for the guard. The place is kept if this is cancelled.
     fn wait(
         options: &LockOptions<Self::Wanted>,
-        place: &mut Place,
+        pending: &mut PendingLock,
         progress: &mut Self::Progress,
         patience: WaitPolicy,
     ) -> impl Future<Output = Result<Self, LockError>> + Send;
@@ -77,8 +77,8 @@ pub(super) async fn wait_in_line<G: Queued>(
 ) -> Result<G, LockError> {
     let patience = options.patience();
     let guard = async {
-        let mut place = G::enter(&options, patience).await?;
-        G::wait(&options, &mut place, &mut G::Progress::default(), patience).await
+        let mut pending = G::enter(&options, patience).await?;
+        G::wait(&options, &mut pending, &mut G::Progress::default(), patience).await
     };
     options.instrument(call, G::name(&options.wanted), guard, G::token).await
 }
@@ -111,8 +111,8 @@ impl Kind for LockGuard {
         let resource = &*options.wanted;
         // With `NEVER_WAITS`, a node grants its vote or records nothing, so no ticket is left behind.
         let attempt = async {
-            let mut place = options.enter(resource, NEVER_WAITS, options.served()).await?;
-            place.take_at_once(options.hold).await
+            let mut pending = options.enter(resource, NEVER_WAITS, options.served()).await?;
+            pending.take_at_once(options.hold).await
         };
         let token = |guard: &Option<Self>| Some(guard.as_ref()?.fencing_token());
         options.instrument("try_lock", resource, attempt, token).await
@@ -129,17 +129,17 @@ impl Queued for LockGuard {
     async fn enter(
         options: &LockOptions<String>,
         patience: WaitPolicy,
-    ) -> Result<Place, LockError> {
+    ) -> Result<PendingLock, LockError> {
         options.enter(&options.wanted, options.room(), patience).await
     }
 
     async fn wait(
         options: &LockOptions<String>,
-        place: &mut Place,
+        pending: &mut PendingLock,
         (): &mut (),
         patience: WaitPolicy,
     ) -> Result<Self, LockError> {
-        place.wait(patience, options.hold).await
+        pending.wait(patience, options.hold).await
     }
 
     fn token(&self) -> Option<u64> {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    acquire::{place::Place, policy::WaitPolicy},
+    acquire::{pending::PendingLock, policy::WaitPolicy},
     client::Client,
     error::{ArgumentError, LockError},
     request::{HoldOptions, Request},
@@ -42,8 +42,8 @@ impl<W> LockOptions<W> {
         name: &str,
         room: Option<u64>,
         patience: WaitPolicy,
-    ) -> Result<Place, LockError> {
-        Place::enter(&self.client, self.named(name, room)?, patience).await
+    ) -> Result<PendingLock, LockError> {
+        PendingLock::enter(&self.client, self.named(name, room)?, patience).await
     }
 
     /// Builds a request for a user-supplied name. Rejects the names reserved for a semaphore's gate and slots.

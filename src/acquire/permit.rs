@@ -16,7 +16,7 @@ use crate::{
     acquire::{
         kind::{Kind, Queued, wait_in_line},
         options::LockOptions,
-        place::Place,
+        pending::PendingLock,
         policy::WaitPolicy,
     },
     error::{ArgumentError, LockError},
@@ -117,18 +117,21 @@ impl Queued for Permit {
 
     /// Gets in line at the gate. If this process dies there, the next in line waits for no more than a
     /// [`short_ttl`](LockOptions::short_ttl) (L8).
-    async fn enter(options: &LockOptions<Slots>, patience: WaitPolicy) -> Result<Place, LockError> {
+    async fn enter(
+        options: &LockOptions<Slots>,
+        patience: WaitPolicy,
+    ) -> Result<PendingLock, LockError> {
         let LockOptions { client, wanted, .. } = options;
         wanted.check()?;
         client.nodes.warn_of_ttl(Ttl::new(options.ttl)?);
         let request = options.request(options.short_ttl(), &wanted.gate(), options.room())?;
         client.compare_permits(&wanted.name, wanted.permits);
-        Place::enter(client, request.at_gate(), patience).await
+        PendingLock::enter(client, request.at_gate(), patience).await
     }
 
     async fn wait(
         options: &LockOptions<Slots>,
-        gate: &mut Place,
+        gate: &mut PendingLock,
         Search { running, limit }: &mut Search,
         patience: WaitPolicy,
     ) -> Result<Self, LockError> {
@@ -204,12 +207,14 @@ impl LockOptions<Slots> {
     ) -> Result<Option<Permit>, LockError> {
         let slots = (0..self.wanted.permits).map(|slot| self.enter_slot(slot, None, patience));
         let mut slots = try_join_all(slots).await?;
-        slots.iter().for_each(|(_, place)| place.change(|request, _| request.count_from(asked)));
-        let turns = slots.iter().map(|(_, place)| Box::pin(place.reserve(patience)));
+        slots
+            .iter()
+            .for_each(|(_, pending)| pending.change(|request, _| request.count_from(asked)));
+        let turns = slots.iter().map(|(_, pending)| Box::pin(pending.reserve(patience)));
         let (turn, first, _) = select_all(turns).await;
         turn?;
         let first = slots.swap_remove(first);
-        slots.into_iter().for_each(|(_, place)| place.withdraw());
+        slots.into_iter().for_each(|(_, pending)| pending.withdraw());
         self.permit(first, patience, asked).await
     }
 
@@ -254,21 +259,21 @@ impl LockOptions<Slots> {
         slot: u32,
         room: Option<u64>,
         patience: WaitPolicy,
-    ) -> Result<(u32, Place), LockError> {
+    ) -> Result<(u32, PendingLock), LockError> {
         let request = self.request(self.short_ttl(), &self.wanted.slot(slot), room)?;
         let request = request.one_of(self.wanted.permits, self.client.nodes.clock.now());
-        Ok((slot, Place::enter(&self.client, request, patience).await?))
+        Ok((slot, PendingLock::enter(&self.client, request, patience).await?))
     }
 
     /// Turns a reserved slot into a permit. Returns `None` if the lease was lost in the meantime.
     async fn permit(
         &self,
-        (slot, place): (u32, Place),
+        (slot, pending): (u32, PendingLock),
         patience: WaitPolicy,
         asked: Time,
     ) -> Result<Option<Permit>, LockError> {
-        place.change(|request, _| request.count_from(asked));
-        let guards = self.hand_out(&mut [place], patience).await?;
+        pending.change(|request, _| request.count_from(asked));
+        let guards = self.hand_out(&mut [pending], patience).await?;
         let Some(guard) = guards.and_then(|mut guards| guards.pop()) else {
             return Ok(None);
         };

@@ -43,7 +43,7 @@ impl HoldOptions {
 
     /// Whether the lease is renewed until its guard is dropped.
     pub(crate) fn auto_extend(self, auto_extend: bool) -> Self {
-        let renewal = if auto_extend { Renewal::Third } else { Renewal::Off };
+        let renewal = if auto_extend { Renewal::EveryThird } else { Renewal::Off };
         Self { renewal, ..self }
     }
 }

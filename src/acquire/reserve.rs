@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use crate::{
     acquire::{
         options::LockOptions,
-        place::{Place, SHORTEST_PAUSE, ended},
+        pending::{PendingLock, SHORTEST_PAUSE, ended},
         policy::WaitPolicy,
     },
     client::notifier::WaitStep,
@@ -23,7 +23,7 @@ use crate::{
     time::Time,
 };
 
-impl Place {
+impl PendingLock {
     /// Waits for the turn and reserves the lease, without creating a guard.
     pub(super) async fn reserve(&self, patience: WaitPolicy) -> Result<(), LockError> {
         let clock = self.client().nodes.clock;
@@ -133,10 +133,10 @@ fn reserved(request: &mut Request, cx: Cx<'_>) -> Option<Result<(), LockError>> 
 }
 
 impl<W> LockOptions<W> {
-    /// Turns the reserved leases of `places` into guards. Returns `None` if a lease was lost in the meantime.
+    /// Turns the reserved leases of `locks` into guards. Returns `None` if a lease was lost in the meantime.
     pub(super) async fn hand_out(
         &self,
-        places: &mut [Place],
+        locks: &mut [PendingLock],
         patience: WaitPolicy,
     ) -> Result<Option<Vec<LockGuard>>, LockError> {
         // Some leases may be old, and nothing will renew them, so extend them to the full ttl first.
@@ -145,26 +145,26 @@ impl<W> LockOptions<W> {
             // The locks are already granted, so allow one more round.
             let (now, round) = (nodes.clock.now(), nodes.config.node_timeout);
             let limit = patience.limit(now).map(|limit| limit.max(now).plus(round));
-            let whole = places.iter().map(|place| place.make_whole(ttl, limit));
+            let whole = locks.iter().map(|pending| pending.make_whole(ttl, limit));
             match try_join_all(whole).await {
                 Ok(_) => {}
                 Err(ExtendFailure::Lost) => return Ok(None),
                 Err(ExtendFailure::Failed(error)) => return Err(error),
             }
         }
-        let is_reserved = |place: &Place| {
+        let is_reserved = |pending: &PendingLock| {
             let reserve = |request: &mut Request, cx: Cx<'_>| request.reserve(cx) == Ok(true);
-            place.entry().is_some_and(|entry| entry.update(reserve))
+            pending.entry().is_some_and(|entry| entry.update(reserve))
         };
-        if !places.iter().all(is_reserved) {
+        if !locks.iter().all(is_reserved) {
             return Ok(None);
         }
-        let guard = |place: &mut Place| {
+        let guard = |pending: &mut PendingLock| {
             let hand_out = |request: &mut Request, cx: Cx<'_>| request.hand_out(self.hold, cx.now);
-            let token = place.entry().and_then(|entry| entry.update(hand_out));
+            let token = pending.entry().and_then(|entry| entry.update(hand_out));
             // A missing token means that the lease was lost since the check above.
-            place.guard_with(token.ok_or(LockError::LeaseLost(LeaseLost::Expired))?)
+            pending.guard_with(token.ok_or(LockError::LeaseLost(LeaseLost::Expired))?)
         };
-        places.iter_mut().map(guard).collect::<Result<_, _>>().map(Some)
+        locks.iter_mut().map(guard).collect::<Result<_, _>>().map(Some)
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    acquire::{kind::Queued, options::LockOptions, place::Place, policy::WaitPolicy},
+    acquire::{kind::Queued, options::LockOptions, pending::PendingLock, policy::WaitPolicy},
     client::entry::View,
     error::{LockError, ReleaseError},
     guard::LockGuard,
@@ -54,7 +54,7 @@ use futures::{
 #[must_use = "the place in line is given up when the ticket is dropped"]
 pub struct Ticket<G: Queued = LockGuard> {
     /// `None` once the ticket is spent.
-    waiting: Option<(Place, LockOptions<G::Wanted>, G::Progress)>,
+    waiting: Option<(PendingLock, LockOptions<G::Wanted>, G::Progress)>,
     patience: WaitPolicy,
     /// The last known position, which a spent ticket keeps reporting.
     last: u64,
@@ -64,15 +64,16 @@ impl<G: Queued> Ticket<G> {
     pub(super) async fn enqueue(options: LockOptions<G::Wanted>) -> Result<Self, LockError> {
         let patience = options.patience();
         let ask = async {
-            let place = G::enter(&options, options.served()).await?;
-            if place.recorded().await? { Ok(place) } else { Err(place.queue_full()) }
+            let pending = G::enter(&options, options.served()).await?;
+            if pending.recorded().await? { Ok(pending) } else { Err(pending.queue_full()) }
         };
-        let place = options.instrument("enqueue", G::name(&options.wanted), ask, |_| None).await?;
-        Ok(Self { waiting: Some((place, options, G::Progress::default())), patience, last: 0 })
+        let pending =
+            options.instrument("enqueue", G::name(&options.wanted), ask, |_| None).await?;
+        Ok(Self { waiting: Some((pending, options, G::Progress::default())), patience, last: 0 })
     }
 
-    fn place(&self) -> Option<&Place> {
-        self.waiting.as_ref().map(|(place, ..)| place)
+    fn pending(&self) -> Option<&PendingLock> {
+        self.waiting.as_ref().map(|(pending, ..)| pending)
     }
 
     /// Waits for the turn.
@@ -91,8 +92,8 @@ impl<G: Queued> Ticket<G> {
     /// process runs ([`Copied`](crate::LeaseLost::Copied)), and [`LockError::TicketSpent`] if the ticket has already
     /// returned a guard or an error. Every call returns [`LockError::Stopped`] once the client's runtime has ended.
     pub async fn acquire(&mut self) -> Result<G, LockError> {
-        let (place, options, progress) = self.waiting.as_mut().ok_or(LockError::TicketSpent)?;
-        let turn = G::wait(options, place, progress, self.patience);
+        let (pending, options, progress) = self.waiting.as_mut().ok_or(LockError::TicketSpent)?;
+        let turn = G::wait(options, pending, progress, self.patience);
         let outcome = options.instrument("acquire", G::name(&options.wanted), turn, G::token).await;
         // A stopped client cannot release the place. Keep it, so that later calls report `Stopped` too.
         if !matches!(outcome, Err(LockError::Stopped(_))) {
@@ -104,7 +105,7 @@ impl<G: Queued> Ticket<G> {
 
     /// How many waiters are ahead, as last reported by the nodes; 0 means next.
     pub fn position(&self) -> u64 {
-        self.place().map_or(self.last, Place::position)
+        self.pending().map_or(self.last, PendingLock::position)
     }
 
     /// Returns a stream of the current position and every change, until the ticket is used or given up.
@@ -112,7 +113,7 @@ impl<G: Queued> Ticket<G> {
     /// From this call on, the ticket asks the nodes every `fifo_retry_delay` (200 ms). A position that lasts for less
     /// than that may be skipped.
     pub fn positions(&self) -> Positions {
-        let Some(entry) = self.place().and_then(Place::entry) else {
+        let Some(entry) = self.pending().and_then(PendingLock::entry) else {
             return Positions(stream::empty().boxed());
         };
         entry.update(|request, _| request.follow());
@@ -131,10 +132,10 @@ impl<G: Queued> Ticket<G> {
     /// [`ReleaseError::Unconfirmed`] if no quorum answered; the clean-up goes on all the same.
     /// [`ReleaseError::Stopped`] if the client's runtime has ended.
     pub async fn leave(mut self) -> Result<(), ReleaseError> {
-        let Some(place) = self.waiting.take().map(|(place, ..)| place) else {
+        let Some(pending) = self.waiting.take().map(|(pending, ..)| pending) else {
             return Ok(());
         };
-        place.leave().await
+        pending.leave().await
     }
 }
 
@@ -142,7 +143,7 @@ impl Ticket {
     /// Whether [`acquire`](Self::acquire) returns at once: the turn has come, or the ticket is no longer usable, as
     /// after a `shutdown`. The turn passes to the next in line if `acquire` is not called in time.
     pub fn is_ready(&self) -> bool {
-        self.place().is_none_or(Place::is_ready)
+        self.pending().is_none_or(PendingLock::is_ready)
     }
 }
 

@@ -37,8 +37,8 @@ impl Entry {
         self.requests.look(self.key, look).unwrap_or_default()
     }
 
-    /// Calls `look` after each change, and at the time it asks for, until it returns `WaitStep::Done`. The caller has its
-    /// own timer, so this works without the ticker (S3). Fails if the ticker has stopped and `look` is not done.
+    /// Calls `look` after each change, and at the time it asks for, until it is done. The caller has its own
+    /// timer, so this works without the ticker (S3). Fails if the ticker has stopped and `look` is not done.
     pub(crate) async fn wait<T>(
         &self,
         look: impl Fn(&mut Request, Cx<'_>) -> WaitStep<T>,

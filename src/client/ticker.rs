@@ -27,7 +27,7 @@ use crate::{
         nodes::Nodes,
         requests::Requests,
         send_queues::SendQueues,
-        window::Sample,
+        window::LatencySample,
     },
     error::{ClientStopped, NodeError},
     holder::ParsedId,
@@ -261,7 +261,7 @@ impl Ticker {
         let now = self.nodes.clock.now();
         let took = now.since(batch.sent);
         let size = batch.commands.len();
-        let sample = Sample::of(&outcome, took, batch.timeout(), now);
+        let sample = LatencySample::of(&outcome, took, batch.timeout(), now);
         self.send_queues.on_call_ended(batch.node, batch.lane, size, sample);
         match outcome {
             Err(error @ NodeError::Late) if batch.late < MOST_LATE => {

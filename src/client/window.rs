@@ -27,14 +27,14 @@ pub(crate) enum Lane {
 
 /// The latency measured by one call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sample {
+pub(crate) struct LatencySample {
     /// How long the answer took; `None` if none came in time.
     pub(super) answer: Option<Duration>,
     pub(super) timeout: Duration,
     pub(super) at: Time,
 }
 
-impl Sample {
+impl LatencySample {
     /// What a call's outcome and duration say about the node's capacity; `None` if nothing.
     pub(super) fn of<T>(
         outcome: &Result<T, NodeError>,
@@ -80,7 +80,7 @@ impl Window {
     pub(super) fn end(
         &mut self,
         size: usize,
-        sample: Option<Sample>,
+        sample: Option<LatencySample>,
         rtt: Duration,
         holds_back: bool,
     ) {

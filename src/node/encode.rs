@@ -193,7 +193,7 @@ impl Encoded<Replies> {
     }
 }
 
-/// Adds the arguments for `scripts/*_uncontended.lua`. Returns false if it has none.
+/// Adds the arguments for `scripts/*_uncontended.lua`. Returns false if the command cannot use those scripts.
 fn add_short(cmd: &mut Cmd, header: Header, command: &Command) -> bool {
     let Header { deadline, start, floor, keep, unheard, waiter_ttl } = header;
     match command {

@@ -90,7 +90,7 @@ impl Request {
             // (C4).
             Phase::Fencing { done: true, token, .. } => self
                 .fenced_majority(token, cx)
-                .filter(|majority| self.lasts(*majority, Renewal::Third, now)),
+                .filter(|majority| self.lasts(*majority, Renewal::EveryThird, now)),
             _ => return Taken::NotYet,
         };
         match majority {

@@ -55,7 +55,7 @@ pub(crate) enum Renewal {
     Off,
     /// After a third of the validity.
     #[default]
-    Third,
+    EveryThird,
     /// At an interval set by the user.
     Every(Duration),
 }
@@ -81,7 +81,7 @@ impl Lease {
             since: now,
             reserved: false,
             repairs_from: Time::ORIGIN,
-            renewal: Renewal::Third,
+            renewal: Renewal::EveryThird,
             least_ttl: ttl,
             ends: None,
             warns: None,
@@ -99,7 +99,7 @@ impl Lease {
     /// The renewal interval for a vote that is valid for `span`.
     pub(super) fn interval(&self, span: Duration) -> Duration {
         match self.renewal {
-            Renewal::Off | Renewal::Third => span / 3,
+            Renewal::Off | Renewal::EveryThird => span / 3,
             // Cap the user's interval, because the answer may take a third of the validity.
             Renewal::Every(every) => every.min((span * 2 / 3).saturating_sub(TIMERS)),
         }

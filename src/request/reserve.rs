@@ -18,7 +18,7 @@ impl Request {
         let now = cx.now;
         self.check_lease(now);
         if !self.is_reserved() {
-            match self.begin_lease(cx, Renewal::Third) {
+            match self.begin_lease(cx, Renewal::EveryThird) {
                 Taken::Lease(_) | Taken::NotYet => {}
                 Taken::Ended(end) => return Err(end),
             }

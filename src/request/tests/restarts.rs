@@ -36,7 +36,7 @@ fn graced(cold: bool) -> Servers {
 #[test]
 fn s3_a_holder_is_told_at_its_next_renewal_that_all_nodes_have_started_anew() {
     let mut servers = graced(false);
-    let mut request = holder(&servers, Renewal::Third);
+    let mut request = holder(&servers, Renewal::EveryThird);
     let fresh = started(2, 2, 101_000);
     let mut others = Servers::new(Quorum::of(3), Duration::from_secs(30), false);
     (0..3).for_each(|node| others.refresh(node, Some(fresh)));
@@ -84,7 +84,7 @@ fn s3_a_holder_is_told_at_its_next_renewal_that_all_nodes_have_started_anew() {
 #[test]
 fn l5_extend_does_not_say_lost_of_a_lease_that_is_being_repaired() {
     let mut servers = graced(false);
-    let mut request = holder(&servers, Renewal::Third);
+    let mut request = holder(&servers, Renewal::EveryThird);
     let runs = [started(2, 2, 101_000)];
     for (node, run) in runs.iter().enumerate() {
         servers.refresh(node, Some(*run));
@@ -126,7 +126,7 @@ fn l5_extend_does_not_say_lost_of_a_lease_that_is_being_repaired() {
 #[test]
 fn l6_a_new_connection_is_asked_at_once_for_what_the_old_one_left_open() {
     let mut servers = servers(3, 1);
-    let mut request = holder(&servers, Renewal::Third);
+    let mut request = holder(&servers, Renewal::EveryThird);
     let asked = round(&mut request, Cx { now: at(104_000), servers: &servers }, |_| None);
     assert_eq!(asked.len(), 3);
     servers.refresh(0, Some(Incarnation::test(1, 2)));
@@ -177,7 +177,7 @@ fn s1_votes_do_not_coincide_during_a_grace() {
 #[test]
 fn s9_a_hand_over_waits_until_no_repair_can_run() {
     let mut servers = graced(false);
-    let mut request = holder(&servers, Renewal::Third);
+    let mut request = holder(&servers, Renewal::EveryThird);
     servers.refresh(0, Some(Incarnation::test(1, 2)));
     request.on_reconnect(0);
     let cx = Cx { now: at(100_100), servers: &servers };

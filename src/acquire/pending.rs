@@ -1,8 +1,8 @@
-//! A request and its place in line.
+//! The caller's side of a request that has no guard yet.
 //!
-//! A place owns its request from the first command until a guard takes it over. Dropping it ends the request, and the
-//! ticker releases whatever the request had on the nodes (C1). The ticker also talks to the nodes and keeps the place
-//! alive. The waiting future only checks for its turn, so it can be dropped and recreated (C2), or left unpolled (C4).
+//! A pending lock owns its request until a guard takes it over. Dropping it ends the request, and the ticker releases
+//! whatever the request had on the nodes (C1). The ticker also talks to the nodes and keeps the place in line alive.
+//! The waiting future only checks for its turn, so it can be dropped and recreated (C2), or left unpolled (C4).
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,9 +19,9 @@ use crate::{
 /// The shortest pause between two rounds, so that a retrying caller cannot starve other tasks.
 pub(super) const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 
-/// A request and its place in line. Dropping it releases the request's votes and tickets.
+/// A request that has no guard yet. Dropping it releases its votes and tickets.
 #[derive(Debug)]
-pub struct Place {
+pub struct PendingLock {
     client: Arc<Client>,
     resource: Arc<Resource>,
     /// `None` once a guard owns the request.
@@ -29,7 +29,7 @@ pub struct Place {
     task: CallerTask,
 }
 
-impl Place {
+impl PendingLock {
     /// Asks the nodes for a vote or a ticket. If too few answer, makes up to `retry_count` attempts within `patience`.
     pub(crate) async fn enter(
         client: &Arc<Client>,
@@ -37,23 +37,23 @@ impl Place {
         patience: WaitPolicy,
     ) -> Result<Self, LockError> {
         let task = client.requeues.on_lock(request.resource().name(), client.nodes.clock.now());
-        let place = Self {
+        let pending = Self {
             client: client.clone(),
             resource: request.resource().clone(),
             entry: Some(Entry::new(&client.requests, request)),
             task,
         };
         if let Some(times) = task.keeps_leaving() {
-            place.change(|request, _| request.warn_of_requeuing(times));
+            pending.change(|request, _| request.warn_of_requeuing(times));
         }
-        place.first_rounds(patience).await?;
+        pending.first_rounds(patience).await?;
         let refused = |request: &Request, cx: Cx<'_>| match request.phase() {
             Phase::Ended(end @ (End::ShutDown | End::Lost(_))) => Some(ended(*end)),
             _ => request.first_round_failed().then(|| client.nodes.no_quorum_error(request, cx)),
         };
-        match place.look(refused) {
+        match pending.look(refused) {
             Some(error) => Err(error),
-            None => Ok(place),
+            None => Ok(pending),
         }
     }
 
@@ -362,7 +362,7 @@ fn taken(request: &mut Request, cx: Cx<'_>, hold: HoldOptions) -> Option<Taken> 
     }
 }
 
-impl Drop for Place {
+impl Drop for PendingLock {
     fn drop(&mut self) {
         let Some(entry) = &self.entry else {
             return;

@@ -11,13 +11,13 @@ async fn new_connections_after_the_verdict_do_not_refuse_a_free_lock() {
     let patience = WaitPolicy::of_settings(client);
     for auto_extend in [true, false] {
         let request = client.request("r", TTL, Some(0)).unwrap();
-        let mut place = Place::enter(client, request, patience).await.unwrap();
-        assert!(place.is(|phase| matches!(phase, Phase::Granted { .. })));
+        let mut pending = PendingLock::enter(client, request, patience).await.unwrap();
+        assert!(pending.is(|phase| matches!(phase, Phase::Granted { .. })));
         for node in 0..3 {
-            place.change(|request, _| request.on_reconnect(node));
+            pending.change(|request, _| request.on_reconnect(node));
         }
         let hold = HoldOptions::default().auto_extend(auto_extend);
-        let guard = place.take_at_once(hold).await.unwrap();
+        let guard = pending.take_at_once(hold).await.unwrap();
         guard.expect("nobody else wants it").release().await.unwrap();
     }
 }
