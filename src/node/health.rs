@@ -32,6 +32,8 @@ pub(crate) struct Health {
     notify: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
+    /// The earliest send time among the calls that have timed out since data last arrived.
+    overdue_since: Mutex<Option<Time>>,
     /// Whether the client knows of the session.
     open: AtomicBool,
     /// Set when the server pushes a vote, and cleared when a waiter finds its vote by polling.
@@ -110,6 +112,11 @@ impl Health {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Notes that data has arrived, perhaps the answer to a call that has already timed out.
+    pub(crate) fn received(&self) {
+        *self.overdue_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     /// Notes a sign of life.
     pub(crate) fn heard(&self, now: Time) {
         self.timeouts.store(0, Ordering::Relaxed);
@@ -120,14 +127,19 @@ impl Health {
     /// Records a timeout of a call sent at `sent`. If the server has answered other calls since, it is merely slow.
     /// Reconnecting would then put all leases in doubt, and slow the server further.
     ///
-    /// A command for a short lease may time out in less than a round trip, so only a call that `waited` for the full
-    /// `node_timeout` can end the session (L6).
+    /// A command for a short lease may time out in less than a round trip, so the session ends only once some answer
+    /// has been missing for the full `node_timeout` (L6).
     pub(crate) fn unanswered(&self, sent: Time, waited: Duration, node_timeout: Duration) {
         if self.last() > sent || waited < node_timeout / 2 {
             return;
         }
         let earlier = self.timeouts.fetch_add(1, Ordering::Relaxed);
-        if earlier >= MAX_TIMEOUTS - 1 && waited + SETUP >= node_timeout {
+        let mut overdue = self.overdue_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let first = overdue.map_or(sent, |first| first.min(sent));
+        *overdue = Some(first);
+        drop(overdue);
+        let missing = sent.since(first) + waited;
+        if earlier >= MAX_TIMEOUTS - 1 && missing + SETUP >= node_timeout {
             self.lose("no answer in time");
         }
     }
@@ -150,6 +162,25 @@ mod tests {
         assert_eq!(health.cause(), None);
         health.unanswered(sent, FULL_WAIT, FULL_WAIT);
         assert_eq!(health.cause(), Some("no answer in time"));
+    }
+
+    #[test]
+    fn l6_short_timeouts_end_a_session_once_an_answer_is_a_full_timeout_overdue() {
+        for answers_come_late in [false, true] {
+            let health = Health::default();
+            for call in 0..5 {
+                assert_eq!(health.cause(), None);
+                if answers_come_late {
+                    health.received();
+                }
+                health.unanswered(
+                    Time::ORIGIN.plus(FULL_WAIT * call / 8),
+                    FULL_WAIT / 2,
+                    FULL_WAIT,
+                );
+            }
+            assert_eq!(health.cause().is_none(), answers_come_late);
+        }
     }
 
     #[test]

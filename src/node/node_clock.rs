@@ -101,8 +101,17 @@ impl NodeClock {
         let mut known = self.reading();
         let doubt = known.doubt_at(received);
         let apart = new.offset.saturating_sub(known.offset).saturating_abs();
-        let is_old = received.since(known.at) >= READ_EVERY && received.since(sent) <= VAGUE;
-        if new.doubt <= doubt || is_old || apart > doubt.saturating_add(new.doubt) {
+        let is_old = received.since(known.at) >= READ_EVERY;
+        if new.doubt <= doubt || apart > doubt.saturating_add(new.doubt) {
+            *known = new;
+        } else if received.since(sent) > VAGUE {
+            // Move the estimate only as far as the reading requires. The drift so far becomes part of the error that
+            // `known` reports; otherwise a slow link would shorten the deadlines more and more (L6).
+            let offset = known
+                .offset
+                .clamp(new.offset.saturating_sub(new.doubt), new.offset.saturating_add(new.doubt));
+            *known = Reading { offset, doubt, at: received };
+        } else if is_old {
             *known = new;
         }
     }
@@ -151,6 +160,16 @@ mod tests {
         assert_eq!(ahead(&clock), 1_000);
         clock.learn(7_097, at(6_000), at(6_200));
         assert_eq!(ahead(&clock), 997);
+    }
+
+    #[test]
+    fn l6_deadlines_do_not_shrink_while_every_reading_is_vague() {
+        let (clock, timeout) = (NodeClock::read(0, at(0), at(0)), Duration::from_millis(1500));
+        for sent in (0..200_000).step_by(3000) {
+            let arrives = sent + 1300;
+            assert!(clock.deadline(at(sent).plus(timeout), timeout, at(sent)) > arrives, "{sent}");
+            clock.learn(arrives, at(sent), at(arrives));
+        }
     }
 
     #[test]

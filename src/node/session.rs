@@ -350,6 +350,10 @@ impl Session {
     }
 
     fn unanswered(&self, started: Time) {
+        if self.is_handed() {
+            // A user-supplied connection hides late answers, so assume that they come.
+            self.health.received();
+        }
         // A timeout that fires late means that this process was busy, so the connection's task may not have run either.
         let waited = self.clock.now().since(started);
         if waited <= self.node_timeout + LATE {

@@ -449,8 +449,9 @@ impl World {
             return self
                 .after(wait, move |world| world.answer(client, node, epoch, number, outcome));
         }
-        link.health.heard(now);
+        link.health.received();
         if let Some(sender) = link.waiting.remove(&number) {
+            link.health.heard(now);
             // Whoever asked may be gone.
             let _ = sender.send(outcome);
         }

@@ -39,6 +39,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
         let this = self.get_mut();
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+        this.health.received();
         let is_first = !std::mem::replace(&mut this.has_read, true);
         if is_first && buf.filled()[before..].starts_with(NO_ROOM) {
             this.health.lose(FULL);
