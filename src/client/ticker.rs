@@ -27,7 +27,7 @@ use crate::{
         nodes::Nodes,
         requests::Requests,
         send_queues::SendQueues,
-        window::LatencySample,
+        window::{Lane, LatencySample},
     },
     error::{ClientStopped, NodeError},
     holder::ParsedId,
@@ -300,13 +300,21 @@ impl Ticker {
     }
 
     /// Fails the commands that still wait to be sent to a silent node. Otherwise callers would wait for one timeout
-    /// after the other (L4, C3).
+    /// after the other (L4, C3). Of those that may still succeed, the most patient goes out now, and decides for all.
     fn fail_unsent(&mut self) {
         for node in 0..self.nodes.list.len() {
-            if let Some((missed, keys)) = self.send_queues.take_if_silent(node) {
-                let keys = keys.into_iter().map(|key| (key, ()));
-                self.requests
-                    .each_on(node, keys, |request, cx, ()| request.on_silence(node, missed, cx));
+            let Some((missed, keys)) = self.send_queues.take_if_silent(node) else { continue };
+            let (keys, mut longest) = (keys.into_iter().map(|key| (key, key)), (None, 0));
+            self.requests.each_on(node, keys, |request, cx, key| {
+                let timeout = request.on_silence(node, missed, cx);
+                longest = if timeout > longest.0 { (timeout, key) } else { longest };
+            });
+            if let (Some(_), key) = longest {
+                let sent = self.nodes.clock.now();
+                let probe = self.requests.next_commands(&[key], node);
+                for batch in batch::of(node, Lane::Asking, probe, sent) {
+                    self.send(batch, self.nodes.params(sent));
+                }
             }
         }
     }

@@ -64,6 +64,9 @@ impl Request {
         if !self.is_due(index, cx) {
             return None;
         }
+        if matches!(self.phase, Phase::Asking) && self.nodes[index].ended_serial == 0 {
+            self.retry_old_failures(cx.now);
+        }
         let (command, timeout) = self.command(index, cx)?;
         self.last_serial = self.last_serial.wrapping_add(1);
         let outgoing = Outgoing {
@@ -78,12 +81,31 @@ impl Request {
     }
 
     /// Fails the queued command of a node that has just `missed` a timeout. A command with a longer timeout might be
-    /// answered, so it becomes due again instead (L6).
-    pub(crate) fn on_silence(&mut self, index: NodeIndex, missed: Duration, cx: Cx<'_>) {
-        if self.command(index, cx).is_some_and(|(_, timeout)| timeout > missed) {
-            self.nodes[index].queued = None;
-        } else if let Some(unsent) = self.next_command(index, cx) {
-            self.on_reply(&unsent, cx, Err(NodeError::Down("no answer in time".to_owned())));
+    /// answered, so it becomes due again instead (L6), and its timeout is returned.
+    pub(crate) fn on_silence(
+        &mut self,
+        index: NodeIndex,
+        missed: Duration,
+        cx: Cx<'_>,
+    ) -> Option<Duration> {
+        self.nodes.get_mut(index)?.queued = None;
+        let (_, timeout) = self.command(index, cx).filter(|_| self.is_due(index, cx))?;
+        if timeout > missed {
+            return Some(timeout);
+        }
+        let unsent = self.next_command(index, cx)?;
+        self.on_reply(&unsent, cx, Err(NodeError::Down("no answer in time".to_owned())));
+        None
+    }
+
+    /// Asks the nodes again that failed while the first round was still waiting to be sent to another node. In a long
+    /// burst, they may have recovered since (L1).
+    fn retry_old_failures(&mut self, now: Time) {
+        let is_old = |node: &&mut NodeState| {
+            node.failure.is_some() && now.since(node.ended) > self.config.node_timeout
+        };
+        for node in self.nodes.iter_mut().filter(is_old) {
+            (node.failure, node.urgent) = (None, true);
         }
     }
 

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use redlock_fifo::{FifoRedlock, LockError, LockGuard, MemoryCluster};
 use tokio::time::{Instant, sleep};
 
-use crate::rig::{millis, with_defaults};
+use crate::rig::{millis, nodes, with_defaults};
 
 const TTL: Duration = Duration::from_secs(60);
 
@@ -96,4 +96,29 @@ async fn l1_requests_that_no_quorum_answers_fail_together() {
         let took = start.elapsed();
         assert!(took < millis(1600), "{count} requests: {took:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l4_requests_with_rising_timeouts_do_not_wait_for_one_after_the_other() {
+    let (cluster, node_timeout) = (MemoryCluster::new(3), millis(2000));
+    let builder = FifoRedlock::builder().memory(&cluster).node_timeout(node_timeout);
+    let redlock = builder.connect().await.unwrap();
+    cluster.nodes().take(2).for_each(|node| node.pause());
+    let start = Instant::now();
+    join_all((0..500).map(|index| redlock.lock(format!("r{index}"), millis(3000 + index)))).await;
+    assert!(start.elapsed() < 2 * node_timeout, "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_burst_asks_a_node_again_that_was_silent_when_the_burst_began() {
+    let cluster = nodes(&[200; 3]);
+    let redlock = with_defaults(&cluster).await;
+    cluster.node(0).pause();
+    let faults = async {
+        sleep(millis(600)).await;
+        cluster.node(0).resume();
+        sleep(millis(600)).await;
+        cluster.node(1).stop();
+    };
+    tokio::join!(others(&redlock, 3000), faults);
 }
