@@ -14,12 +14,14 @@ if #ARGV == 5 then
     local set = clock[1] * 1000 + clock[2] / 1000 < ARGV[3] + 1
       and redis.pcall('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
     seq = set and set.ok and redis.call('INCR', KEYS[4])
-    if seq and seq >= tonumber(ARGV[4]) then return seq end
+    -- As in `count`, only a counter between the floor and the start keeps its expiry.
+    if seq and seq >= tonumber(ARGV[4]) and seq <= tonumber(string.match(ARGV[5], '%d+')) then return seq end
   end
   local start, keep, unheard, waiter_ttl, room = string.match(ARGV[5], '(%d+) (%d+) (%d+) (%d+) ?(%d*)')
   if seq then
     local left = seq > 1 and redis.call('PTTL', KEYS[4]) or 0
     seq = math.max(seq, start)
+    keep = keep + math.ceil((seq - start) / 1000)
     redis.call('SET', KEYS[4], string.format('%.0f', seq), 'PX', math.max(keep, left))
     return seq
   end

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::rig::{Rig, TTL, resource, until};
 use crate::{
-    message::{Enqueued, Extended, Release, Released},
+    message::{CallParams, Enqueue, Enqueued, Extended, Release, Released},
     node::{Node, NodeEvent},
     server::Server,
 };
@@ -137,4 +137,27 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
     assert!(spent() <= 5, "the extension that follows, unless it is released before");
     assert_eq!(rig.release("r", &waiter).await, Ok(Released::Vote));
     assert_eq!(spent(), 3, "a release that nobody waits for");
+}
+
+#[tokio::test]
+async fn s2_both_forms_keep_a_counter_until_the_clock_has_passed_it() {
+    let (server, key) = (Server::start(), "{r}:redlock-fifo:seq");
+    let (rig, start) = (Rig::open(&server.url()).up().await, 1 << 50);
+    let hour_ahead = (start + 3_600_000_000_u64).to_string();
+    // A reader takes the general form.
+    for id in [rig.id(), rig.id().shared()] {
+        server.command(&["FLUSHALL"]);
+        server.command(&["SET", key, &hour_ahead, "EX", "100"]);
+        let ask = Enqueue {
+            resource: resource("r"),
+            id,
+            number: None,
+            ttl: TTL,
+            room: None,
+            gives_back: false,
+            before: None,
+        };
+        rig.node.enqueue(&[ask], CallParams { start, ..rig.params() }).await.expect("answered");
+        assert!(server.number(&["TTL", key]) > 3600);
+    }
 }
