@@ -9,7 +9,15 @@ use futures::{FutureExt, future::select_all};
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::{FifoRedlock, LockGuard, MemoryCluster};
+use crate::{
+    FifoRedlock, LockGuard, MemoryCluster,
+    error::NodeError,
+    message::{CallParams, Command, Incarnation, Replies, Report, Used},
+    node::{Call, Node},
+    resource::Resource,
+    runtime::clock::Clock,
+    time::Time,
+};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -228,4 +236,54 @@ async fn s9_a_taker_can_hand_over_beside_a_node_that_is_too_slow() {
     let text = redlock.lock("r", TTL).await.unwrap().hand_over(TTL).await.unwrap();
     let guard = redlock.take_over(&text, TTL).await.unwrap().unwrap();
     tokio::time::timeout(2 * QUIET, guard.hand_over(TTL)).await.unwrap().unwrap();
+}
+
+/// A node that is down. Each call stalls the ticker, and records the start of a counter.
+#[derive(Debug, Default)]
+struct Stalling(std::sync::Mutex<Vec<u64>>);
+
+impl Node for Stalling {
+    fn name(&self) -> &str {
+        "stalling"
+    }
+
+    fn call(&self, _: &[Command], params: CallParams) -> Call<Replies> {
+        self.0.lock().unwrap().push(params.start);
+        std::thread::sleep(millis(100));
+        Box::pin(async { Err(NodeError::Down("stalling".into())) })
+    }
+
+    fn inspect(&self, _: &Arc<Resource>, _: Time) -> Call<Report> {
+        unreachable!()
+    }
+
+    fn resources(&self, _: &str, _: u64, _: Time) -> Call<Used> {
+        unreachable!()
+    }
+
+    fn take_away(&self, _: &Arc<Resource>, _: &str, _: bool, _: Time) -> Call<bool> {
+        unreachable!()
+    }
+
+    fn note_permits(&self, _: &Arc<Resource>, _: u32, _: Time) -> Call<u64> {
+        unreachable!()
+    }
+
+    fn incarnation(&self) -> Result<Incarnation, NodeError> {
+        Ok(Incarnation::test(1, 1))
+    }
+
+    fn batch_limit(&self) -> usize {
+        1
+    }
+}
+
+#[tokio::test]
+async fn s2_a_call_after_a_stall_does_not_start_counters_from_the_time_before() {
+    let node = Arc::new(Stalling::default());
+    let redlock =
+        FifoRedlock::builder().on_nodes(Clock::Boot, 2, |_, _| node.clone() as Arc<dyn Node>);
+    assert!(redlock.try_lock("r", TTL).await.is_err());
+    let starts = node.0.lock().unwrap().clone();
+    assert!(starts[1] - starts[0] >= 100_000, "{starts:?}");
 }

@@ -34,6 +34,7 @@ use crate::{
     message::{Answer, CallParams, Replies},
     node::{Node, NodeEvent},
     quorum::NodeIndex,
+    request::servers::are_stale,
     telemetry,
     time::Time,
 };
@@ -237,6 +238,7 @@ impl Ticker {
             // Read the clock before `next_commands` does, so that a command's deadline is never later than the one its
             // request records.
             let sent = clock.now();
+            params.take_if(|params| are_stale(params, sent));
             for batch in batch::of(node, lane, self.requests.next_commands(keys, node), sent) {
                 let params = params.get_or_insert_with(|| nodes.params(sent));
                 self.send(batch, *params);

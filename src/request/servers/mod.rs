@@ -79,6 +79,11 @@ pub(crate) fn params(
     }
 }
 
+/// Whether this process has stalled since it computed `params`, so that counters would start in the past (S2).
+pub(crate) fn are_stale(params: &CallParams, now: Time) -> bool {
+    now.since(params.at) > Duration::from_micros(START_LEAD / 2)
+}
+
 /// The servers of a client, by the index of their node.
 #[derive(Clone, Debug)]
 pub(crate) struct Servers {
