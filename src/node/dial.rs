@@ -18,6 +18,7 @@ use super::{
     encode::SCRIPTS,
     fault,
     health::{FULL, Health},
+    node_clock::VAGUE,
 };
 use crate::error::NodeError;
 
@@ -52,7 +53,11 @@ pub(super) struct Dialled {
 impl Source {
     /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
     pub(super) fn patience(&self, context: &Context) -> Duration {
-        context.config.node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
+        let node_timeout = context.config.node_timeout;
+        // Over a very slow link, every handshake reads the clock twice.
+        node_timeout
+            .saturating_mul(self.round_trips() + u32::from(node_timeout > VAGUE))
+            .max(CONNECT)
     }
 
     /// Whether the host name is known to no longer resolve to `peer`.
@@ -71,8 +76,8 @@ impl Source {
             // TLS 1.2 adds two.
             #[cfg(feature = "tls")]
             Self::Address(address) if address.is_encrypted() => plain + 2,
-            // A user's connection sends commands one by one: four queries, each script, and the probe.
-            Self::Handed(_) => 5 + SCRIPTS as u32,
+            // A user's connection sends commands one by one: up to five queries, each script, and the probe.
+            Self::Handed(_) => 6 + SCRIPTS as u32,
             _ => plain,
         }
     }
