@@ -10,7 +10,7 @@ use crate::{
     client::Client,
     error::LockError,
     guard::LockGuard,
-    holder::{Handover, is_shared},
+    holder::is_shared,
     request::NEVER_WAITS,
 };
 
@@ -20,7 +20,7 @@ pub(crate) async fn take_over(
     handover: &str,
     ttl: Duration,
 ) -> Result<Option<LockGuard>, LockError> {
-    let handover: Handover = handover.parse()?;
+    let handover = client.nodes.allow_for_hidden_restarts(handover.parse()?);
     let (resource, shared) = (handover.resource.clone(), is_shared(&handover.holder_id));
     let options = LockOptions { shared, ..LockOptions::new(client.clone(), resource, ttl) };
     let resource = &*options.wanted;

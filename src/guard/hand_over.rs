@@ -82,7 +82,9 @@ impl LockGuard {
             if let Some(until) = request.pause_repairs(cx.now) {
                 return WaitStep::Again(Some(until));
             }
-            WaitStep::Done(Ok(request.hand_over(cx.now).to_string()))
+            WaitStep::Done(Ok(nodes
+                .allow_for_hidden_restarts(request.hand_over(cx.now))
+                .to_string()))
         };
         self.entry.wait(hand_over).await.map_err(ExtendError::Stopped)?
     }

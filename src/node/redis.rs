@@ -29,7 +29,7 @@ use crate::{
 /// One Redis server.
 pub(crate) struct RedisNode {
     name: Arc<str>,
-    batch_limit: usize,
+    is_handed: bool,
     link: Link,
 }
 
@@ -37,7 +37,7 @@ impl RedisNode {
     /// Connects to `address` and stays connected. Needs a runtime.
     pub(crate) fn open(address: Box<Address>, context: Context, roster: Arc<Roster>) -> Arc<Self> {
         let name = address.name().into();
-        Self::start(name, Source::Address(address), BATCH, context, roster)
+        Self::start(name, Source::Address(address), context, roster)
     }
 
     /// Uses a user-supplied connection, which must reconnect by itself. The node is polled, and a restart is noticed
@@ -51,8 +51,7 @@ impl RedisNode {
     where
         C: ConnectionLike + Clone + Send + Sync + 'static,
     {
-        // No batching: the connection may lead to a cluster, where resources are in different slots.
-        Self::start(name.into(), Source::Handed(Arc::new(connection)), 1, context, roster)
+        Self::start(name.into(), Source::Handed(Arc::new(connection)), context, roster)
     }
 
     /// Waits until the first connection attempt has succeeded, failed or timed out (see `Source::patience`). Returns an
@@ -65,15 +64,10 @@ impl RedisNode {
         self.link.greeted().await
     }
 
-    fn start(
-        name: Arc<str>,
-        source: Source,
-        batch_limit: usize,
-        context: Context,
-        roster: Arc<Roster>,
-    ) -> Arc<Self> {
+    fn start(name: Arc<str>, source: Source, context: Context, roster: Arc<Roster>) -> Arc<Self> {
+        let is_handed = matches!(source, Source::Handed(_));
         let link = Link::start(source, name.clone(), context, roster);
-        Arc::new(Self { name, batch_limit, link })
+        Arc::new(Self { name, is_handed, link })
     }
 
     /// Sends a single command, without batching or a server-side deadline.
@@ -168,7 +162,12 @@ impl Node for RedisNode {
     }
 
     fn batch_limit(&self) -> usize {
-        self.batch_limit
+        // A user's connection may lead to a cluster, where resources are in different slots.
+        if self.is_handed { 1 } else { BATCH }
+    }
+
+    fn may_hide_restarts(&self) -> bool {
+        self.is_handed
     }
 }
 

@@ -336,7 +336,7 @@ impl Request {
     pub(crate) fn is_answered(&self, cx: Cx<'_>) -> bool {
         let answered = |node: &&NodeState| {
             let answered = node.ended_serial > 0 && node.failure.is_none();
-            answered && self.may_vote(node, cx)
+            answered && self.grace_left(node, cx).is_zero()
         };
         self.nodes.iter().filter(answered).count() >= self.quorum.size()
     }
