@@ -149,7 +149,10 @@ impl Scenario<'_> {
     /// may be carried out until its deadline.
     async fn dead_holder(&mut self) {
         self.minority_falls_sick();
-        let (ttl, dead, next) = (self.chance.between(200, 4000), self.enter(), self.enter());
+        // The waiter's keep-alives are far apart, so that they do not stand in for its polls.
+        let lasting = Settings { ephemeral: 4000, ..self.stage.settings().clone() };
+        let (ttl, dead, next) =
+            (self.chance.between(200, 4000), self.enter(), self.enter_with(lasting));
         self.one_may_read(&[dead, next]);
         let handed = self.chance.is(60);
         let before = self.enter();
@@ -164,7 +167,7 @@ impl Scenario<'_> {
         } else {
             self.lock(dead, ttl).await
         };
-        let (second, waits) = self.waits(next, ttl);
+        let (second, waits) = self.waits(next, 4000);
         let lives = self.chance.below(2 * ttl);
         sleep(Duration::from_millis(lives)).await;
         self.dies(dead);
