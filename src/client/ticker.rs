@@ -27,7 +27,7 @@ use crate::{
         nodes::Nodes,
         requests::Requests,
         send_queues::SendQueues,
-        window::{Lane, LatencySample},
+        window::LatencySample,
     },
     error::{ClientStopped, NodeError},
     holder::ParsedId,
@@ -38,6 +38,8 @@ use crate::{
     telemetry,
     time::Time,
 };
+
+mod silence;
 
 /// How long the ticker sleeps when nothing is due.
 const NEVER: Duration = Duration::from_secs(86_400);
@@ -109,6 +111,8 @@ struct Ticker {
     epochs: Vec<u64>,
     /// The nodes that have reported another copy of this process.
     copied_on: BTreeSet<NodeIndex>,
+    /// The nodes whose queued commands were failed, and that have not answered since.
+    silent: BTreeSet<NodeIndex>,
 }
 
 impl Ticker {
@@ -125,6 +129,7 @@ impl Ticker {
             nodes,
             calls: FuturesUnordered::new(),
             copied_on: BTreeSet::new(),
+            silent: BTreeSet::new(),
         }
     }
 
@@ -265,6 +270,9 @@ impl Ticker {
         let size = batch.commands.len();
         let sample = LatencySample::of(&outcome, took, batch.timeout(), now);
         self.send_queues.on_call_ended(batch.node, batch.lane, size, sample);
+        if outcome.is_ok() {
+            self.end_silence(batch.node);
+        }
         match outcome {
             Err(error @ NodeError::Late) if batch.late < MOST_LATE => {
                 self.resend(batch, &error, size, now);
@@ -298,26 +306,6 @@ impl Ticker {
                 ..batch
             };
             self.send(batch, params);
-        }
-    }
-
-    /// Fails the commands that still wait to be sent to a silent node. Otherwise callers would wait for one timeout
-    /// after the other (L4, C3). Of those that may still succeed, the most patient goes out now, and decides for all.
-    fn fail_unsent(&mut self) {
-        for node in 0..self.nodes.list.len() {
-            let Some((missed, keys)) = self.send_queues.take_if_silent(node) else { continue };
-            let (keys, mut longest) = (keys.into_iter().map(|key| (key, key)), (None, 0));
-            self.requests.each_on(node, keys, |request, cx, key| {
-                let timeout = request.on_silence(node, missed, cx);
-                longest = if timeout > longest.0 { (timeout, key) } else { longest };
-            });
-            if let (Some(_), key) = longest {
-                let sent = self.nodes.clock.now();
-                let probe = self.requests.next_commands(&[key], node);
-                for batch in batch::of(node, Lane::Asking, probe, sent) {
-                    self.send(batch, self.nodes.params(sent));
-                }
-            }
         }
     }
 

@@ -64,9 +64,6 @@ impl Request {
         if !self.is_due(index, cx) {
             return None;
         }
-        if matches!(self.phase, Phase::Asking) && self.nodes[index].ended_serial == 0 {
-            self.retry_old_failures(cx.now);
-        }
         let (command, timeout) = self.command(index, cx)?;
         self.last_serial = self.last_serial.wrapping_add(1);
         let outgoing = Outgoing {
@@ -98,14 +95,15 @@ impl Request {
         None
     }
 
-    /// Asks the nodes again that failed while the first round was still waiting to be sent to another node. In a long
-    /// burst, they may have recovered since (L1).
-    fn retry_old_failures(&mut self, now: Time) {
-        let is_old = |node: &&mut NodeState| {
-            node.failure.is_some() && now.since(node.ended) > self.config.node_timeout
-        };
-        for node in self.nodes.iter_mut().filter(is_old) {
-            (node.failure, node.urgent) = (None, true);
+    /// Asks a node again that answers once more, if the first round is still open. In a long burst, another node may
+    /// fail before the request has been sent to it (L1).
+    pub(crate) fn on_recovery(&mut self, index: NodeIndex) {
+        if matches!(self.phase, Phase::Asking)
+            && !self.first_round_failed()
+            && let Some(node) = self.nodes.get_mut(index)
+            && matches!(node.failure.as_deref(), Some(NodeError::Down(_) | NodeError::TimedOut))
+        {
+            (node.failure, node.ended_serial, node.urgent) = (None, 0, true);
         }
     }
 

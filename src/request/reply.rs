@@ -248,6 +248,7 @@ impl Request {
 
     /// Handles a reconnect, after which the request's state on that node must be confirmed.
     pub(crate) fn on_reconnect(&mut self, node: NodeIndex) {
+        self.on_recovery(node);
         let counted =
             matches!(self.phase, Phase::Granted { .. } | Phase::Fencing { .. } | Phase::Held(_));
         let (asking, ended) = (matches!(self.phase, Phase::Asking), self.has_ended());

@@ -4,7 +4,7 @@ use std::{future::IntoFuture, time::Duration};
 
 use futures::future::join_all;
 use redlock_fifo::{FifoRedlock, LockError, LockGuard, MemoryCluster};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::rig::{millis, nodes, with_defaults};
 
@@ -111,14 +111,17 @@ async fn l4_requests_with_rising_timeouts_do_not_wait_for_one_after_the_other() 
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_burst_asks_a_node_again_that_was_silent_when_the_burst_began() {
-    let cluster = nodes(&[200; 3]);
-    let redlock = with_defaults(&cluster).await;
-    cluster.node(0).pause();
-    let faults = async {
-        sleep(millis(600)).await;
-        cluster.node(0).resume();
-        sleep(millis(600)).await;
-        cluster.node(1).stop();
-    };
-    tokio::join!(others(&redlock, 3000), faults);
+    // Nodes 0 and 1 hang in turn, each from one of these times to the next.
+    for times in [&[0, 600, 1200][..], &[0, 550, 900], &[0, 600, 1200, 1900, 3000]] {
+        let cluster = nodes(&[200, 200, 2]);
+        let (redlock, start) = (with_defaults(&cluster).await, Instant::now());
+        let faults = async {
+            for (step, time) in times.iter().enumerate() {
+                sleep_until(start + millis(*time)).await;
+                let node = cluster.node(step / 2 % 2);
+                if step % 2 == 0 { node.pause() } else { node.resume() }
+            }
+        };
+        tokio::join!(faults, others(&redlock, 3000));
+    }
 }
