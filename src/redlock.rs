@@ -215,7 +215,7 @@ impl FifoRedlock {
     /// Runs `work` under the lock, and stops it when the lease is lost. This is short for
     /// [`lock`](Self::lock)[`.run(work)`](LockRequest::run), which also has options.
     ///
-    /// With the default settings, it gives up after 12 s without moving forward; see
+    /// With the default settings, it stops waiting after 12 s without moving up in line; see
     /// [`fifo_retry_count`](crate::FifoRedlockBuilder::fifo_retry_count).
     ///
     /// When the lease is lost, `work` is dropped at its next await. The timer for this belongs to the runtime that

@@ -49,10 +49,10 @@ impl FifoRedlock {
     /// scans all its keys (`SCAN`) in steps of about a millisecond, so keep this off hot paths. A node's scan stops at
     /// 10,000 names or ten million keys; see [`Resources::is_complete`].
     ///
-    /// A name is found by its counter, which is kept for a minute or two after somebody asked for the lock. So two
-    /// kinds of locks may be missing: those of other Redlock clients, and those with a ttl above six minutes. If a
-    /// node is your own connection to a cluster, most names are missing, because only one of the cluster's masters is
-    /// asked.
+    /// A name is found by its counter, which is kept for a minute or two after somebody asked for the lock. Locks
+    /// of other Redlock clients may be missing, because those clients create no counter. A held lock may be missing if
+    /// nobody has requested or extended it for a minute; with default renewal, that takes a ttl above three minutes. If
+    /// a node is your own connection to a cluster, most names are missing, because only one master is asked.
     ///
     /// # Cancel safety
     ///

@@ -55,7 +55,8 @@ impl Request {
 
     /// Whether a quorum of the nodes that `count` had their votes at one moment, from servers seen running just before.
     pub(super) fn votes_coincide(&self, cx: Cx<'_>, count: impl Fn(&NodeState) -> bool) -> bool {
-        // A single node's vote is never restored. With two, the holder may be a client that already has a third.
+        // With only one node, a holder never repairs its vote, so no limit is needed. Two nodes do need it, because
+        // the holder's client may already have a third in its list.
         let window = if self.quorum.nodes() > 1 { PROBATION } else { Duration::MAX };
         let period = |node: &NodeState| {
             let vote = node.vote().filter(|vote| vote.until > cx.now && count(node))?;
