@@ -93,7 +93,9 @@ impl Floor {
     /// The scripts of this protocol for `resource`.
     pub(crate) fn scripts(&self, resource: &str) -> Commands {
         let id = self.id(0);
-        let (start, floor) = counter();
+        // These commands are reused, so their start does not move. Without a floor the counter stays below it, as a
+        // client's does, and the scripts take their usual path.
+        let (start, floor) = (counter().0, 0);
         let mut lock = on_keys(&self.enqueue, &[resource]);
         lock.arg(&id).arg(TTL).arg(DEADLINE).arg(floor).arg(format!("{start} {KEEP} 400 {LEASE}"));
         let mut unlock = on_keys(&self.release, &[resource]);
