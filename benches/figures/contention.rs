@@ -44,7 +44,7 @@ struct Outcome {
 }
 
 impl Outcome {
-    fn of(mut all: Vec<Served>, span: Duration) -> Self {
+    fn of(mut all: Vec<Served>) -> Self {
         all.sort_by_key(|served| served.served);
         let handoffs = all.windows(2).filter(|pair| pair[0].who != pair[1].who).count();
         let mut inversions = 0;
@@ -56,9 +56,11 @@ impl Outcome {
         for one in &all {
             waits.add(Duration::from_nanos(one.served - one.asked));
         }
+        // Time whole turns. A count within a fixed span would be off by up to one turn, or 0.25/s.
+        let span = Duration::from_nanos(all[all.len() - 1].served - all[0].served);
         let per_second = |count: usize| count as f64 / span.as_secs_f64();
         Self {
-            per_second: per_second(all.len()),
+            per_second: per_second(all.len() - 1),
             handoffs: per_second(handoffs),
             inversions,
             waits,
@@ -97,7 +99,7 @@ fn clock() -> u64 {
 }
 
 /// Holds for `span`, and not for up to two milliseconds longer, as tokio's timers may.
-async fn hold_for(span: Duration) {
+pub(crate) async fn hold_for(span: Duration) {
     if !span.is_zero() {
         let slept = tokio::task::spawn_blocking(move || std::thread::sleep(span)).await;
         slept.expect("no panic");
@@ -131,7 +133,7 @@ fn tasks(nodes: usize, tasks: u64, hold: Duration) -> Outcome {
         }
         running.join_all().await.concat()
     });
-    Outcome::of(all, SPAN)
+    Outcome::of(all)
 }
 
 /// A FIFO mutex of this process in front of the bare commands: fair, but for one process only.
@@ -162,7 +164,7 @@ fn local_mutex(nodes: usize, tasks: u64, hold: Duration) -> Outcome {
         }
         running.join_all().await.concat()
     });
-    Outcome::of(all, SPAN)
+    Outcome::of(all)
 }
 
 /// Whether this process is a child of the figures.
@@ -225,7 +227,7 @@ fn processes(nodes: usize, processes: u64, hold: Duration) -> Outcome {
             });
         }
     });
-    Outcome::of(all.into_inner().expect("not poisoned"), SPAN)
+    Outcome::of(all.into_inner().expect("not poisoned"))
 }
 
 fn server_url(server: &crate::server::Server) -> String {

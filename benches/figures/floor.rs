@@ -8,7 +8,8 @@ use std::{ops::Range, sync::Arc, time::UNIX_EPOCH};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use redis::{
-    AsyncConnectionConfig, Client, Cmd, PushInfo, PushKind, aio::MultiplexedConnection, cmd,
+    AsyncConnectionConfig, Client, Cmd, IntoConnectionInfo, PushInfo, PushKind,
+    aio::MultiplexedConnection, cmd, io::tcp::TcpSettings,
 };
 use tokio::sync::{Mutex, mpsc};
 
@@ -57,11 +58,15 @@ pub(crate) struct Commands {
 
 impl Floor {
     pub(crate) async fn connect(servers: &[Server], number: u32) -> Self {
+        Self::connect_to(&servers.iter().map(Server::url).collect::<Vec<_>>(), number).await
+    }
+
+    pub(crate) async fn connect_to(urls: &[String], number: u32) -> Self {
         let channel = format!("redlock-fifo:{number:012x}");
         let (sender, told) = mpsc::unbounded_channel();
         let mut nodes = Vec::new();
         let mut shas = <[String; 3]>::default();
-        for server in servers {
+        for url in urls {
             let sender = sender.clone();
             let listen = move |push: PushInfo| {
                 if push.kind == PushKind::Message {
@@ -69,8 +74,9 @@ impl Floor {
                 }
                 Ok::<(), redis::aio::SendError>(())
             };
-            let url = server.url();
-            let client = Client::open(format!("{url}?protocol=resp3")).expect("a url");
+            let info = format!("{url}?protocol=resp3").into_connection_info().expect("a url");
+            let info = info.set_tcp_settings(TcpSettings::default().set_nodelay(true));
+            let client = Client::open(info).expect("a client");
             let config = AsyncConnectionConfig::new()
                 .set_connection_timeout(None)
                 .set_response_timeout(None)
@@ -92,7 +98,12 @@ impl Floor {
 
     /// The scripts of this protocol for `resource`.
     pub(crate) fn scripts(&self, resource: &str) -> Commands {
-        let id = self.id(0);
+        self.scripts_of(resource, 0)
+    }
+
+    /// The same for one of several requests.
+    pub(crate) fn scripts_of(&self, resource: &str, request: u64) -> Commands {
+        let id = self.id(request);
         // These commands are reused, so their start does not move. Without a floor the counter stays below it, as a
         // client's does, and the scripts take their usual path.
         let (start, floor) = (counter().0, 0);
@@ -168,6 +179,15 @@ impl Floor {
             async move { node.send_packed_command(&cmd).await.expect("answered") }
         };
         futures::future::join_all(self.nodes.iter().map(call)).await;
+    }
+
+    /// The same, but waits for none.
+    pub(crate) fn post(&self, cmd: &Arc<Cmd>) {
+        let call = |node: &MultiplexedConnection| {
+            let (mut node, cmd) = (node.clone(), cmd.clone());
+            async move { node.send_packed_command(&cmd).await.map(drop) }
+        };
+        tokio::spawn(futures::future::join_all(self.nodes.iter().map(call)));
     }
 
     /// Waits until a majority of the nodes has told of a vote.

@@ -11,6 +11,9 @@ mod counts;
 mod deaths;
 mod floor;
 mod handoff;
+mod limits;
+#[path = "../peers/src/link.rs"]
+mod link;
 mod profile;
 #[path = "../../tests/redis/chaos/proxy.rs"]
 #[allow(dead_code)]
@@ -73,13 +76,15 @@ fn main() {
     {
         return profile::run(work);
     }
-    let figures: [(&str, fn()); 8] = [
+    let figures: [(&str, fn()); 10] = [
         ("uncontended", uncontended::run),
         ("sick", sick::run),
         ("handoff", handoff::run),
         ("throughput", throughput::run),
         ("contention", contention::run),
-        ("waiters", waiters::run),
+        ("limits", limits::run),
+        ("lines", waiters::lines),
+        ("idle", waiters::idle),
         ("counts", counts::run),
         ("deaths", deaths::run),
     ];

@@ -67,12 +67,7 @@ impl Line {
     }
 }
 
-pub(crate) fn run() {
-    lines();
-    idle();
-}
-
-fn lines() {
+pub(crate) fn lines() {
     let rows = runtime().block_on(async {
         let mut lines = [Line::of(10).await, Line::of(1_000).await, Line::of(10_000).await];
         // The lines take turns, because the speed of a shared machine varies by more than they differ.
@@ -130,7 +125,7 @@ async fn idle_by_hand(
     cpu() - before
 }
 
-fn idle() {
+pub(crate) fn idle() {
     let mut rows = Vec::new();
     // A hundred thousand at a ttl of 10 s are 150,000 renewals a second on five nodes: more than two cores can do.
     let minute = Duration::from_secs(60);

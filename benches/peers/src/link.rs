@@ -72,7 +72,8 @@ impl Link {
 
     fn next_due(&mut self) -> Option<Piece> {
         let now = Instant::now();
-        let (due, piece) = self.under_way.pop_front_if(|(due, _)| *due <= now + self.late)?;
+        self.under_way.front().filter(|(due, _)| *due <= now + self.late)?;
+        let (due, piece) = self.under_way.pop_front()?;
         self.late = if due < now { self.late + STEP } else { self.late.saturating_sub(STEP) };
         Some(piece)
     }
