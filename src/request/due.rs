@@ -89,7 +89,8 @@ impl Request {
         }
         let waiter_ttl = self.waiter_ttl();
         let keep_alive = self.config.keep_alive(waiter_ttl);
-        let is_head = self.position == 0 || self.nodes.iter().any(|node| node.vote().is_some());
+        let has_votes = self.has_votes();
+        let is_head = self.position == 0 || has_votes;
         let connection = cx.servers.incarnation(index);
         let is_deaf = connection.is_some_and(|connection| node.is_deaf(connection.pushes));
         let span = match self.phase {
@@ -117,7 +118,13 @@ impl Request {
         if matches!(self.phase, Phase::Waiting) && differs {
             return Time::ORIGIN;
         }
-        let due = next(self.polled_at(node), span);
+        let mut due = next(self.polled_at(node), span);
+        if has_votes && matches!(self.phase, Phase::Waiting) {
+            // The first vote shortens the poll interval, which may make a poll overdue. Wait for the other pushes,
+            // since a poll would only slow the handoff down.
+            let pushed = self.voted_at.plus(SHORTEST_POLL.min(span));
+            due = due.max(pushed.min(next(node.sent, keep_alive)));
+        }
         if node.vote().is_some() && matches!(self.phase, Phase::Waiting) {
             // The other votes may have been pushed to an earlier waiter, which this node can tell (L3). Allow time
             // for the other pushes, and then ask at doubling intervals.

@@ -190,7 +190,7 @@ impl Request {
         }
     }
 
-    fn has_votes(&self) -> bool {
+    pub(super) fn has_votes(&self) -> bool {
         self.nodes.iter().any(|node| node.vote().is_some())
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlock_fifo::{FifoRedlock, MemoryCluster};
 use tokio::time::sleep;
 
-use crate::cluster::now;
+use crate::{cluster::now, rig};
 
 const TTL: Duration = Duration::from_secs(10);
 const SLOW: Duration = Duration::from_millis(8);
@@ -70,4 +70,23 @@ async fn a_request_that_meets_a_release_is_told_of_its_turn() {
             }
         }
     }
+}
+
+/// The pushes of a handoff arrive one after another. The first must not start a poll, however long the wait has been.
+#[tokio::test(start_paused = true)]
+async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
+    let cluster = rig::nodes(&[2, 4, 6]);
+    let redlock = rig::client(&cluster).await;
+    let held = redlock.lock("r", TTL).await.expect("it is free");
+    let head = redlock.enqueue("r", TTL).await.expect("room");
+    let mut waiter = redlock.enqueue("r", TTL).await.expect("room");
+    drop(head);
+    // Longer than the poll interval of a first waiter, which this one does not know that it has become.
+    sleep(Duration::from_secs(1)).await;
+    let calls = || cluster.nodes().map(|node| node.calls()).sum::<u64>();
+    let before = calls();
+    held.release().await.expect("it was held");
+    sleep(Duration::from_millis(50)).await;
+    assert_eq!(calls() - before, 3);
+    drop(waiter.acquire().await.expect("its turn has come"));
 }
