@@ -98,9 +98,8 @@ impl Request {
 
     /// The timeout grows with the time left on the lease, even if the requested `ttl` is shorter.
     fn extend_timeout(&self, ttl: Duration, now: Time) -> Duration {
-        let config = &self.config;
-        let third = self.time_left(now) / 3;
-        config.timeout(ttl).max(third.min(config.node_timeout))
+        let (timeout, most) = (self.config.timeout(ttl), self.config.node_timeout);
+        if timeout < most { timeout.max(most.min(self.time_left(now) / 3)) } else { timeout }
     }
 
     /// The ttl to send in an extend; zero only checks the vote. A missing vote is restored for as long as the other
@@ -121,10 +120,10 @@ impl Request {
             (true, true) => self.ttl.max(wanted),
             _ => self.ttl,
         };
-        let lacking = self.longest_left(now).max(wanted);
+        let lacking = || self.longest_left(now).max(wanted);
         match (lacks(node), asked || renews) {
-            (true, true) => lacking.max(least),
-            (true, false) => lacking,
+            (true, true) => lacking().max(least),
+            (true, false) => lacking(),
             (false, _) if asked || renewed => least,
             (false, _) => Duration::ZERO,
         }

@@ -221,8 +221,11 @@ impl Request {
     /// outlasts the current ttl, so the time of the last renewal is also considered.
     pub(super) fn renewal_due(&self, lease: &Lease, node: &NodeState) -> Option<Time> {
         let vote = node.vote()?;
+        let due = next(vote.sent, lease.interval(vote.span()));
+        if node.extended_sent <= vote.sent {
+            return Some(due);
+        }
         let (span, asked) = (vote.span(), self.config.validity(self.ttl));
-        let due = next(vote.sent, lease.interval(span));
         Some(due.max(next(node.extended_sent, lease.interval(asked.min(span)))))
     }
 

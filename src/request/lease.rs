@@ -96,6 +96,11 @@ impl Lease {
         self.renewal != Renewal::Off
     }
 
+    /// Whether a caller may be waiting for the nodes' answers.
+    pub(super) fn is_watched(&self) -> bool {
+        self.reserved || self.extend_asked.is_some() || self.check_asked.is_some()
+    }
+
     /// The renewal interval for a vote that is valid for `span`.
     pub(super) fn interval(&self, span: Duration) -> Duration {
         match self.renewal {

@@ -5,7 +5,7 @@ use crate::{
     event::EventKind,
     message::{Answer, Command, Enqueue, Enqueued, Extend, Extended, Released, Reply},
     quorum::NodeIndex,
-    request::{Cx, Outgoing, Phase, Request, node_state::NodeState},
+    request::{Cx, Lease, Outgoing, Phase, Request, node_state::NodeState},
     time::Time,
 };
 
@@ -146,6 +146,7 @@ impl Request {
             Err(error) => node.fail(error),
         }
         let found_gone = node.is_gone() && had_vote;
+        let is_renewed = had_vote && node.stands(now) && node.failure.is_none();
         self.wake_if_ended(now);
         self.on_fenced(cx);
         if self.lease().is_some() {
@@ -154,8 +155,9 @@ impl Request {
             }
             self.note_renewal(now);
             self.check_lease(now);
-            // A caller may await an extension or a check.
-            self.news.wake = true;
+            // A caller may await an extension or a check. `lost` must reset its timer if the validity has become shorter
+            // (S3), which a renewed vote cannot cause.
+            self.news.wake |= !is_renewed || self.lease().is_some_and(Lease::is_watched);
         }
     }
 
