@@ -50,6 +50,15 @@ impl Frames {
     /// Consumes the next bytes of the stream.
     pub(super) fn follow(&mut self, mut bytes: &[u8]) -> Result<(), TooLong> {
         while let Some((&byte, after)) = bytes.split_first() {
+            // Most values are integers that arrive in one piece.
+            if matches!(self.state, State::Mark)
+                && let Some(rest) = after_integer(bytes)
+            {
+                self.length += bytes.len() - rest.len();
+                self.end(0);
+                bytes = rest;
+                continue;
+            }
             bytes = match &mut self.state {
                 State::Text(left) => {
                     let (taken, after) = bytes.split_at(bytes.len().min(*left));
@@ -158,6 +167,13 @@ impl Line {
         let digits = digits.get(..self.length.checked_sub(2)?)?;
         std::str::from_utf8(digits).ok()?.trim().parse().ok()
     }
+}
+
+/// The rest of `bytes`, if they start with a complete integer that has no sign.
+fn after_integer(bytes: &[u8]) -> Option<&[u8]> {
+    let line = bytes.strip_prefix(b":")?;
+    let digits = line.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    line[digits..].strip_prefix(b"\r\n")
 }
 
 #[cfg(all(test, feature = "_tests"))]
