@@ -94,15 +94,15 @@ impl<W> LockOptions<W> {
     }
 
     /// Runs a call that may wait in its own tracing span.
-    pub(super) async fn instrument<T>(
+    pub(super) fn instrument<T>(
         &self,
         call: &'static str,
         resource: &str,
         carry_out: impl Future<Output = Result<T, LockError>>,
         token: impl Fn(&T) -> Option<u64>,
-    ) -> Result<T, LockError> {
+    ) -> impl Future<Output = Result<T, LockError>> {
         let nodes = &self.client.nodes;
         let call = telemetry::Call { name: call, resource, shared: self.shared };
-        telemetry::within(call, &nodes.limits.unanswered, nodes.clock, carry_out, token).await
+        telemetry::within(call, &nodes.limits.unanswered, nodes.clock, carry_out, token)
     }
 }
