@@ -140,10 +140,20 @@ pub(crate) fn run() {
         let runtime = runtime();
         let compared = runtime.spawn(setup.compare(servers.iter().map(url).collect()));
         let turns = runtime.block_on(compared).expect("no panic").map(|sample| sample.median());
-        let mut row = vec![name.to_owned(), format!("{:.3}", ratio(turns[2], turns[0]))];
+        let mut row = vec![name.to_owned()];
+        row.extend([turns[2], turns[3]].map(|floor| format!("{:.3}", ratio(floor, turns[0]))));
         row.extend(turns.map(|turn| format!("{:.2}", 1.0 / turn.as_secs_f64())));
         rows.push(row);
     }
-    let head = ["work", "× bare", "the lock", "scripts", "bare", "one `PING`", "the hold alone"];
+    let head = [
+        "work",
+        "× bare",
+        "× one `PING`",
+        "the lock",
+        "scripts",
+        "bare",
+        "one `PING`",
+        "the hold alone",
+    ];
     table("Turns per second, from the median turn", &head, &rows);
 }

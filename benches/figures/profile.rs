@@ -34,6 +34,18 @@ pub(crate) fn run(work: &str) {
                 }
                 return;
             }
+            "renewed" | "kept" => {
+                // Each lease or place is refreshed about 16 times during the sleep.
+                let (mut held, ttl) = (Vec::new(), TTL / 2);
+                for number in 0..TIMES / 16 {
+                    let name = if work == "kept" { "r".to_owned() } else { format!("r{number}") };
+                    let mut ticket = redlock.enqueue(name, ttl).await.expect("room");
+                    let guard = if ticket.is_ready() { ticket.acquire().await.ok() } else { None };
+                    held.push((ticket, guard));
+                }
+                tokio::time::sleep(ttl * 5).await;
+                return std::mem::forget(held);
+            }
             "bare" => {
                 let floor = Floor::connect(&servers, 1).await;
                 let commands = floor.bare("r");
