@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use crate::{
     client::window::Lane,
     error::NodeError,
-    message::{Answer, CallParams, Command, Enqueue, Release, Replies},
+    message::{Answer, CallParams, Command, Enqueue, Release, Replies, Reply},
     node::{Call, Node},
     quorum::NodeIndex,
     request::Outgoing,
@@ -38,6 +38,26 @@ pub(super) struct Batch {
 pub(super) struct Answered {
     pub(super) batch: Batch,
     pub(super) outcome: Result<Answer<Replies>, NodeError>,
+}
+
+impl Answered {
+    /// The outcome of the command at this position in the batch.
+    pub(super) fn outcome_of(&self, position: usize) -> Result<Answer<Reply>, NodeError> {
+        let Answer { sent, incarnation, value } = self.outcome.as_ref().map_err(Clone::clone)?;
+        let value = *value.get(position).ok_or(NodeError::Garbled)?;
+        Ok(Answer { sent: *sent, incarnation: *incarnation, value })
+    }
+}
+
+/// Yields each list's index with position 0, then with position 1, and so on, up to the list's length. Nodes usually get
+/// the same requests in the same order, so one request's entries in all lists come together.
+pub(super) fn side_by_side(
+    lengths: impl Iterator<Item = usize> + Clone,
+) -> impl Iterator<Item = (usize, usize)> {
+    (0..lengths.clone().max().unwrap_or(0)).flat_map(move |position| {
+        let lists = lengths.clone().enumerate();
+        lists.filter_map(move |(list, length)| (position < length).then_some((list, position)))
+    })
 }
 
 /// Groups the commands into batches by kind and timeout.

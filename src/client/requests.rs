@@ -19,10 +19,11 @@ use uuid::Uuid;
 
 use crate::{
     client::{
-        batch::Commands,
+        batch::{Commands, side_by_side},
         nodes::Nodes,
         notifier::Notifier,
         rows::{Effects, Row, Rows},
+        send_queues::Selected,
     },
     error::ClientStopped,
     quorum::NodeIndex,
@@ -277,26 +278,18 @@ impl Requests {
         taken == MOST_AT_ONCE
     }
 
-    /// Builds the commands that the requests in `keys` send to node `index` now.
-    pub(super) fn next_commands(&self, keys: &[u64], index: NodeIndex) -> Commands {
-        let mut asked = Commands::with_capacity(keys.len());
-        let items = keys.iter().map(|key| (*key, *key));
-        self.each_on(index, items, |request, cx, key| {
-            if let Some(outgoing) = request.next_command(index, cx) {
-                asked.push((key, outgoing));
+    /// Builds the commands that the selected requests send now, and appends each node's to its list in `commands`.
+    pub(super) fn next_commands(&self, selected: &[Selected<'_>], commands: &mut [Commands]) {
+        let items =
+            side_by_side(selected.iter().map(|it| it.keys.len())).map(|(list, position)| {
+                let key = selected[list].keys[position];
+                (key, (key, list))
+            });
+        self.each_on(selected.iter().map(|it| it.node), items, |request, cx, (key, list)| {
+            if let Some(outgoing) = request.next_command(selected[list].node, cx) {
+                commands[list].push((key, outgoing));
             }
         });
-        asked
-    }
-
-    /// Like [`each`](Self::each), for commands and answers of one node, which depend on its present connection.
-    pub(crate) fn each_on<I>(
-        &self,
-        node: NodeIndex,
-        items: impl IntoIterator<Item = (u64, I)>,
-        change: impl FnMut(&mut Request, Cx<'_>, I),
-    ) {
-        self.in_chunks(Some(node), items, change);
     }
 
     /// Changes each listed request that still exists.
@@ -305,24 +298,33 @@ impl Requests {
         items: impl IntoIterator<Item = (u64, I)>,
         change: impl FnMut(&mut Request, Cx<'_>, I),
     ) {
-        self.in_chunks(None, items, change);
+        self.each_on([], items, change);
     }
 
-    /// Unlocks the table between chunks, and reads the connection of `node` anew for each.
-    fn in_chunks<I>(
+    /// Like [`each`](Self::each), for commands and answers, which depend on the present connections of their `nodes`.
+    ///
+    /// Consecutive items for one request count as one change, which reschedules it once. The table is unlocked between
+    /// chunks, and the connections are read anew for each.
+    pub(crate) fn each_on<I>(
         &self,
-        node: Option<NodeIndex>,
+        nodes: impl IntoIterator<Item = NodeIndex> + Clone,
         items: impl IntoIterator<Item = (u64, I)>,
         mut change: impl FnMut(&mut Request, Cx<'_>, I),
     ) {
         let mut items = items.into_iter().peekable();
         while items.peek().is_some() {
             let (mut state, mut effects) = self.lock_for_update();
-            if let Some(node) = node {
+            for node in nodes.clone() {
                 self.nodes.refresh_one(node, &mut state.servers);
             }
-            for (key, item) in items.by_ref().take(MOST_AT_ONCE) {
-                let change = |request: &mut Request, cx: Cx<'_>| change(request, cx, item);
+            for _ in 0..MOST_AT_ONCE {
+                let Some((key, first)) = items.next() else { break };
+                let change = |request: &mut Request, cx: Cx<'_>| {
+                    change(request, cx, first);
+                    while let Some((_, item)) = items.next_if(|(next, _)| *next == key) {
+                        change(request, cx, item);
+                    }
+                };
                 state.change(key, change, &mut effects);
             }
             drop(state);
@@ -348,8 +350,9 @@ impl Requests {
 
     /// All requests, in order of arrival.
     pub(crate) fn all(&self) -> Vec<(u64, ())> {
-        let state = self.state();
-        state.rows.keys().map(|key| (*key, ())).collect()
+        let mut all: Vec<_> = self.state().rows.keys().map(|key| (*key, ())).collect();
+        all.sort_unstable();
+        all
     }
 
     /// Records the present connections. A server may be gone before the next request, and must still be known (S5).

@@ -2,7 +2,8 @@
 //! next, and which callers are woken. [`Requests`](super::requests::Requests) owns the mutex.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap},
+    hash::{BuildHasherDefault, Hasher},
     sync::Arc,
 };
 
@@ -21,8 +22,8 @@ use crate::{
 pub(super) struct Rows {
     /// The servers as the ticker saw them last.
     pub(super) servers: Servers,
-    /// In order of arrival, which is the order within a batch.
-    pub(super) rows: BTreeMap<u64, Box<Row>>,
+    /// The key is the number of arrival.
+    pub(super) rows: HashMap<u64, Box<Row>, BuildHasherDefault<KeyHasher>>,
     pub(super) keys: HashMap<Uuid, u64>,
     pub(super) due: BTreeSet<(Time, u64)>,
     /// The requests waiting for room in each resource's line. Only the first one polls and the others follow one by
@@ -75,7 +76,7 @@ impl Rows {
     pub(super) fn new(servers: Servers) -> Self {
         Self {
             servers,
-            rows: BTreeMap::new(),
+            rows: HashMap::default(),
             keys: HashMap::new(),
             due: BTreeSet::new(),
             overflow: HashMap::new(),
@@ -257,5 +258,23 @@ impl Rows {
             self.overflow.get(name)
         };
         waiting().is_some_and(|waiting| waiting.first() == Some(&key))
+    }
+}
+
+/// Fibonacci hashing for the keys of rows. They are consecutive numbers that no one outside can choose.
+#[derive(Debug, Default)]
+pub(super) struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn write_u64(&mut self, key: u64) {
+        self.0 = (self.0 ^ key).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
     }
 }

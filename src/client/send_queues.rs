@@ -16,7 +16,7 @@ use std::{
 
 use crate::{
     client::window::{Lane, LatencySample, MinRtt, Window},
-    quorum::{NodeIndex, Quorum},
+    quorum::{NodeIndex, PerNode, Quorum},
     request::Urgency,
     time::Time,
 };
@@ -29,11 +29,22 @@ const SILENT: u32 = 3;
 /// The maximum number of queued renewals and keep-alives examined when sizing their window.
 const MOST_COUNTED: usize = 32_000;
 
+/// More new requests and releases than a single caller has in flight to a node.
+const CROWD: usize = 4;
+
 /// The send queues and congestion windows of all nodes.
 #[derive(Debug)]
 pub(crate) struct SendQueues {
     queues: Vec<Queues>,
     quorum: Quorum,
+}
+
+/// The requests that send to a node now.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Selected<'a> {
+    pub(crate) node: NodeIndex,
+    pub(crate) lane: Lane,
+    pub(crate) keys: &'a [u64],
 }
 
 /// One node's queues, which hold request keys.
@@ -96,6 +107,10 @@ impl Queues {
         *self.needed.get_or_insert_with(|| all.map(needed).max().unwrap_or(0))
     }
 
+    fn is_empty(&self) -> bool {
+        self.keep.is_empty() && self.ask.is_empty() && self.release.is_empty()
+    }
+
     fn window(&mut self, lane: Lane) -> &mut Window {
         match lane {
             Lane::Keeping => &mut self.keeping,
@@ -125,6 +140,8 @@ impl Queues {
         let queue = if releases { &mut self.release } else { &mut self.ask };
         let most = limit.clamp(1, room).min(queue.len());
         self.next.extend(queue.drain(..most));
+        // After a pause, releases go first on every node, so that a lock that was just dropped is free again.
+        self.release_next |= self.ask.is_empty() && self.release.is_empty();
         (!self.next.is_empty()).then_some(Lane::Asking)
     }
 }
@@ -150,16 +167,25 @@ impl SendQueues {
         }
     }
 
-    /// Returns a node with room in its window, and the next requests to send to it, at most one call's worth.
+    /// Returns the next requests for each node that has room in its window, at most one call's worth per node.
     pub(crate) fn next(
         &mut self,
         now: Time,
         limit: impl Fn(NodeIndex) -> usize,
-    ) -> Option<(NodeIndex, Lane, &[u64])> {
-        self.queues.iter_mut().enumerate().find_map(|(node, queues)| {
+    ) -> PerNode<Selected<'_>> {
+        let queues = self.queues.iter_mut().enumerate().filter(|(_, queues)| !queues.is_empty());
+        let selected = queues.filter_map(|(node, queues)| {
             let lane = queues.advance(limit(node), now)?;
-            Some((node, lane, &queues.next[..]))
-        })
+            Some(Selected { node, lane, keys: &queues.next })
+        });
+        selected.collect()
+    }
+
+    /// Whether so many commands are in flight that other callers are probably about to add more. Those that are stuck on
+    /// a hung minority do not count (L4).
+    pub(crate) fn is_crowded(&self) -> bool {
+        let busy = self.queues.iter().filter(|queues| queues.asking.in_flight >= CROWD);
+        busy.count() >= self.quorum.size()
     }
 
     /// Notes that `size` commands are sent to a node.

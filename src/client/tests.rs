@@ -90,7 +90,10 @@ async fn c3_what_waits_its_turn_is_decided_on_when_it_is_sent() {
     let mut due = Vec::new();
     requests.take_due(|key, _, _| due.push(key));
     entry.update(|request, cx| request.end(End::Done, cx.now));
-    assert!(requests.next_commands(&due[..1], 0).is_empty(), "nothing was ever sent");
+    let mut commands = [batch::Commands::new()];
+    let selected = send_queues::Selected { node: 0, lane: window::Lane::Asking, keys: &due[..1] };
+    requests.next_commands(&[selected], &mut commands);
+    assert!(commands[0].is_empty(), "nothing was ever sent");
 }
 
 #[test]

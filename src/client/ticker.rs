@@ -23,34 +23,29 @@ use tokio::{
 
 use crate::{
     client::{
-        batch::{self, Answered, Batch, OpenCall},
+        batch::{self, Answered, Batch, Commands, OpenCall},
         nodes::Nodes,
         requests::Requests,
         send_queues::SendQueues,
-        window::LatencySample,
     },
-    error::{ClientStopped, NodeError},
+    error::ClientStopped,
     holder::ParsedId,
-    message::{Answer, CallParams, Replies},
+    message::CallParams,
     node::{Node, NodeEvent},
-    quorum::NodeIndex,
+    quorum::{NodeIndex, PerNode},
     request::servers::are_stale,
     telemetry,
     time::Time,
 };
 
+mod answers;
 mod silence;
 
 /// How long the ticker sleeps when nothing is due.
 const NEVER: Duration = Duration::from_secs(86_400);
 
-/// How many times a call is sent again after [`NodeError::Late`]: its deadline had passed by the node's clock, or the
-/// node did not know the script.
-const MOST_LATE: u8 = 3;
-
-/// How many events, and how many answers, the ticker handles before it sends new commands.
+/// How many events the ticker handles before it sends new commands.
 const EVENTS_AT_ONCE: usize = 256;
-const ANSWERS_AT_ONCE: usize = 256;
 
 /// How many loop iterations the ticker runs before yielding.
 const TURNS_AT_ONCE: u64 = 16;
@@ -103,6 +98,8 @@ struct Ticker {
     nodes: Arc<Nodes>,
     send_queues: SendQueues,
     calls: FuturesUnordered<OpenCall>,
+    /// Outcomes that have not been delivered yet, at most one per node.
+    answered: Vec<Answered>,
     /// No open call has a deadline before this.
     first_deadline: Time,
     /// The extra time given to overdue calls because this process stalled.
@@ -128,6 +125,7 @@ impl Ticker {
             requests,
             nodes,
             calls: FuturesUnordered::new(),
+            answered: Vec::new(),
             copied_on: BTreeSet::new(),
             silent: BTreeSet::new(),
         }
@@ -180,7 +178,8 @@ impl Ticker {
             self.take_answers();
             self.fail_unsent();
             turns += 1;
-            if turns >= TURNS_AT_ONCE || busy >= LONGEST_AT_ONCE {
+            // In a crowd, letting the other callers run first makes batches larger, without waiting for anything.
+            if turns >= TURNS_AT_ONCE || busy >= LONGEST_AT_ONCE || self.send_queues.is_crowded() {
                 // Yield before the next calls are made, because their deadlines run from then on.
                 yield_now().await;
                 (woken, busy, turns) = (clock.now(), Duration::ZERO, 0);
@@ -188,17 +187,6 @@ impl Ticker {
             self.queue_due();
             self.send_queued();
         }
-    }
-
-    /// Handles the calls that have ended, and returns whether there were any.
-    fn take_answers(&mut self) -> bool {
-        for taken in 0..ANSWERS_AT_ONCE {
-            let Some(Some(answered)) = self.calls.next().now_or_never() else {
-                return taken > 0;
-            };
-            self.on_answered(answered);
-        }
-        true
     }
 
     /// Wakes the calls whose deadline has come: they have no timers of their own.
@@ -235,18 +223,30 @@ impl Ticker {
 
     /// Sends as many queued commands as the windows allow.
     fn send_queued(&mut self) {
-        let clock = self.nodes.clock;
-        let nodes = self.nodes.clone();
-        let limit = |node: NodeIndex| nodes.list.get(node).map_or(1, |node| node.batch_limit());
         let mut params = None;
-        while let Some((node, lane, keys)) = self.send_queues.next(clock.now(), limit) {
+        loop {
             // Read the clock before `next_commands` does, so that a command's deadline is never later than the one its
             // request records.
-            let sent = clock.now();
-            params.take_if(|params| are_stale(params, sent));
-            for batch in batch::of(node, lane, self.requests.next_commands(keys, node), sent) {
-                let params = params.get_or_insert_with(|| nodes.params(sent));
-                self.send(batch, *params);
+            let sent = self.nodes.clock.now();
+            let limit = |node| {
+                self.nodes.list.get(node).map_or(1, |node: &Arc<dyn Node>| node.batch_limit())
+            };
+            let selected = self.send_queues.next(sent, limit);
+            if selected.is_empty() {
+                return;
+            }
+            let lanes: PerNode<_> = selected.iter().map(|it| (it.node, it.lane)).collect();
+            let mut commands: PerNode<_> =
+                selected.iter().map(|it| Commands::with_capacity(it.keys.len())).collect();
+            self.requests.next_commands(&selected, &mut commands);
+            drop(selected);
+            for ((node, lane), commands) in lanes.into_iter().zip(commands.drain(..)) {
+                for batch in batch::of(node, lane, commands, sent) {
+                    let now = self.nodes.clock.now();
+                    params.take_if(|params| are_stale(params, now));
+                    let params = params.get_or_insert_with(|| self.nodes.params(now));
+                    self.send(batch, *params);
+                }
             }
         }
     }
@@ -258,82 +258,6 @@ impl Ticker {
         self.first_deadline = self.first_deadline.min(batch.deadline);
         self.send_queues.sent(batch.node, batch.lane, batch.commands.len());
         self.calls.push(batch.send(&**node, params));
-    }
-
-    /// Delivers a batch's outcome to its requests. The batch is resent if it did not run because of a misjudged clock
-    /// or a missing script. If one bad key may have failed the batch, its commands are resent individually, so that the
-    /// other leases survive. Commands that are no longer wanted are skipped, because their release may already have run
-    /// (C3).
-    fn on_answered(&mut self, Answered { batch, outcome }: Answered) {
-        let now = self.nodes.clock.now();
-        let took = now.since(batch.sent);
-        let size = batch.commands.len();
-        let sample = LatencySample::of(&outcome, took, batch.timeout(), now);
-        self.send_queues.on_call_ended(batch.node, batch.lane, size, sample);
-        if outcome.is_ok() {
-            self.end_silence(batch.node);
-        }
-        match outcome {
-            Err(error @ NodeError::Late) if batch.late < MOST_LATE => {
-                self.resend(batch, &error, size, now);
-            }
-            Err(error) if size > 1 && error.may_be_of_one_key() => {
-                self.resend(batch, &error, 1, now);
-            }
-            outcome => self.deliver(&batch, outcome),
-        }
-    }
-
-    /// Resends the commands that are still wanted, in batches of `at_a_time`.
-    fn resend(&mut self, batch: Batch, error: &NodeError, at_a_time: usize, now: Time) {
-        let timeout = batch.timeout();
-        let mut wanted = Vec::with_capacity(batch.commands.len());
-        let items = batch.commands.into_iter();
-        let items = items.map(|(key, sent)| (key, (key, sent)));
-        self.requests.each_on(batch.node, items, |request, cx, (key, sent)| {
-            if request.resend(&sent, error, cx) {
-                wanted.push((key, sent));
-            }
-        });
-        let params = self.nodes.params(now);
-        let mut wanted = wanted.into_iter().peekable();
-        while wanted.peek().is_some() {
-            let batch = Batch {
-                commands: wanted.by_ref().take(at_a_time).collect(),
-                sent: now,
-                deadline: now.plus(timeout),
-                late: batch.late + u8::from(*error == NodeError::Late),
-                ..batch
-            };
-            self.send(batch, params);
-        }
-    }
-
-    /// Gives each request its part of a batch's answer.
-    fn deliver(&self, batch: &Batch, outcome: Result<Answer<Replies>, NodeError>) {
-        let (node, clock) = (self.nodes.name(batch.node), self.nodes.clock);
-        match &outcome {
-            Err(error @ NodeError::Late) => telemetry::node_failed(node, error),
-            Err(NodeError::Refused(code)) => {
-                telemetry::refuses(node, code, &self.nodes.limits, clock.now());
-            }
-            _ => {}
-        }
-        let mut replies = outcome.map(|answer| {
-            let (sent, incarnation) = (answer.sent, answer.incarnation);
-            let replies = answer.value.into_iter();
-            replies.map(move |value| Answer { sent, incarnation, value })
-        });
-        let dealt = batch.commands.iter().map(|(key, sent)| {
-            let outcome = match &mut replies {
-                Ok(replies) => replies.next().ok_or(NodeError::Garbled),
-                Err(error) => Err(error.clone()),
-            };
-            (*key, (sent, outcome))
-        });
-        self.requests.each_on(batch.node, dealt, |request, cx, (sent, outcome)| {
-            request.on_reply(sent, cx, outcome);
-        });
     }
 
     /// Notifies every request of reconnected nodes. Compares epochs, because events may be lost.
@@ -374,7 +298,7 @@ impl Ticker {
                 let waiter_end = if connected { waiter_end } else { 0 };
                 let key = ParsedId::of(&id).and_then(|parts| requests.find(parts.uuid));
                 if let Some(key) = key {
-                    requests.each_on(node, [(key, ())], |request, cx, ()| {
+                    requests.each_on([node], [(key, ())], |request, cx, ()| {
                         request.on_push(node, &id, waiter_end, seq, cx);
                     });
                 }

@@ -14,8 +14,8 @@ fn keep(by: u64) -> Urgency {
 }
 
 fn next(send_queues: &mut SendQueues) -> Option<(usize, Vec<u64>)> {
-    let (index, _, keys) = send_queues.next(at(0), |_| 2)?;
-    Some((index, keys.to_vec()))
+    let selected = send_queues.next(at(0), |_| 2);
+    selected.first().map(|first| (first.node, first.keys.to_vec()))
 }
 
 /// Simulates a call of `size` commands to node 0 that ends at `now`.
@@ -37,8 +37,10 @@ fn a_burst_is_sent_as_it_is_answered_and_no_node_waits_for_another() {
     let mut send_queues = SendQueues::new(Quorum::of(2));
     (0..4).for_each(|key| send_queues.push(0, Urgency::Ask, key));
     send_queues.push(1, Urgency::Ask, 9);
-    assert_eq!(next(&mut send_queues), Some((0, vec![0, 1])));
+    let all: Vec<_> = send_queues.next(at(0), |_| 2).iter().map(|it| it.keys.to_vec()).collect();
+    assert_eq!(all, [vec![0, 1], vec![9]]);
     send_queues.sent(0, Lane::Asking, AT_FIRST);
+    send_queues.push(1, Urgency::Ask, 9);
     assert_eq!(next(&mut send_queues), Some((1, vec![9])));
     assert_eq!(next(&mut send_queues), None);
     send_queues.on_call_ended(0, Lane::Asking, AT_FIRST, None);
@@ -67,7 +69,7 @@ fn l1_a_node_that_does_a_few_soon_is_not_sent_many_at_once() {
         took(&mut send_queues, Lane::Keeping, 2, Some(OF / 50), at(turn));
     }
     (0..1000).for_each(|key| send_queues.push(0, keep(100_000), key));
-    let (_, _, keys) = send_queues.next(at(1000), |_| usize::MAX).expect("some");
+    let keys = send_queues.next(at(1000), |_| usize::MAX)[0].keys;
     assert_eq!(keys.len(), AT_FIRST);
 }
 
@@ -128,12 +130,12 @@ fn l6_all_that_would_run_out_is_sent_before_it_does_however_late_the_answers() {
     }
     // One second allows eleven rounds.
     (0..1000).for_each(|key| send_queues.push(0, keep(1000), key));
-    let (_, _, keys) = send_queues.next(at(0), |_| usize::MAX).expect("some");
+    let keys = send_queues.next(at(0), |_| usize::MAX)[0].keys;
     assert_eq!(keys.len(), 91);
     send_queues.sent(0, Lane::Keeping, 91);
     // An answer comes, and only one more round would be in time.
     send_queues.on_call_ended(0, Lane::Keeping, 1, None);
-    let (_, _, keys) = send_queues.next(at(950), |_| usize::MAX).expect("some");
+    let keys = send_queues.next(at(950), |_| usize::MAX)[0].keys;
     assert_eq!(keys.len(), 909);
 }
 
@@ -159,4 +161,25 @@ fn l6_f2_what_would_run_out_comes_first_and_nothing_is_shut_out() {
     send_queues.push(0, keep(1), 22);
     send_queues.push(0, Urgency::Release, 23);
     assert_eq!(next(&mut send_queues), Some((0, vec![23])));
+}
+
+#[test]
+fn after_a_pause_releases_go_first_whatever_was_sent_last() {
+    for last in [Urgency::Ask, Urgency::Release] {
+        let mut send_queues = SendQueues::new(Quorum::of(1));
+        send_queues.push(0, last, 0);
+        next(&mut send_queues);
+        send_queues.push(0, Urgency::Ask, 1);
+        send_queues.push(0, Urgency::Release, 2);
+        assert_eq!(next(&mut send_queues), Some((0, vec![2])));
+    }
+}
+
+#[test]
+fn l4_commands_stuck_on_a_minority_make_no_crowd() {
+    let mut send_queues = SendQueues::new(Quorum::of(3));
+    send_queues.sent(0, Lane::Asking, MOST);
+    assert!(!send_queues.is_crowded());
+    send_queues.sent(1, Lane::Asking, CROWD);
+    assert!(send_queues.is_crowded());
 }

@@ -2,7 +2,11 @@
 
 use super::Ticker;
 use crate::{
-    client::{batch, window::Lane},
+    client::{
+        batch::{self, Commands},
+        send_queues::Selected,
+        window::Lane,
+    },
     quorum::NodeIndex,
 };
 
@@ -16,14 +20,16 @@ impl Ticker {
                 self.silent.insert(node);
             }
             let (keys, mut longest) = (keys.into_iter().map(|key| (key, key)), (None, 0));
-            self.requests.each_on(node, keys, |request, cx, key| {
+            self.requests.each_on([node], keys, |request, cx, key| {
                 let timeout = request.on_silence(node, missed, cx);
                 longest = if timeout > longest.0 { (timeout, key) } else { longest };
             });
             if let (Some(_), key) = longest {
                 let sent = self.nodes.clock.now();
-                let probe = self.requests.next_commands(&[key], node);
-                for batch in batch::of(node, Lane::Asking, probe, sent) {
+                let (lane, mut probe) = (Lane::Asking, [Commands::new()]);
+                self.requests.next_commands(&[Selected { node, lane, keys: &[key] }], &mut probe);
+                let [probe] = probe;
+                for batch in batch::of(node, lane, probe, sent) {
                     self.send(batch, self.nodes.params(sent));
                 }
             }
