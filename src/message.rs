@@ -23,6 +23,8 @@ pub(crate) struct CallParams {
     pub(crate) extra: u64,
     /// When the clock was read.
     pub(crate) at: Time,
+    /// The latest start of any connected server.
+    pub(crate) last_start: Time,
     /// The most that a grace can add, in microseconds.
     pub(crate) lead: i64,
     /// A new counter's lifetime, long enough for every client's reference clock to pass its value.
@@ -41,13 +43,14 @@ impl CallParams {
     /// The lowest counter value that is still trusted (S2). A server restored from a snapshot may have lost later
     /// increments, so a lower counter could repeat values.
     ///
-    /// The floor is at least the value of a counter created at server start: the clock plus half the grace.
+    /// The floor is at least the value of a counter created at server start: the clock plus half the grace. All nodes
+    /// get the floor of the server that started last, so that they can be sent the same call.
     pub(crate) fn floor(&self, incarnation: &Incarnation) -> u64 {
         if self.start == 0 {
             let start = incarnation.node_micros(incarnation.up_since);
             return start.saturating_add_signed(self.lead);
         }
-        let up = self.at.since(incarnation.up_since).as_micros();
+        let up = self.at.since(incarnation.up_since.max(self.last_start)).as_micros();
         let clock = self.start.saturating_sub(self.extra);
         let start = clock.saturating_sub(u64::try_from(up).unwrap_or(u64::MAX));
         let first = start.saturating_add_signed(self.lead);
@@ -128,7 +131,7 @@ impl Incarnation {
 }
 
 /// A command that asks for a place in line, or for the vote if there is no holder or waiter.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Enqueue {
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
@@ -208,7 +211,7 @@ impl Enqueued {
 }
 
 /// A command that extends a lease.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Extend {
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
@@ -247,7 +250,7 @@ impl Extended {
 }
 
 /// A command that removes a request's vote or ticket.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Release {
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
@@ -265,7 +268,7 @@ pub(crate) enum Released {
 }
 
 /// What a node is asked to do for a request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Enqueue(Enqueue),
     Extend(Extend),

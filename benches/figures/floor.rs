@@ -15,23 +15,17 @@ use tokio::sync::{Mutex, mpsc};
 
 use crate::server::Server;
 
-const ENQUEUE: &str = concat!(
-    include_str!("../../src/scripts/enqueue_uncontended.lua"),
-    include_str!("../../src/scripts/votes.lua"),
-    include_str!("../../src/scripts/settle.lua"),
-    include_str!("../../src/scripts/enqueue.lua")
-);
-const RELEASE: &str = concat!(
-    include_str!("../../src/scripts/release_uncontended.lua"),
-    include_str!("../../src/scripts/votes.lua"),
-    include_str!("../../src/scripts/settle.lua"),
-    include_str!("../../src/scripts/release.lua")
-);
-const EXTEND: &str = concat!(
-    include_str!("../../src/scripts/votes.lua"),
-    include_str!("../../src/scripts/settle.lua"),
-    include_str!("../../src/scripts/extend.lua")
-);
+macro_rules! script {
+    ($($name:literal),+) => {
+        concat!($(include_str!(concat!("../../src/scripts/", $name, ".lua"))),+)
+    };
+}
+
+const ENQUEUE: &str =
+    script!("enqueue_uncontended", "basics", "enqueue_contended", "votes", "settle", "enqueue");
+const RELEASE: &str =
+    script!("release_uncontended", "basics", "release_contended", "votes", "settle", "release");
+const EXTEND: &str = script!("basics", "votes", "settle", "extend");
 const UNLOCK: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) end return 0";
 const TTL: u64 = 10_000;
@@ -46,6 +40,7 @@ pub(crate) struct Floor {
     enqueue: String,
     extend: String,
     release: String,
+    unlock: String,
     channel: String,
     told: Mutex<mpsc::UnboundedReceiver<()>>,
 }
@@ -65,7 +60,7 @@ impl Floor {
         let channel = format!("redlock-fifo:{number:012x}");
         let (sender, told) = mpsc::unbounded_channel();
         let mut nodes = Vec::new();
-        let mut shas = <[String; 3]>::default();
+        let mut shas = <[String; 4]>::default();
         for url in urls {
             let sender = sender.clone();
             let listen = move |push: PushInfo| {
@@ -84,16 +79,16 @@ impl Floor {
             let opened = client.get_multiplexed_async_connection_with_config(&config);
             let mut node = opened.await.expect("a node");
             node.subscribe(&channel).await.expect("a channel");
-            for (sha, script) in shas.iter_mut().zip([ENQUEUE, EXTEND, RELEASE]) {
+            for (sha, script) in shas.iter_mut().zip([ENQUEUE, EXTEND, RELEASE, UNLOCK]) {
                 let mut load = cmd("SCRIPT");
                 load.arg("LOAD").arg(script);
                 *sha = load.query_async(&mut node).await.expect("loaded");
             }
             nodes.push(node);
         }
-        let [enqueue, extend, release] = shas;
+        let [enqueue, extend, release, unlock] = shas;
         let told = Mutex::new(told);
-        Self { nodes, enqueue, extend, release, channel, told }
+        Self { nodes, enqueue, extend, release, unlock, channel, told }
     }
 
     /// The scripts of this protocol for `resource`.
@@ -110,7 +105,7 @@ impl Floor {
         let mut lock = on_keys(&self.enqueue, &[resource]);
         lock.arg(&id).arg(TTL).arg(DEADLINE).arg(floor).arg(format!("{start} {KEEP} 400 {LEASE}"));
         let mut unlock = on_keys(&self.release, &[resource]);
-        unlock.arg(&id).arg(format!("{start} {floor} {KEEP} 400"));
+        unlock.arg(&id).arg(format!("{start} {floor} {KEEP} 400 0"));
         Commands { lock: lock.into(), unlock: unlock.into() }
     }
 
@@ -144,8 +139,8 @@ impl Floor {
         let id = "0123456789abcdef0123";
         let mut lock = cmd("SET");
         lock.arg(resource).arg(id).arg("NX").arg("PX").arg(TTL);
-        let mut unlock = cmd("EVAL");
-        unlock.arg(UNLOCK).arg(1).arg(resource).arg(id);
+        let mut unlock = cmd("EVALSHA");
+        unlock.arg(&self.unlock).arg(1).arg(resource).arg(id);
         Commands { lock: lock.into(), unlock: unlock.into() }
     }
 

@@ -3,7 +3,6 @@
 use std::{
     future::Future,
     pin::Pin,
-    slice,
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -14,7 +13,7 @@ use crate::{
     client::window::Lane,
     error::NodeError,
     message::{Answer, CallParams, Command, Enqueue, Release, Replies, Reply},
-    node::{Call, Node},
+    node::{Call, Node, Payload},
     quorum::NodeIndex,
     request::Outgoing,
     time::Time,
@@ -100,20 +99,20 @@ impl Batch {
     }
 
     /// Creates the call that sends this batch when polled.
-    pub(super) fn send(self, node: &dyn Node, params: CallParams) -> OpenCall {
+    pub(super) fn send(
+        self,
+        node: &dyn Node,
+        payload: &mut Payload,
+        params: CallParams,
+    ) -> OpenCall {
         let first = self.commands.first();
         let params = CallParams {
             deadline: self.deadline,
             waiter_ttl: first.map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl),
             ..params
         };
-        let call = match &self.commands[..] {
-            [(_, only)] => node.call(slice::from_ref(&only.command), params),
-            all => {
-                let commands: Vec<_> = all.iter().map(|(_, it)| it.command.clone()).collect();
-                node.call(&commands, params)
-            }
-        };
+        payload.set(self.commands.iter().map(|(_, outgoing)| &outgoing.command));
+        let call = node.call(payload, params);
         OpenCall { batch: self, call, waker: None }
     }
 }

@@ -12,8 +12,8 @@ use super::*;
 use crate::{
     FifoRedlock, LockGuard, MemoryCluster,
     error::NodeError,
-    message::{CallParams, Command, Incarnation, Replies, Report, Used},
-    node::{Call, Node},
+    message::{CallParams, Incarnation, Replies, Report, Used},
+    node::{Call, Node, Payload},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -250,7 +250,7 @@ impl Node for Stalling {
         "stalling"
     }
 
-    fn call(&self, _: &[Command], params: CallParams) -> Call<Replies> {
+    fn call(&self, _: &mut Payload, params: CallParams) -> Call<Replies> {
         self.0.lock().unwrap().push(params.start);
         std::thread::sleep(millis(100));
         Box::pin(async { Err(NodeError::Down("stalling".into())) })

@@ -31,9 +31,10 @@ use crate::{
     error::ClientStopped,
     holder::ParsedId,
     message::CallParams,
-    node::{Node, NodeEvent},
+    node::{Node, NodeEvent, Payload},
     quorum::{NodeIndex, PerNode},
     request::servers::are_stale,
+    resource::Resource,
     telemetry,
     time::Time,
 };
@@ -98,8 +99,12 @@ struct Ticker {
     nodes: Arc<Nodes>,
     send_queues: SendQueues,
     calls: FuturesUnordered<OpenCall>,
+    /// The commands of the last call, which the next node may get too.
+    payload: Payload,
     /// Outcomes that have not been delivered yet, at most one per node.
     answered: Vec<Answered>,
+    /// The resources whose release has just timed out.
+    unheard: BTreeSet<Arc<Resource>>,
     /// No open call has a deadline before this.
     first_deadline: Time,
     /// The extra time given to overdue calls because this process stalled.
@@ -125,7 +130,9 @@ impl Ticker {
             requests,
             nodes,
             calls: FuturesUnordered::new(),
+            payload: Payload::default(),
             answered: Vec::new(),
+            unheard: BTreeSet::new(),
             copied_on: BTreeSet::new(),
             silent: BTreeSet::new(),
         }
@@ -233,7 +240,7 @@ impl Ticker {
             };
             let selected = self.send_queues.next(sent, limit);
             if selected.is_empty() {
-                return;
+                return self.payload.clear();
             }
             let lanes: PerNode<_> = selected.iter().map(|it| (it.node, it.lane)).collect();
             let mut commands: PerNode<_> =
@@ -257,7 +264,7 @@ impl Ticker {
         };
         self.first_deadline = self.first_deadline.min(batch.deadline);
         self.send_queues.sent(batch.node, batch.lane, batch.commands.len());
-        self.calls.push(batch.send(&**node, params));
+        self.calls.push(batch.send(&**node, &mut self.payload, params));
     }
 
     /// Notifies every request of reconnected nodes. Compares epochs, because events may be lost.

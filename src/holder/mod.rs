@@ -8,7 +8,7 @@
 
 mod handover;
 
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::Range, sync::Arc};
 
 use smallvec::SmallVec;
 use uuid::Uuid;
@@ -54,6 +54,9 @@ const SHARED_SUFFIX: &str = ":shared";
 /// The index of the version digit in a hyphenated uuid.
 const VERSION: usize = 14;
 
+/// The digits of a hyphenated uuid that name the client's channel.
+const CLIENT: Range<usize> = 24..36;
+
 /// Identifies one request on the nodes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct HolderId {
@@ -83,6 +86,12 @@ impl HolderId {
         let mut text = self.text.to_string();
         text.replace_range(VERSION..=VERSION, "4");
         Self { uuid: self.uuid, text: text.into() }
+    }
+
+    /// Whether a node would notify this request on `channel`.
+    pub(crate) fn has_channel(&self, channel: &str) -> bool {
+        self.text.get(VERSION..=VERSION) == Some("8")
+            && self.text.get(CLIENT) == channel.strip_prefix(CHANNEL_PREFIX)
     }
 
     /// The uuid that identifies the request.
@@ -146,7 +155,7 @@ impl<'a> ParsedId<'a> {
     /// The channel of the client that wrote this id, if it listens.
     pub(crate) fn channel(&self) -> Option<String> {
         let text = self.uuid.hyphenated().to_string();
-        (self.uuid.get_version_num() == 8).then(|| format!("{CHANNEL_PREFIX}{}", &text[24..]))
+        (self.uuid.get_version_num() == 8).then(|| format!("{CHANNEL_PREFIX}{}", &text[CLIENT]))
     }
 }
 

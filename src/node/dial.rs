@@ -4,7 +4,7 @@
 
 mod bounded;
 mod frames;
-mod push;
+pub(super) mod push;
 mod socket;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

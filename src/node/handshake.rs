@@ -115,7 +115,7 @@ pub(super) async fn probe(
 ) -> Result<(), NodeError> {
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.config.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
-    let mut run = scripts.run(Script::Handshake, keys.iter().map(String::as_str), keys.len(), 2);
+    let mut run = scripts.run(Script::Handshake, &keys.each_ref().map(String::as_str));
     run.arg(&*context.channel).arg(context.copies.greeting());
     let mut reply = connection.request(&run).await;
     if matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {

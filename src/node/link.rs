@@ -223,7 +223,7 @@ impl Supervisor {
             };
         }
         dialled.health.heard(self.context.clock.now());
-        Ok(Some(Session::new(dialled, found, self.epoch + 1, &self.context)))
+        Ok(Some(Session::new(self.name.clone(), dialled, found, self.epoch + 1, &self.context)))
     }
 
     /// Publishes the session and returns when it has ended.

@@ -20,6 +20,7 @@ pub(crate) mod memory;
 mod neighbours;
 mod node_clock;
 mod node_list;
+mod payload;
 pub(crate) mod redis;
 mod reply;
 pub(crate) mod roster;
@@ -32,6 +33,7 @@ pub(crate) use copies::Copies;
 pub(crate) use neighbours::SETTLED;
 #[cfg(test)]
 pub(crate) use node_clock::{NodeClock, READ_EVERY};
+pub(crate) use payload::Payload;
 
 use std::{
     fmt,
@@ -47,7 +49,7 @@ use tokio::sync::mpsc;
 use crate::{
     config::Config,
     error::NodeError,
-    message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
+    message::{Answer, CallParams, Incarnation, Replies, Report, Used},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -65,7 +67,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Carries out commands of one kind, with the script of that name: `scripts/enqueue.lua`, `extend.lua` or
     /// `release.lua`.
-    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies>;
+    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<Replies>;
 
     /// Reports the holder and the waiters; see `scripts/inspect.lua`.
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report>;

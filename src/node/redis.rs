@@ -5,11 +5,11 @@
 
 use std::{fmt, sync::Arc};
 
-use futures::{FutureExt, TryFutureExt, future};
+use futures::{FutureExt, future};
 use redis::aio::ConnectionLike;
 
 use super::{
-    BATCH, Call, Context, Node,
+    BATCH, Call, Context, Node, Payload,
     address::Address,
     dial::Source,
     encode::{Encoded, Scripts},
@@ -81,8 +81,7 @@ impl RedisNode {
             Err(error) => self.down(error),
             Ok(session) => {
                 let request = encode(session.scripts());
-                telemetry::watched(self.name.clone(), session.call(request, about, deadline))
-                    .boxed()
+                Box::pin(async move { session.call(&request, about.as_deref(), deadline).await })
             }
         }
     }
@@ -105,28 +104,28 @@ impl Node for RedisNode {
         &self.name
     }
 
-    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
-        match self.link.session() {
-            Err(error) => self.down(error),
-            Ok(session) => {
-                let request = Encoded::call(session.scripts(), session.header(&params), batch);
-                let waits =
-                    |it: &Command| matches!(it, Command::Enqueue(it) if it.number.is_some());
-                let polls = batch.iter().any(waits).then(|| session.clone());
-                // A batch that fails is sent again, one command at a time.
-                let about = match batch {
-                    [Command::Enqueue(ask)] => Some(ask.resource.clone()),
-                    _ => None,
-                };
-                let call =
-                    session.call(request, about, params.deadline).inspect_ok(move |answer| {
-                        if let Some(session) = polls {
-                            note_votes(&session, answer);
-                        }
-                    });
-                telemetry::watched(self.name.clone(), call).boxed()
+    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<Replies> {
+        let session = match self.link.session() {
+            Ok(session) => session,
+            Err(error) => return self.down(error),
+        };
+        let request = session.encode(payload, &params);
+        let batch = payload.commands();
+        let waits = |it: &Command| matches!(it, Command::Enqueue(it) if it.number.is_some());
+        let polls = batch.iter().any(waits);
+        // A batch that fails is sent again, one command at a time.
+        let about = match batch {
+            [Command::Enqueue(ask)] => Some(ask.resource.clone()),
+            _ => None,
+        };
+        let deadline = params.deadline;
+        Box::pin(async move {
+            let answer = session.call(&request, about.as_deref(), deadline).await?;
+            if polls {
+                note_votes(&session, &answer);
             }
-        }
+            Ok(answer)
+        })
     }
 
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report> {

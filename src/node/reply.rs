@@ -20,6 +20,9 @@ use crate::{
 /// Below this every whole number is exact in Lua.
 const EXACT: u64 = 1 << 53;
 
+/// The answer of a release that found the vote.
+pub(super) const VOTE_RELEASED: i64 = 2;
+
 /// Whether `reply` is a bare counter value, even one that is too high to use.
 pub(super) fn is_counter(reply: &Value) -> bool {
     // Lua rounds the highest counters up to 2^63, which the server may send as this.

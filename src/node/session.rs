@@ -4,38 +4,32 @@
 //! calls in a row were not answered. From then on every call fails at once, and the supervisor
 //! ([`link`](super::link)) opens another session. Calls in flight run until their deadlines.
 
+mod call;
+
 use std::{
     net::SocketAddr,
-    pin::pin,
-    slice,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
-use redis::{Cmd, RedisError, RedisResult, Value, cmd};
+use redis::{RedisError, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
-    Context,
+    Context, EventSender,
     connection::Connection,
-    damage,
     dial::Dialled,
-    encode::{Encoded, Header, Script, Scripts},
+    encode::Scripts,
     fault,
     handshake::{self, ServerInfo},
     health::Health,
     node_clock::READ_EVERY,
     node_list::{NodeList, server_id},
-    reply::{self, envelope},
-    unless_overdue,
+    reply,
 };
 use crate::{
     error::{NodeError, WrongServer},
-    message::{Answer, CallParams, Incarnation, millis_up},
-    resource::Resource,
+    message::Incarnation,
     runtime::clock::Clock,
     time::Time,
 };
@@ -48,6 +42,7 @@ const LATE: Duration = Duration::from_millis(25);
 
 /// A connection that has completed its handshake.
 pub(super) struct Session {
+    name: Arc<str>,
     connection: Connection,
     peer: Option<SocketAddr>,
     epoch: u64,
@@ -61,11 +56,20 @@ pub(super) struct Session {
     forgotten: AtomicBool,
     clock: Clock,
     node_timeout: Duration,
+    channel: Arc<str>,
+    events: EventSender,
 }
 
 impl Session {
-    pub(super) fn new(dialled: Dialled, found: ServerInfo, epoch: u64, context: &Context) -> Self {
+    pub(super) fn new(
+        name: Arc<str>,
+        dialled: Dialled,
+        found: ServerInfo,
+        epoch: u64,
+        context: &Context,
+    ) -> Self {
         Self {
+            name,
             connection: dialled.connection,
             peer: dialled.peer,
             epoch,
@@ -77,6 +81,8 @@ impl Session {
             forgotten: AtomicBool::new(false),
             clock: context.clock,
             node_timeout: context.config.node_timeout,
+            channel: context.channel.clone(),
+            events: context.events.clone(),
         }
     }
 
@@ -163,50 +169,6 @@ impl Session {
         }
     }
 
-    /// Builds the header for a call with these parameters.
-    pub(super) fn header(&self, params: &CallParams) -> Header {
-        Header {
-            deadline: self.deadline(params.deadline),
-            start: params.start,
-            floor: params.floor(&self.incarnation()),
-            keep: millis_up(params.keep),
-            unheard: millis_up(params.unheard),
-            waiter_ttl: millis_up(params.waiter_ttl),
-        }
-    }
-
-    /// Sends a call. If the server has forgotten the script or sees the deadline as passed, nothing runs and the call
-    /// fails with `Late`; the caller may resend it. A dropped call sends nothing more. If a call `about` one resource
-    /// fails, that resource's keys are checked for damage.
-    pub(super) async fn call<T>(
-        self: Arc<Self>,
-        request: Encoded<T>,
-        about: Option<Arc<Resource>>,
-        deadline: Time,
-    ) -> Result<Answer<T>, NodeError> {
-        let started = self.clock.now();
-        let outcome = unless_overdue(self.clock, deadline, pin!(self.attempt(&request))).await;
-        self.scripts().recycle(request);
-        let error = match outcome {
-            Ok(answer) => return Ok(answer),
-            Err(error) => error,
-        };
-        if error == NodeError::TimedOut {
-            self.unanswered(started);
-        }
-        if let Some(resource) = about
-            && damage::may_explain(&error)
-            && self.health.cause().is_none()
-        {
-            let mut search =
-                Box::pin(async { Ok(damage::find(&self.connection, &resource).await) });
-            if let Ok(Some(key)) = unless_overdue(self.clock, deadline, search.as_mut()).await {
-                return Err(NodeError::DamagedKey { key: key.to_owned() });
-            }
-        }
-        Err(error)
-    }
-
     /// Sends a heartbeat, which also reads the server's clock.
     pub(super) async fn beat(&self) {
         let sent = self.clock.now();
@@ -244,91 +206,6 @@ impl Session {
         silent.min(self.found.node_clock.last_read().plus(READ_EVERY))
     }
 
-    async fn attempt<T>(&self, request: &Encoded<T>) -> Result<Answer<T>, NodeError> {
-        let (sent, reply) = self.send(request).await?;
-        self.read(sent, request, &reply)
-    }
-
-    /// Sends the command. After `NOSCRIPT`, nothing has run, and the next call reloads all scripts.
-    async fn send<T>(&self, request: &Encoded<T>) -> Result<(Time, Value), NodeError> {
-        let sent = self.clock.now();
-        let forgotten = self.forgotten.swap(false, Ordering::Relaxed);
-        let reply = if forgotten {
-            // Box this rare path, so that it does not enlarge the future of every call.
-            Box::pin(self.reload(&request.cmd)).await?
-        } else {
-            self.connection.request(&request.cmd).await
-        };
-        if !forgotten && matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {
-            self.forgotten.store(true, Ordering::Relaxed);
-            self.health.heard(self.clock.now());
-            return Err(NodeError::Late);
-        }
-        Ok((sent, self.heard(reply)?))
-    }
-
-    /// Loads all scripts and runs a command, in one round trip.
-    async fn reload(&self, run: &Cmd) -> Result<RedisResult<Value>, NodeError> {
-        let mut commands: Vec<Cmd> = Script::ALL.into_iter().map(Script::load).collect();
-        commands.push(run.clone());
-        let replies = self.connection.requests(commands).await;
-        let mut replies = replies.map_err(|error| self.failed(&error))?;
-        let reply = replies.pop().ok_or(NodeError::Garbled)?;
-        // If a script failed to load, report that error instead of the resulting `NOSCRIPT`.
-        let refused = replies.into_iter().find_map(Result::err);
-        Ok(match (reply, refused) {
-            (Err(_), Some(refused)) => Err(refused),
-            (reply, _) => reply,
-        })
-    }
-
-    fn read<T>(
-        &self,
-        sent: Time,
-        request: &Encoded<T>,
-        reply: &Value,
-    ) -> Result<Answer<T>, NodeError> {
-        if request.is_short
-            && matches!(reply, Value::Int(2..))
-            && let Some(value) = request.decode(0, slice::from_ref(reply))
-        {
-            let incarnation = self.incarnation();
-            return Ok(Answer { sent, incarnation, value });
-        }
-        if reply::is_counter(reply) {
-            // An unusable counter affects only this resource, so keep the session.
-            return Err(NodeError::Garbled);
-        }
-        let Some((millis, answers)) = envelope(reply) else {
-            // Even the envelope is wrong. This may be another call's answer, so later answers may be shifted too.
-            self.health.lose("an answer was not understood");
-            return Err(NodeError::Garbled);
-        };
-        let (clock, received) = (&self.found.node_clock, self.clock.now());
-        clock.learn(millis, sent, received);
-        if request.has_deadline && answers.is_empty() {
-            clock.correct(millis, sent, received);
-            return Err(NodeError::Late);
-        }
-        if request.answers.is_some_and(|expected| expected != answers.len()) {
-            self.health.lose("an answer was not understood");
-            return Err(NodeError::Garbled);
-        }
-        let value = request.decode(millis, answers).ok_or(NodeError::Garbled)?;
-        let incarnation = self.incarnation();
-        Ok(Answer { sent, incarnation, value })
-    }
-
-    fn heard(&self, reply: RedisResult<Value>) -> Result<Value, NodeError> {
-        match reply {
-            Ok(value) => {
-                self.health.heard(self.clock.now());
-                Ok(value)
-            }
-            Err(error) => Err(self.failed(&error)),
-        }
-    }
-
     fn failed(&self, error: &RedisError) -> NodeError {
         if error.code().is_some() {
             self.health.heard(self.clock.now());
@@ -359,10 +236,6 @@ impl Session {
         if waited <= self.node_timeout + LATE {
             self.health.unanswered(started, waited, self.node_timeout);
         }
-    }
-
-    fn deadline(&self, deadline: Time) -> u64 {
-        self.found.node_clock.deadline(deadline, self.node_timeout, self.clock.now())
     }
 }
 

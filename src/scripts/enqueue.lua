@@ -34,9 +34,20 @@ local function blocked_for(lock, queue, waiters, holder, id)
   return math.min(left, math.max(ends - now, 0))
 end
 
+-- Returns the answer. If the request waits behind a writer that already had the vote, it also returns that writer.
 local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_back)
-  local waiting, holder = ARGV.waiting or redis.call('ZCARD', queue), holder_of(lock, waiters)
-  local own = math.min(ttl, waiter_ttl)
+  local waiting = ARGV.waiting or redis.call('ZCARD', queue)
+  -- As in the short form, a free lock needs no look at its key.
+  if waiting == 0 and not (ARGV.waiting or number or gives_back or is_shared(id)) then
+    local set = redis.pcall('SET', lock, id, 'NX', 'PX', ttl)
+    if set and set.ok then
+      local counted, counter = pcall(count, seq)
+      if counted then return counter end
+      -- The counter is damaged. The code below fails on it again, but must not find a vote.
+      redis.call('DEL', lock)
+    end
+  end
+  local holder, own = holder_of(lock, waiters), math.min(ttl, waiter_ttl)
   if gives_back and holder == id then
     redis.call('DEL', lock)
     holder = false
@@ -80,23 +91,38 @@ local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_b
   if number then redis.call('ZREM', waiters, '') end
   local counter, ahead = count(seq, number), waiting
   if number then
-    redis.call('ZADD', queue, number, id)
+    redis.call('ZADD', queue, digits(number), id)
     ahead = nil
-  elseif redis.call('ZADD', queue, 'NX', counter, id) == 1 then
+  elseif redis.call('ZADD', queue, 'NX', digits(counter), id) == 1 then
     number = counter
   else
     number, ahead = tonumber(redis.call('ZSCORE', queue, id)), nil
   end
   keep_place(queue, waiters, holder, id, waiter_ttl, waiting)
+  local blocker = not is_open(holder) and holder
   holder = settle(lock, queue, waiters, seq, holder, id, own)
   if holder == id or shared_end(waiters, holder, id) then return { 1, count(seq, 0), own, 0 } end
   ahead = ahead or redis.call('ZRANK', queue, id)
-  return { 2, number, ahead, now + waiter_ttl, blocked_for(lock, queue, waiters, holder, id), counter }
+  return { 2, number, ahead, now + waiter_ttl, blocked_for(lock, queue, waiters, holder, id), counter }, blocker
 end
+
+-- The lines in which this call has just kept a place behind an exclusive holder. Their holder, counter and expiry are
+-- known and their dead waiters are gone, so each further keep-alive needs three commands instead of eleven.
+local kept, waiter_end = {}, digits(now + waiter_ttl)
 
 for g = 0, #KEYS / 4 - 1 do
   local k, a = 4 * g, 6 + 5 * g
-  answers[g + 2] = enqueue(KEYS[k + 1], KEYS[k + 2], KEYS[k + 3], KEYS[k + 4], ARGV[a + 1],
-    tonumber(ARGV[a + 2]), tonumber(ARGV[a + 3]), tonumber(ARGV[a + 4]), ARGV[a + 5] == '1')
+  local queue, waiters = KEYS[k + 2], KEYS[k + 3]
+  local id, number, gives_back, line = ARGV[a + 1], tonumber(ARGV[a + 2]), ARGV[a + 5] == '1', kept[queue]
+  if line and number and number <= line.counter and id ~= line.holder then
+    redis.call('ZADD', queue, ARGV[a + 2], id)
+    redis.call('ZADD', waiters, waiter_end, id)
+    answers[g + 2] = { 2, number, redis.call('ZRANK', queue, id), now + waiter_ttl, line.left, line.counter }
+  else
+    local answer, holder = enqueue(KEYS[k + 1], queue, waiters, KEYS[k + 4], id, number, ARGV[a + 3],
+      tonumber(ARGV[a + 4]), gives_back)
+    answers[g + 2] = answer
+    kept[queue] = number and budget > 0 and holder and { holder = holder, left = answer[5], counter = answer[6] }
+  end
 end
 return answers

@@ -10,6 +10,10 @@
 -- Upholds S2, S4, L5.
 
 local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
+  -- Since Redis 7, PEXPIRE can refuse to shorten a key's life, so the usual renewal needs only two commands.
+  local found = redis.REDIS_VERSION_NUM and ttl ~= '0' and redis.call('MGET', lock, seq)
+  if found and found[1] == id and redis.call('PEXPIRE', lock, ttl, 'GT') == 1 then return count(seq, token, found[2]) end
+  ttl = tonumber(ttl)
   local holder = holder_of(lock, waiters)
   if prolong(lock, waiters, holder, id, ttl) then return count(seq, token) end
   if not repair then
@@ -41,6 +45,6 @@ end
 for g = 0, #KEYS / 4 - 1 do
   local k, a = 4 * g, 5 + 4 * g
   answers[g + 2] = extend(KEYS[k + 1], KEYS[k + 2], KEYS[k + 3], KEYS[k + 4], ARGV[a + 1],
-    tonumber(ARGV[a + 2]), tonumber(ARGV[a + 3]), ARGV[a + 4] == '1')
+    ARGV[a + 2], tonumber(ARGV[a + 3]), ARGV[a + 4] == '1')
 end
 return answers

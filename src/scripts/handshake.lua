@@ -11,7 +11,7 @@ local calls = {
   { 'DEL', KEYS[1] }, { 'INCR', KEYS[1] }, { 'DEL', KEYS[1] }, { 'ZADD', KEYS[2], 'XX', 0, '' }, { 'ZREM', KEYS[2], '' },
   { 'ZCARD', KEYS[2] }, { 'ZPOPMIN', KEYS[2] }, { 'ZRANGE', KEYS[2], 0, 0 }, { 'ZRANK', KEYS[2], '' },
   { 'ZRANGEBYSCORE', KEYS[2], 0, 0 }, { 'ZSCORE', KEYS[2], '' }, { 'ZREMRANGEBYSCORE', KEYS[2], 0, 0 }, { 'TIME' },
-  { 'PUBLISH', ARGV[1], ARGV[2] },
+  { 'MGET', KEYS[1] }, { 'PUBLISH', ARGV[1], ARGV[2] },
 }
 for _, call in ipairs(calls) do
   local answer = redis.pcall(unpack(call))

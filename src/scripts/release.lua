@@ -10,7 +10,9 @@
 local function release(lock, queue, waiters, seq, id)
   local holder = ARGV.head and id or holder_of(lock, waiters)
   if holder == id then
-    if not settle(lock, queue, waiters, seq, false) then redis.call('DEL', lock) end
+    local head = ARGV.head or redis.call('ZPOPMIN', queue)
+    ARGV.head = head[1] and head
+    if not (head[1] and settle(lock, queue, waiters, seq, false)) then redis.call('DEL', lock) end
     return 2
   end
   local had = shared_end(waiters, holder, id) and 2 or redis.call('ZREM', queue, id)

@@ -21,24 +21,10 @@ local budget = 1000
 -- The budget for one line. Each line gets a minimum, however much the earlier lines used.
 local function line_budget() return math.max(budget, 64) end
 
--- Raises the counter to `least`, or by one if `least` is nil. A counter that is missing, old, or from an earlier server
--- run restarts from the clock, so an active counter's expiry is reset about once a minute. A counter that is ahead of
--- the clock, perhaps because it started from this node's own, is kept until the clock has passed it. Neither the value
--- nor the expiry is ever lowered.
-local function count(key, least)
-  local seq
-  if least then seq = tonumber(redis.call('GET', key) or 0) or 0 else seq = redis.call('INCR', key) end
-  local value = seq
-  if seq <= 1 or seq < floor then value = math.max(seq, start) end
-  if least and least > value then value = least end
-  if value == seq and value <= start then return value end
-  local ahead = math.max(0, math.ceil((value - start) / 1000))
-  -- Redis skips its memory check once a script has written. PEXPIRE needs no memory, so it goes first to keep existing
-  -- leases working when memory is full (L6).
-  local left = math.max(keep + ahead, redis.call('PTTL', key))
-  redis.call('PEXPIRE', key, left)
-  if value ~= seq then redis.call('SET', key, string.format('%.0f', value), 'PX', left) end
-  return value
+-- Raises the counter to `least`, or by one if `least` is nil. `known` is its value, if that has been read already.
+local function count(key, least, known)
+  local seq = least and (tonumber(known or redis.call('GET', key) or 0) or 0) or redis.call('INCR', key)
+  return raise(key, seq, least, start, floor, keep)
 end
 
 -- Drops expired waiters together (F3). Returns how many were removed from the queue.
@@ -52,12 +38,8 @@ end
 
 -- Keeps a request's place for `span` ms. `waiting` is the queue length before the request was added.
 local function keep_place(queue, waiters, holder, id, span, waiting)
-  redis.call('ZADD', waiters, now + span, id)
-  -- Somebody may have deleted one of the two keys.
-  if waiting == 0 or redis.call('PTTL', queue) < span or redis.call('PTTL', waiters) < span then
-    redis.call('PEXPIRE', queue, 2 * span)
-    redis.call('PEXPIRE', waiters, math.max(2 * span, holder == SHARED and redis.call('PTTL', waiters) or 0))
-  end
+  redis.call('ZADD', waiters, digits(now + span), id)
+  keep_line(queue, waiters, holder == SHARED, span, waiting)
 end
 
 -- The channel of a waiter's process; false if the waiter polls. An id is <uuid>:<client name>:<unix ms>.

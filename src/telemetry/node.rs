@@ -1,8 +1,7 @@
 //! What is reported about nodes.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use futures::TryFutureExt;
 use tracing::{debug, info, warn};
 
 use super::{AWAY, Limits, TARGET, catch_panic, meter, millis};
@@ -11,16 +10,11 @@ use crate::{
     time::Time,
 };
 
-/// Wraps a call to `node` and reports its failure. A late call is resent, and is reported only if the sender gives up.
-pub(crate) fn watched<T>(
-    node: Arc<str>,
-    call: impl Future<Output = Result<T, NodeError>>,
-) -> impl Future<Output = Result<T, NodeError>> {
-    call.inspect_err(move |error| {
-        if *error != NodeError::Late {
-            node_failed(&node, error);
-        }
-    })
+/// Reports the failure of a call, unless it was late. A late call is resent, and is reported only if the sender gives up.
+pub(crate) fn call_failed(node: &str, error: &NodeError) {
+    if *error != NodeError::Late {
+        node_failed(node, error);
+    }
 }
 
 /// A call to a node failed.

@@ -117,7 +117,8 @@ impl Act {
         };
         let more =
             More { unheard: chance.pick(&[500, 1500, 2500]), distrust: chance.below(10) == 0 };
-        let batch = 1 + chance.below(4);
+        // Only a single command can take a short form.
+        let batch = chance.pick(&[1, 1, 1, 2, 3, 4]);
         match chance.below(20) {
             0 | 1 => {
                 let taking =
@@ -152,6 +153,16 @@ impl Act {
             ]),
             _ => Self::Later(1000 * chance.pick(&[1, 1, 2, 2, 3, 3, 90])),
         }
+    }
+}
+
+impl Act {
+    /// Makes the first release or extension that of the holder, so that handoffs and renewals are frequent.
+    async fn aim_at_holder(&mut self, subject: &Subject, ids: &[HolderId]) {
+        let (Self::Release(all, _) | Self::Extend(all, _)) = self else { return };
+        let holder = subject.subject.report(NAMES[all[0].name]).await.holder;
+        let id = holder.and_then(|(holder, _)| ids.iter().find(|id| **id.text() == holder));
+        all[0].id = id.unwrap_or(&all[0].id).clone();
     }
 }
 
@@ -327,13 +338,16 @@ fn about(millis: u64) -> u64 {
 async fn both_kinds_of_node_answer_alike() {
     let seeds = match std::env::var("SEED") {
         Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).expect("a number"),
-        Err(_) => 0..std::env::var("SEEDS").map_or(60, |seeds| seeds.parse().expect("a number")),
+        Err(_) => 0..std::env::var("SEEDS").map_or(90, |seeds| seeds.parse().expect("a number")),
     };
     let signature = ClientId::new(Rng.uuid(), "differential");
     let mut pair = Pair::start(&signature).await;
     for seed in seeds {
         let mut chance = Chance(seed);
-        pair.restart([0, 1 << 51][seed as usize % 2]);
+        // A start that rises faster than the counters, as a clock does, lets the scripts take their usual paths.
+        let (start, rise) =
+            [(0, 0), (1 << 51, 0), (0, 0), (1 << 51, 1000), (1 << 51, 1000)][seed as usize % 5];
+        pair.restart(start);
         let mut ids = Vec::new();
         let unheard = ClientId::new(Rng.uuid(), "a:b:");
         for signature in [&signature, &signature, &unheard, &unheard] {
@@ -350,8 +364,12 @@ async fn both_kinds_of_node_answer_alike() {
         ids.extend(polled);
         let mut past = Vec::new();
         for _ in 0..80 {
-            let act = Act::draw(&mut chance, &ids, pair.0[0].numbers.len());
+            let mut act = Act::draw(&mut chance, &ids, pair.0[0].numbers.len());
+            if chance.below(2) == 0 {
+                act.aim_at_holder(&pair.0[1], &ids).await;
+            }
             past.push(act.clone());
+            pair.0.iter_mut().for_each(|subject| subject.start += rise);
             let [redis, memory] = pair.act(&act).await;
             assert_eq!(redis, memory, "seed {seed}, answers to the last of {past:#?}");
             let [redis, memory] = &mut pair.0;

@@ -115,7 +115,8 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
         let inner = calls.filter(|(name, _)| !asked.contains(&name.as_str()));
         inner.map(|(_, calls)| calls).sum()
     };
-    let (first, holder, waiter) = (rig.id(), rig.id(), rig.id());
+    let mut other = Rig::open(&server.url()).up().await;
+    let (first, holder, waiter, stranger) = (rig.id(), rig.id(), rig.id(), other.id());
     // The counter starts with it.
     rig.enqueue("r", &first).await.expect("carried out");
     rig.release("r", &first).await.expect("carried out");
@@ -129,14 +130,40 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
     let waiting = rig.enqueue("r", &waiter).await;
     assert!(matches!(waiting, Ok(Enqueued::Waiting { .. })), "{waiting:?}");
     assert!(spent() <= 10, "the first request for a held lock");
-    assert_eq!(rig.release("r", &holder).await, Ok(Released::Vote));
-    assert!(spent() <= 9, "a handoff");
-    assert_eq!(rig.event().await, NodeEvent::Up);
-    assert!(matches!(rig.event().await, NodeEvent::Voted { .. }));
-    rig.extend("r", &waiter, TTL).await.expect("carried out");
-    assert!(spent() <= 5, "the extension that follows, unless it is released before");
-    assert_eq!(rig.release("r", &waiter).await, Ok(Released::Vote));
+    other.enqueue("r", &stranger).await.expect("carried out");
+    assert!(spent() <= 10, "the first request behind a waiter");
+    // Redis 6 cannot make `PEXPIRE` refuse to shorten a lease.
+    let is_old = server.text(&["INFO", "server"]).contains("redis_version:6.");
+    let extension = if is_old { 5 } else { 3 };
+    for (from, to, handoff) in [(&holder, &waiter, 7), (&waiter, &stranger, 9)] {
+        assert_eq!(rig.release("r", from).await, Ok(Released::Vote));
+        assert_eq!(spent(), handoff, "a handoff within one client, then one to another");
+        let told = if to == &waiter { &mut rig } else { &mut other };
+        assert_eq!(told.event().await, NodeEvent::Up);
+        assert!(matches!(told.event().await, NodeEvent::Voted { id, .. } if id == **to.text()));
+        told.extend("r", to, TTL).await.expect("carried out");
+        assert_eq!(spent(), extension, "the extension that follows, unless it is released before");
+    }
+    assert_eq!(other.release("r", &stranger).await, Ok(Released::Vote));
     assert_eq!(spent(), 3, "a release that nobody waits for");
+}
+
+#[tokio::test]
+async fn each_further_keep_alive_in_one_line_runs_three_commands() {
+    let server = Server::start();
+    let rig = Rig::open(&server.url()).up().await;
+    rig.enqueue("r", &rig.id()).await.expect("carried out");
+    let mut batch: Vec<_> = (0..100).map(|_| rig.ask("r", &rig.id())).collect();
+    let places = rig.node.enqueue(&batch, rig.params()).await.expect("carried out").value;
+    for (ask, place) in batch.iter_mut().zip(places) {
+        ask.number = Some(place.counter());
+    }
+    let commands = async |batch: &[Enqueue]| {
+        server.command(&["CONFIG", "RESETSTAT"]);
+        rig.node.enqueue(batch, rig.params()).await.expect("carried out");
+        server.commandstats().values().sum::<u64>()
+    };
+    assert_eq!(commands(&batch).await - commands(&batch[..1]).await, 3 * 99);
 }
 
 #[tokio::test]
@@ -160,4 +187,30 @@ async fn s2_both_forms_keep_a_counter_until_the_clock_has_passed_it() {
         rig.node.enqueue(&[ask], CallParams { start, ..rig.params() }).await.expect("answered");
         assert!(server.number(&["TTL", key]) > 3600);
     }
+}
+
+/// A client that has just lost all its connections knows no clock.
+#[tokio::test]
+async fn s2_a_handoff_starts_a_missing_counter_from_the_clock_of_the_node_if_the_client_names_none()
+{
+    let (server, key) = (Server::start(), "{r}:redlock-fifo:seq");
+    let rig = Rig::open(&server.url()).up().await;
+    let (holder, waiter) = (rig.id(), rig.id());
+    let token = rig.enqueue("r", &holder).await.expect("carried out").counter();
+    rig.enqueue("r", &waiter).await.expect("carried out");
+    server.command(&["DEL", key]);
+    let release = Release { resource: resource("r"), id: holder, is_final: true };
+    rig.node.release(&[release], CallParams { start: 0, ..rig.params() }).await.expect("answered");
+    assert!(server.text(&["GET", key]).parse::<u64>().expect("a counter") > token - 1_000_000);
+}
+
+/// The client sends the commands of a failed batch again, and a vote left behind would then hide the damage.
+#[tokio::test]
+async fn a_batch_that_fails_on_a_damaged_counter_leaves_that_lock_free() {
+    let server = Server::start();
+    let rig = Rig::open(&server.url()).up().await;
+    server.command(&["SET", "{r}:redlock-fifo:seq", "junk"]);
+    let batch = ["r", "s"].map(|name| rig.ask(name, &rig.id()));
+    rig.node.enqueue(&batch, rig.params()).await.expect_err("refused");
+    assert_eq!(server.number(&["EXISTS", "r"]), 0);
 }

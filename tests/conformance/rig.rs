@@ -108,6 +108,7 @@ impl Rig {
             start: node.map_or(0, |node| node.node_micros(now)),
             extra: 0,
             at: now,
+            last_start: Default::default(),
             keep: Duration::from_secs(60),
             lead: i64::MIN,
         }

@@ -42,18 +42,24 @@ pub(super) trait Scripts {
 
 impl<N: Node + ?Sized> Scripts for N {
     fn enqueue(&self, batch: &[Enqueue], params: CallParams) -> Call<Vec<Enqueued>> {
-        let batch: Vec<_> = batch.iter().cloned().map(Command::Enqueue).collect();
-        read(self.call(&batch, params), Reply::enqueued)
+        read(
+            self.call(&mut batch.iter().cloned().map(Command::Enqueue).collect(), params),
+            Reply::enqueued,
+        )
     }
 
     fn extend(&self, batch: &[Extend], params: CallParams) -> Call<Vec<Extended>> {
-        let batch: Vec<_> = batch.iter().cloned().map(Command::Extend).collect();
-        read(self.call(&batch, params), Reply::extended)
+        read(
+            self.call(&mut batch.iter().cloned().map(Command::Extend).collect(), params),
+            Reply::extended,
+        )
     }
 
     fn release(&self, batch: &[Release], params: CallParams) -> Call<Vec<Released>> {
-        let batch: Vec<_> = batch.iter().cloned().map(Command::Release).collect();
-        read(self.call(&batch, params), Reply::released)
+        read(
+            self.call(&mut batch.iter().cloned().map(Command::Release).collect(), params),
+            Reply::released,
+        )
     }
 }
 
@@ -120,6 +126,7 @@ impl Subject {
             start: 0,
             extra: 0,
             at: Time::default(),
+            last_start: Time::default(),
             keep: Duration::from_secs(60),
             lead: i64::MIN,
         }

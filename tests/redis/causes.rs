@@ -95,7 +95,9 @@ async fn a_handoff_that_could_not_be_published_is_warned_of_at_once() {
     let servers = servers(1);
     // The regular check of the rights does not come within this test.
     let redlock = on(&servers).fifo_ephemeral_ttl(PATIENCE).connect().await.unwrap();
-    let held = redlock.lock("r", TTL).await.unwrap();
+    // A handoff within one client publishes nothing.
+    let other = on(&servers).fifo_ephemeral_ttl(PATIENCE).connect().await.unwrap();
+    let held = other.lock("r", TTL).await.unwrap();
     let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
     servers[0].command(&["ACL", "SETUSER", "default", "-publish"]);
     held.release().await.unwrap();

@@ -12,8 +12,9 @@ use crate::{
 };
 
 /// What the scripts call; the servers count that too, and it is no round trip.
-const WITHIN_SCRIPTS: [&str; 17] = [
+const WITHIN_SCRIPTS: [&str; 18] = [
     "get",
+    "mget",
     "set",
     "del",
     "pttl",

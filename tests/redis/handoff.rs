@@ -98,3 +98,20 @@ async fn a_waiter_over_multiplexed_connections_asks_for_its_turn() {
     }
     comes_with_a_poll(&servers, waiting).await;
 }
+
+/// Within one client, the vote comes with the answer to the release, and a call that has timed out gets no answer.
+#[tokio::test]
+async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_timed_out() {
+    let (servers, hour) = (servers(1), Duration::from_secs(3600));
+    // No poll or keep-alive comes within this test.
+    let builder = builder(&servers).fifo_ephemeral_ttl(hour).fifo_retry_delay(hour);
+    let redlock =
+        builder.fifo_retry_count(None).node_timeout(SLACK).connect().await.expect("connected");
+    let guard = redlock.lock("r", hour).await.expect("free");
+    let mut next = redlock.enqueue("r", hour).await.expect("enqueued");
+    let _later = redlock.enqueue("r", hour).await.expect("enqueued");
+    servers[0].pause();
+    guard.release().await.expect_err("not confirmed");
+    servers[0].resume();
+    drop(timeout(PATIENCE, next.acquire()).await.expect("told").expect("served"));
+}

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     error::NodeError,
     message::{self, Answer, CallParams, Command, Enqueue, Extend, Incarnation, Release, Report},
-    node::{BATCH, Call, Node, unless_overdue},
+    node::{BATCH, Call, Node, Payload, unless_overdue},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -32,7 +32,8 @@ impl Node for Wire {
         &self.name
     }
 
-    fn call(&self, batch: &[Command], params: CallParams) -> Call<message::Replies> {
+    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<message::Replies> {
+        let batch = payload.commands();
         let ask = match batch {
             [Command::Release(_), ..] => Ask::Release(of(batch, release), params),
             [Command::Extend(_), ..] => Ask::Extend(of(batch, extend), params),

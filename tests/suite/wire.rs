@@ -8,15 +8,18 @@ macro_rules! scripts {
     };
 }
 
-fn scripts() -> [(&'static str, &'static str); 14] {
+fn scripts() -> [(&'static str, &'static str); 17] {
     scripts![
+        "basics",
         "votes",
         "settle",
         "enqueue",
         "enqueue_uncontended",
+        "enqueue_contended",
         "extend",
         "release",
         "release_uncontended",
+        "release_contended",
         "inspect",
         "resources",
         "take_away",

@@ -1,5 +1,7 @@
 //! What the ticker does when a call has ended: it resends the call, or delivers the outcome to its requests.
 
+use std::collections::BTreeMap;
+
 use futures::{FutureExt, StreamExt};
 
 use super::Ticker;
@@ -9,6 +11,7 @@ use crate::{
         window::LatencySample,
     },
     error::NodeError,
+    request::{Cx, Request},
     telemetry,
     time::Time,
 };
@@ -31,7 +34,26 @@ impl Ticker {
             taken += 1;
         }
         self.deliver();
+        self.prompt_unheard();
         taken > 0
+    }
+
+    /// Makes this client's first waiter poll in each line where it may have missed its turn.
+    fn prompt_unheard(&mut self) {
+        if self.unheard.is_empty() {
+            return;
+        }
+        let (unheard, mut first) = (std::mem::take(&mut self.unheard), BTreeMap::new());
+        self.requests.scan(|key, request| {
+            if let Some(number) = request.waits_with()
+                && let Some(resource) = unheard.get(request.resource())
+            {
+                let first = first.entry(resource).or_insert((number, key));
+                *first = (number, key).min(*first);
+            }
+        });
+        let first = first.into_values().map(|(_, key)| (key, ()));
+        self.requests.each(first, |request, _, ()| request.mark_all_due());
     }
 
     /// Collects a batch's outcome for [`deliver`](Self::deliver). The batch is resent if it did not run because of a misjudged clock
@@ -95,12 +117,20 @@ impl Ticker {
     }
 
     /// Handles a failure that is final for the batch.
-    fn on_failed(&self, batch: &Batch, error: &NodeError) {
+    fn on_failed(&mut self, batch: &Batch, error: &NodeError) {
         let (nodes, node) = (&self.nodes, batch.node);
         match (error, &batch.commands[..]) {
             (NodeError::Late, _) => telemetry::node_failed(nodes.name(node), error),
             (NodeError::Refused(code), _) => {
                 telemetry::refuses(nodes.name(node), code, &nodes.limits, nodes.clock.now());
+            }
+            // The answer to a lone release may have carried the vote of this client's next waiter. Unlike a push, it is
+            // lost if it comes late.
+            (NodeError::TimedOut, [(key, only)]) if only.command.has_no_deadline() => {
+                let unheard = |request: &Request, _: Cx<'_>| {
+                    (!request.is_released_on_quorum()).then(|| request.resource().clone())
+                };
+                self.unheard.extend(self.requests.look(*key, unheard).flatten());
             }
             _ => {}
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redis::{PushInfo, PushKind, aio::SendError};
 
 use crate::node::{
-    Context, NodeEvent,
+    Context, EventSender, NodeEvent,
     copies::GREETING,
     health::Health,
     reply::{digits, text},
@@ -22,11 +22,9 @@ pub(super) fn listener(
     move |push| {
         match push.kind {
             PushKind::Disconnection => health.lose("the connection broke"),
-            // Until the client knows of this connection, it would attribute a push to the previous one (S5).
-            PushKind::Message if health.is_open() => {
+            PushKind::Message => {
                 if let Some(event) = event(&context, &push) {
-                    health.vote_pushed();
-                    context.events.tell(event);
+                    deliver(event, &health, &context.events);
                 }
             }
             _ => {}
@@ -35,11 +33,25 @@ pub(super) fn listener(
     }
 }
 
+/// Passes a message on to the client.
+pub(in crate::node) fn deliver(event: NodeEvent, health: &Health, events: &EventSender) {
+    // Until the client knows of this connection, it would attribute a push to the previous one (S5).
+    if health.is_open() {
+        health.vote_pushed();
+        events.tell(event);
+    }
+}
+
 fn event(context: &Context, push: &PushInfo) -> Option<NodeEvent> {
     let payload = message(&context.channel, push)?;
     if payload.starts_with(GREETING) {
         return context.copies.is_from_copy(payload).then_some(NodeEvent::Copied);
     }
+    vote(payload)
+}
+
+/// Parses a message about a vote.
+pub(in crate::node) fn vote(payload: &str) -> Option<NodeEvent> {
     let (waiter_end, seq, id) = told(payload)?;
     let id = id.to_owned();
     Some(NodeEvent::Voted { id, waiter_end, seq })

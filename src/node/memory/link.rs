@@ -6,17 +6,17 @@ use std::{
     time::Duration,
 };
 
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
 use super::{Condition, Header, Server, State};
 use crate::{
     error::NodeError,
     message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
-    node::{BATCH, Call, Context, Node, node_clock::NodeClock, unless_overdue},
+    node::{BATCH, Call, Context, Node, Payload, node_clock::NodeClock, unless_overdue},
     resource::Resource,
     runtime::{clock::Clock, task},
-    telemetry::watched,
+    telemetry,
     time::Time,
 };
 
@@ -77,7 +77,8 @@ impl Node for MemoryLink {
         &self.server.name
     }
 
-    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
+    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<Replies> {
+        let batch = payload.commands();
         let harmless = batch.first().is_some_and(Command::has_no_deadline);
         let refused_after = (!harmless).then_some(params.deadline);
         let batch = batch.to_vec();
@@ -172,7 +173,8 @@ impl MemoryLink {
             let attempt = pin!(round.run());
             unless_overdue(clock, deadline, attempt).await
         };
-        watched(self.server.name.clone(), call).boxed()
+        let name = self.server.name.clone();
+        call.inspect_err(move |error| telemetry::call_failed(&name, error)).boxed()
     }
 }
 

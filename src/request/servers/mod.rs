@@ -54,11 +54,12 @@ pub(crate) fn params(
 ) -> CallParams {
     // All nodes get the same `extra`. Numbers spread from a node in its grace to the others, and must not decrease if
     // those nodes also lose their data.
-    let mut extra = 0;
+    let (mut extra, mut last_start) = (0, Time::ORIGIN);
     let mut clocks = PerNode::new();
     for incarnation in incarnations {
         clocks.push(incarnation.node_micros(now));
         extra = extra.max(incarnation.extra(now, config.restart_grace));
+        last_start = last_start.max(incarnation.up_since);
     }
     clocks.sort_unstable();
     let clock = agreed_clock(&clocks, quorum);
@@ -74,6 +75,7 @@ pub(crate) fn params(
         start: clock.map_or(0, |clock| (clock + START_LEAD + extra).max(LEAST_COUNTER)),
         extra,
         at: now,
+        last_start,
         lead: grace / 2,
         keep: KEEP.saturating_add(Duration::from_micros(behind.unwrap_or(0) + extra)),
     }
