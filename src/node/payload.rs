@@ -2,22 +2,24 @@
 //!
 //! A round usually sends the same commands to every node. The first node encodes them, and the others reuse its work.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, mem, sync::Arc};
 
 use redis::Cmd;
 
 use super::encode::{Encoded, Header, Scripts};
 use crate::message::{Command, Replies};
 
+/// How many encodings are kept. A node that lags has several calls in flight.
+const RECENT: usize = 8;
+
 /// Commands of one kind. The caller keeps this from one call to the next.
 #[derive(Default)]
 pub(crate) struct Payload {
     commands: Vec<Command>,
-    /// The header in `latest`, if that is an encoding of `commands`.
+    /// The header in the last of `recent`, if that is an encoding of `commands`.
     header: Option<Header>,
-    /// The last two encodings. Slow nodes may still use the latest, so the next one takes the buffers of the one before.
-    latest: Option<Arc<Encoded<Replies>>>,
-    before: Option<Arc<Encoded<Replies>>>,
+    /// The last few encodings. A new one takes the memory of the oldest, unless a slow node still uses that.
+    recent: VecDeque<Arc<Encoded<Replies>>>,
 }
 
 impl Payload {
@@ -37,8 +39,7 @@ impl Payload {
     pub(crate) fn clear(&mut self) {
         self.commands.clear();
         self.header = None;
-        self.latest.take_if(|encoded| !encoded.is_short);
-        self.before.take_if(|encoded| !encoded.is_short);
+        self.recent.retain(|encoded| encoded.is_short);
     }
 
     /// The call for a server that needs `header`. Its deadline is up to `slack` milliseconds early, so that servers
@@ -53,7 +54,7 @@ impl Payload {
             (header.deadline.saturating_sub(slack)..=header.deadline).contains(&known.deadline)
                 && *known == Header { deadline: known.deadline, ..header }
         };
-        if let Some(latest) = &self.latest
+        if let Some(latest) = self.recent.back()
             && self.header.as_ref().is_some_and(serves)
             && latest.is_known_to(scripts)
         {
@@ -62,13 +63,19 @@ impl Payload {
         // Zero would mean no deadline.
         let header =
             Header { deadline: header.deadline.saturating_sub(slack / 2).max(1), ..header };
-        let parts = 9 + 9 * self.commands.len();
-        let cmd = match self.before.take().and_then(Arc::into_inner) {
-            Some(unused) => unused.cmd,
-            None => Cmd::with_capacity(parts, 32 * parts),
+        let encode = |cmd| Encoded::call(cmd, scripts, header, &self.commands);
+        let oldest = if self.recent.len() == RECENT { self.recent.pop_front() } else { None };
+        let encoded = if let Some(mut oldest) = oldest
+            && let Some(unused) = Arc::get_mut(&mut oldest)
+        {
+            *unused = encode(mem::take(&mut unused.cmd));
+            oldest
+        } else {
+            let parts = 9 + 9 * self.commands.len();
+            Arc::new(encode(Cmd::with_capacity(parts, 32 * parts)))
         };
-        let encoded = Arc::new(Encoded::call(cmd, scripts, header, &self.commands));
-        (self.header, self.before) = (Some(header), self.latest.replace(encoded.clone()));
+        self.header = Some(header);
+        self.recent.push_back(encoded.clone());
         encoded
     }
 }
