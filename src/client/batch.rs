@@ -48,8 +48,8 @@ impl Answered {
     }
 }
 
-/// Yields each list's index with position 0, then with position 1, and so on, up to the list's length. Nodes usually get
-/// the same requests in the same order, so one request's entries in all lists come together.
+/// Yields `(list, position)` for the first entry of every list, then for the second of every list, and so on. Nodes
+/// usually get the same requests in the same order, so one request's entries come together.
 pub(super) fn side_by_side(
     lengths: impl Iterator<Item = usize> + Clone,
 ) -> impl Iterator<Item = (usize, usize)> {

@@ -181,8 +181,8 @@ impl SendQueues {
         selected.collect()
     }
 
-    /// Whether so many commands are in flight that other callers are probably about to add more. Those that are stuck on
-    /// a hung minority do not count (L4).
+    /// Whether so many commands are in flight that other callers are probably about to add more. Commands that are
+    /// stuck on a hung minority do not count (L4).
     pub(crate) fn is_crowded(&self) -> bool {
         let busy = self.queues.iter().filter(|queues| queues.asking.in_flight >= CROWD);
         busy.count() >= self.quorum.size()

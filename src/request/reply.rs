@@ -155,8 +155,8 @@ impl Request {
             }
             self.note_renewal(now);
             self.check_lease(now);
-            // A caller may await an extension or a check. `lost` must reset its timer if the validity has become shorter
-            // (S3), which a renewed vote cannot cause.
+            // A caller may await an extension or a check. `lost` must reset its timer if the validity has become
+            // shorter (S3), which a renewed vote cannot cause.
             self.news.wake |= !is_renewed || self.lease().is_some_and(Lease::is_watched);
         }
     }

@@ -11,10 +11,10 @@ local function digits(number)
   return string.format('%d%09d', (number - number % 1e9) / 1e9, number % 1e9)
 end
 
--- Returns the value of the counter `key`, which has just been read as `seq`, after raising it to `least`. A counter that
--- is missing, old, or from an earlier server run restarts from the clock, so an active counter's expiry is reset about
--- once a minute. A counter that is ahead of the clock, perhaps because it started from this node's own, is kept until
--- the clock has passed it. Neither the value nor the expiry is ever lowered.
+-- Returns the value of the counter `key`, which has just been read as `seq`, after raising it to `least`. A counter
+-- that is missing, old, or from an earlier server run restarts from the clock, so an active counter's expiry is reset
+-- about once a minute. A counter that is ahead of the clock, perhaps because it started from this node's own, is kept
+-- until the clock has passed it. Neither the value nor the expiry is ever lowered.
 local function raise(key, seq, least, start, floor, keep)
   local value = seq
   if seq <= 1 or seq < floor then value = math.max(seq, start) end
@@ -24,8 +24,8 @@ local function raise(key, seq, least, start, floor, keep)
   -- A counter that INCR has just created has no expiry yet.
   if least or seq ~= 1 then
     left = math.max(left, redis.call('PTTL', key))
-    -- Redis skips its memory check once a script has written. PEXPIRE needs no memory, so it goes first to keep existing
-    -- leases working when memory is full (L6).
+    -- Redis skips its memory check once a script has written. PEXPIRE needs no memory, so it goes first to keep
+    -- existing leases working when memory is full (L6).
     redis.call('PEXPIRE', key, digits(left))
   end
   if value ~= seq then redis.call('SET', key, digits(value), 'PX', digits(left)) end

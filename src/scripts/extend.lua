@@ -10,9 +10,11 @@
 -- Upholds S2, S4, L5.
 
 local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
-  -- Since Redis 7, PEXPIRE can refuse to shorten a key's life, so the usual renewal needs only two commands.
+  -- Since Redis 7, PEXPIRE can refuse to shorten a key's life, so the usual renewal needs no PTTL.
   local found = redis.REDIS_VERSION_NUM and ttl ~= '0' and redis.call('MGET', lock, seq)
-  if found and found[1] == id and redis.call('PEXPIRE', lock, ttl, 'GT') == 1 then return count(seq, token, found[2]) end
+  if found and found[1] == id and redis.call('PEXPIRE', lock, ttl, 'GT') == 1 then
+    return count(seq, token, found[2])
+  end
   ttl = tonumber(ttl)
   local holder = holder_of(lock, waiters)
   if prolong(lock, waiters, holder, id, ttl) then return count(seq, token) end

@@ -10,7 +10,7 @@ use crate::{
     time::Time,
 };
 
-/// Reports the failure of a call, unless it was late. A late call is resent, and is reported only if the sender gives up.
+/// Reports the failure of a call, unless it was late. A late call is resent, and reported only if the sender gives up.
 pub(crate) fn call_failed(node: &str, error: &NodeError) {
     if *error != NodeError::Late {
         node_failed(node, error);

@@ -56,10 +56,10 @@ impl Ticker {
         self.requests.each(first, |request, _, ()| request.mark_all_due());
     }
 
-    /// Collects a batch's outcome for [`deliver`](Self::deliver). The batch is resent if it did not run because of a misjudged clock
-    /// or a missing script. If one bad key may have failed the batch, its commands are resent individually, so that the
-    /// other leases survive. Commands that are no longer wanted are skipped, because their release may already have run
-    /// (C3).
+    /// Collects a batch's outcome for [`deliver`](Self::deliver). The batch is resent if it did not run because of a
+    /// misjudged clock or a missing script. If one bad key may have failed the batch, its commands are resent
+    /// individually, so that the other leases survive. Commands that are no longer wanted are skipped, because their
+    /// release may already have run (C3).
     pub(super) fn on_answered(&mut self, answered: Answered) {
         let Answered { batch, outcome } = &answered;
         // A request must get one node's answers in the order in which they came.
