@@ -301,7 +301,7 @@ impl Requests {
         self.each_on([], items, change);
     }
 
-    /// Like [`each`](Self::each), for commands and answers, which depend on the present connections of their `nodes`.
+    /// Like [`each`](Self::each), but first reads the connections of `nodes`, which commands and answers depend on.
     ///
     /// Consecutive items for one request count as one change, which reschedules it once. The table is unlocked between
     /// chunks, and the connections are read anew for each.

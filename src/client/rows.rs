@@ -22,7 +22,7 @@ use crate::{
 pub(super) struct Rows {
     /// The servers as the ticker saw them last.
     pub(super) servers: Servers,
-    /// The key is the number of arrival.
+    /// Keyed by a sequence number, which is assigned in order of arrival.
     pub(super) rows: HashMap<u64, Box<Row>, BuildHasherDefault<KeyHasher>>,
     pub(super) keys: HashMap<Uuid, u64>,
     pub(super) due: BTreeSet<(Time, u64)>,

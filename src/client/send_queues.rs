@@ -29,7 +29,7 @@ const SILENT: u32 = 3;
 /// The maximum number of queued renewals and keep-alives examined when sizing their window.
 const MOST_COUNTED: usize = 32_000;
 
-/// More new requests and releases than a single caller has in flight to a node.
+/// With this many requests and releases in flight to a node, several callers must be active.
 const CROWD: usize = 4;
 
 /// The send queues and congestion windows of all nodes.
@@ -140,7 +140,7 @@ impl Queues {
         let queue = if releases { &mut self.release } else { &mut self.ask };
         let most = limit.clamp(1, room).min(queue.len());
         self.next.extend(queue.drain(..most));
-        // After a pause, releases go first on every node, so that a lock that was just dropped is free again.
+        // Once both queues have drained, releases go first, so that relocking a dropped lock finds it free.
         self.release_next |= self.ask.is_empty() && self.release.is_empty();
         (!self.next.is_empty()).then_some(Lane::Asking)
     }

@@ -185,7 +185,7 @@ impl Ticker {
             self.take_answers();
             self.fail_unsent();
             turns += 1;
-            // In a crowd, letting the other callers run first makes batches larger, without waiting for anything.
+            // Under load, also yield so that other callers can add to the next batch.
             if turns >= TURNS_AT_ONCE || busy >= LONGEST_AT_ONCE || self.send_queues.is_crowded() {
                 // Yield before the next calls are made, because their deadlines run from then on.
                 yield_now().await;

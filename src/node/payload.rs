@@ -16,9 +16,9 @@ const RECENT: usize = 8;
 #[derive(Default)]
 pub(crate) struct Payload {
     commands: Vec<Command>,
-    /// The header in the last of `recent`, if that is an encoding of `commands`.
+    /// The header of the newest encoding, or `None` if the current `commands` have not been encoded yet.
     header: Option<Header>,
-    /// The last few encodings. A new one takes the memory of the oldest, unless a slow node still uses that.
+    /// The last few encodings. A new one reuses the oldest one's buffer, unless a call in flight still holds it.
     recent: VecDeque<Arc<Encoded<Replies>>>,
 }
 

@@ -113,7 +113,7 @@ impl Node for RedisNode {
         let batch = payload.commands();
         let waits = |it: &Command| matches!(it, Command::Enqueue(it) if it.number.is_some());
         let polls = batch.iter().any(waits);
-        // A batch that fails is sent again, one command at a time.
+        // Look for a damaged key only after a single command fails. A failed batch is first resent one by one.
         let about = match batch {
             [Command::Enqueue(ask)] => Some(ask.resource.clone()),
             _ => None,

@@ -12,9 +12,9 @@ local function digits(number)
 end
 
 -- Returns the value of the counter `key`, which has just been read as `seq`, after raising it to `least`. A counter
--- that is missing, old, or from an earlier server run restarts from the clock, so an active counter's expiry is reset
--- about once a minute. A counter that is ahead of the clock, perhaps because it started from this node's own, is kept
--- until the clock has passed it. Neither the value nor the expiry is ever lowered.
+-- that is missing, old, or from an earlier server run restarts from the clock. A counter becomes old after about a
+-- minute, and restarting it also renews its expiry. A counter can be ahead of the reference clock if it started from
+-- this node's clock; it is then kept until the reference clock passes it. Neither the value nor the expiry is lowered.
 local function raise(key, seq, least, start, floor, keep)
   local value = seq
   if seq <= 1 or seq < floor then value = math.max(seq, start) end

@@ -37,7 +37,7 @@ end
 -- Returns the answer. If the request waits behind a writer that already had the vote, it also returns that writer.
 local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_back)
   local waiting = ARGV.waiting or redis.call('ZCARD', queue)
-  -- As in the short form, a free lock needs no look at its key.
+  -- As in the short form, try `SET NX` first, which saves a `GET` if the lock is free.
   if waiting == 0 and not (ARGV.waiting or number or gives_back or is_shared(id)) then
     local set = redis.pcall('SET', lock, id, 'NX', 'PX', ttl)
     if set and set.ok then
@@ -106,8 +106,8 @@ local function enqueue(lock, queue, waiters, seq, id, number, ttl, room, gives_b
   return { 2, number, ahead, now + waiter_ttl, blocked_for(lock, queue, waiters, holder, id), counter }, blocker
 end
 
--- The lines in which this call has just kept a place behind an exclusive holder. Their holder, counter and expiry are
--- known and their dead waiters are gone, so each further keep-alive needs three commands instead of eleven.
+-- Caches each queue that this call has just refreshed behind an exclusive holder. Its holder, counter and expiry are
+-- known and its dead waiters are gone, so each further keep-alive needs three commands instead of eleven.
 local kept, waiter_end = {}, digits(now + waiter_ttl)
 
 for g = 0, #KEYS / 4 - 1 do

@@ -1,5 +1,6 @@
 -- The short form of `enqueue`: the first request for one exclusive lock. This is by far the most frequent call, so it
--- runs before anything else is defined. Unless the lock is free, the call continues in `enqueue_contended`.
+-- runs before anything else is defined. It returns at once if the lock is free and its counter is current. Otherwise,
+-- the call continues in `enqueue_contended`.
 --
 -- ARGV:   id, ttl ms, deadline, floor, 'start keep unheard waiter_ttl room' (read only when needed)
 -- answer: the counter, without the clock; the vote is granted for the full ttl

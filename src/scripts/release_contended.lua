@@ -1,8 +1,8 @@
--- The rest of the short form of `release`. It passes an exclusive vote to a live writer whose client listens. In every
--- other case, the call continues in the general form.
+-- The rest of the short form of `release`. It passes an exclusive vote to the next waiter, if that waiter is a live
+-- writer and its client is subscribed. In every other case, the call continues in the general form.
 --
--- `listens` is 1 if the calling connection is subscribed to the channel of `id`. A message for that channel is then
--- returned instead of published.
+-- `listens` is 1 if the releasing client is subscribed to its own channel. A message for that channel is then returned
+-- instead of published.
 --
 -- answer: 2, or the message; both come without the clock, and mean that a vote was released
 -- Upholds S2, F1, F3.

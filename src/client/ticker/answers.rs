@@ -124,8 +124,8 @@ impl Ticker {
             (NodeError::Refused(code), _) => {
                 telemetry::refuses(nodes.name(node), code, &nodes.limits, nodes.clock.now());
             }
-            // The answer to a lone release may have carried the vote of this client's next waiter. Unlike a push, it is
-            // lost if it comes late.
+            // The answer to an unbatched release may have announced a vote for this client's next waiter. The timeout
+            // discarded that answer, so the waiter must poll.
             (NodeError::TimedOut, [(key, only)]) if only.command.has_no_deadline() => {
                 let unheard = |request: &Request, _: Cx<'_>| {
                     (!request.is_released_on_quorum()).then(|| request.resource().clone())
