@@ -64,7 +64,7 @@ impl Floor {
         for url in urls {
             let sender = sender.clone();
             let listen = move |push: PushInfo| {
-                if push.kind == PushKind::Message {
+                if matches!(push.kind, PushKind::Message | PushKind::SMessage) {
                     let _ = sender.send(());
                 }
                 Ok::<(), redis::aio::SendError>(())
@@ -79,6 +79,8 @@ impl Floor {
             let opened = client.get_multiplexed_async_connection_with_config(&config);
             let mut node = opened.await.expect("a node");
             node.subscribe(&channel).await.expect("a channel");
+            // Redis 6.2 refuses this, and the script then uses the first subscription.
+            let _ = cmd("SSUBSCRIBE").arg(&channel).exec_async(&mut node).await;
             for (sha, script) in shas.iter_mut().zip([ENQUEUE, EXTEND, RELEASE, UNLOCK]) {
                 let mut load = cmd("SCRIPT");
                 load.arg("LOAD").arg(script);
@@ -105,7 +107,7 @@ impl Floor {
         let mut lock = on_keys(&self.enqueue, &[resource]);
         lock.arg(&id).arg(TTL).arg(DEADLINE).arg(floor).arg(format!("{start} {KEEP} 400 {LEASE}"));
         let mut unlock = on_keys(&self.release, &[resource]);
-        unlock.arg(&id).arg(format!("{start} {floor} {KEEP} 400 0"));
+        unlock.arg(&id).arg(format!("{} {start} {floor} {KEEP} 400 0", start / 1000));
         Commands { lock: lock.into(), unlock: unlock.into() }
     }
 

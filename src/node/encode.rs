@@ -193,6 +193,8 @@ impl Encoded<Replies> {
 fn add_short(cmd: &mut Cmd, header: Header, command: &Command) -> bool {
     let Header { deadline, start, floor, keep, unheard, waiter_ttl, listens } = header;
     match command {
+        // Only the general forms can start a counter from the node's own clock.
+        _ if start == 0 => return false,
         Command::Enqueue(Enqueue {
             id,
             ttl,
@@ -201,12 +203,13 @@ fn add_short(cmd: &mut Cmd, header: Header, command: &Command) -> bool {
             gives_back: false,
             before: None,
             ..
-        }) if start > 0 && !is_shared(id.text()) => {
+        }) if !is_shared(id.text()) => {
             cmd.arg(&**id.text()).arg(millis_up(*ttl)).arg(deadline).arg(floor);
             add_joined(cmd, [start, keep, unheard, waiter_ttl].into_iter().chain(*room));
         }
         Command::Release(Release { id, is_final: true, .. }) => {
-            add_joined(cmd.arg(&**id.text()), [start, floor, keep, unheard, listens.into()]);
+            cmd.arg(&**id.text());
+            add_joined(cmd, [deadline, start, floor, keep, unheard, listens.into()]);
         }
         _ => return false,
     }

@@ -85,7 +85,7 @@ pub(super) async fn shake(
         return Err(WrongServer::NotRedis.into());
     };
     let scripts = Scripts::new(names);
-    let subscribe = async { listen && subscribe(connection, context).await };
+    let subscribe = async { listen && subscribe(connection, context, &identity).await };
     let (probed, listens) = join(probe(connection, context, &scripts), subscribe).await;
     probed?;
     Ok(ServerInfo {
@@ -144,14 +144,20 @@ pub(super) async fn probe(
 
 /// Subscribes to the client's channel, and returns whether the server confirmed. The driver must not resubscribe
 /// automatically: that shifts replies, so that commands get each other's answers.
-async fn subscribe(connection: &Connection, context: &Context) -> bool {
+async fn subscribe(connection: &Connection, context: &Context, identity: &Identity) -> bool {
     let Connection::Own(own) = connection else {
         return false;
     };
     // A proxy may swallow the command.
     let patience = context.config.node_timeout.max(LEAST_PATIENCE);
-    let subscribed = timeout(patience, own.subscribe(&context.channel)).await;
-    matches!(subscribed, Ok(Ok(())))
+    let sharded = async {
+        // If the server refuses, a handoff to this client merely takes more commands.
+        if identity.has_sharded_channels {
+            let _ = connection.request(cmd("SSUBSCRIBE").arg(&*context.channel)).await;
+        }
+    };
+    let subscribed = timeout(patience, join(own.subscribe(&context.channel), sharded)).await;
+    matches!(subscribed, Ok((Ok(()), ())))
 }
 
 fn info(section: &str) -> Cmd {

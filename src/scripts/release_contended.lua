@@ -1,5 +1,9 @@
--- The rest of the short form of `release`. It passes an exclusive vote to the next waiter, if that waiter is a live
--- writer and its client is subscribed. In every other case, the call continues in the general form.
+-- The rest of the short form of `release`. It passes an exclusive vote to the next waiter, if that waiter is a writer,
+-- its place lasts beyond `deadline`, and its client is subscribed. In every other case, the call continues in the
+-- general form.
+--
+-- The script does not read the clock. If it runs after `deadline`, the place may have expired, and the vote then
+-- expires at once. The next waiter finds the lock free when it polls.
 --
 -- `listens` is 1 if the releasing client is subscribed to its own channel. A message for that channel is then returned
 -- instead of published.
@@ -8,24 +12,27 @@
 -- Upholds S2, F1, F3.
 
 if #ARGV == 2 then
-  local lock, waiters, seq, id, head, clock = KEYS[1], KEYS[3], KEYS[4], ARGV[1], popped and popped[1], nil
-  local start, floor, keep, unheard, listens = string.match(ARGV[2], '(%d+) (%d+) (%d+) (%d+) (%d)')
-  if head and start ~= '0' and string.sub(head, 15, 15) == '8' and string.sub(head, -7) ~= ':shared' then
-    clock = redis.call('TIME')
-    local ends, client = tonumber(redis.call('ZSCORE', waiters, head) or 0), string.sub(head, 25, 36)
-    local left = ends - clock[1] * 1000 - math.floor(clock[2] / 1000)
+  local lock, waiters, seq, id, head, counter = KEYS[1], KEYS[3], KEYS[4], ARGV[1], popped and popped[1], nil
+  local deadline, start, floor, keep, unheard, listens = string.match(ARGV[2], '(%d+) (%d+) (%d+) (%d+) (%d+) (%d)')
+  local ends = head and string.sub(head, 15, 15) == '8' and string.sub(head, -7) ~= ':shared'
+    and tonumber(redis.call('ZSCORE', waiters, head) or 0)
+  -- Our waiter ttls never exceed an hour. The general form shortens longer ones.
+  if ends and ends - deadline >= 1 and ends - deadline <= 3600000 then
+    counter, ends = raise(seq, redis.call('INCR', seq), nil, start + 0, floor + 0, keep), digits(ends)
+    redis.call('SET', lock, head, 'PXAT', ends)
+    local message, client = ends .. ' ' .. digits(counter) .. ' ' .. head, string.sub(head, 25, 36)
     local on = not (listens == '1' and client == string.sub(id, 25, 36)) and 'redlock-fifo:' .. client
-    if left >= 1 and left <= 3600000 and (not on or (redis.pcall('PUBSUB', 'NUMSUB', on)[2] or 0) > 0) then
-      local counter = raise(seq, redis.call('INCR', seq), nil, start + 0, floor + 0, keep)
+    -- SPUBLISH exists since Redis 7. Unlike PUBLISH, it does not count pattern subscribers.
+    local heard = on and redis.REDIS_VERSION_NUM and redis.pcall('SPUBLISH', on, message)
+    heard = not on or type(heard) == 'number' and heard > 0
+      or (redis.pcall('PUBSUB', 'NUMSUB', on)[2] or 0) > 0 and redis.pcall('PUBLISH', on, message)
+    if heard then
       redis.call('ZREM', waiters, head)
-      redis.call('SET', lock, head, 'PX', digits(left))
-      local message = digits(ends) .. ' ' .. digits(counter) .. ' ' .. head
-      if not on then return message end
-      redis.pcall('PUBLISH', on, message)
-      return 2
+      return on and 2 or message
     end
   end
-  -- `head` tells the general form that this request has the vote, and which waiter has been popped for it.
-  ARGV = { 0, start, floor, keep, unheard, id, head = popped, clock = clock }
+  -- `head` tells the general form that this request has the vote, and which waiter has been popped for it. That form
+  -- writes the lock key again. It reuses `counter`, so that the nodes' counters stay equal.
+  ARGV = { 0, start, floor, keep, unheard, id, head = popped, counter = counter }
 end
 

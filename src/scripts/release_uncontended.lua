@@ -1,7 +1,7 @@
 -- The short form of `release`: the final release of one request. Unless the request has the exclusive vote and no one
 -- waits, the call continues in `release_contended`.
 --
--- ARGV:   id, 'start floor keep unheard listens' (read only when needed)
+-- ARGV:   id, 'deadline start floor keep unheard listens' (read only when needed)
 -- answer: 2, without the clock; a vote was released
 -- Upholds S4, C3.
 

@@ -124,7 +124,7 @@ local function settle(lock, queue, waiters, seq, holder, caller, own)
   local turn, ends = next_in_line(queue, waiters, holder)
   local head, deaf = turn[1], nil
   if not head then return holder end
-  local counter, shared = count(seq), is_shared(head)
+  local counter, shared = ARGV.counter or count(seq), is_shared(head)
   -- Our waiter ttls never exceed an hour, so cap foreign entries in the queue at that too.
   local function span(id) return id == caller and own or math.min(ends[id] - now, 3600000) end
   if shared then

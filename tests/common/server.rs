@@ -140,6 +140,10 @@ impl Server {
         redis::from_redis_value(self.command(words)).expect("a text")
     }
 
+    pub(crate) fn is_redis_6(&self) -> bool {
+        self.text(&["INFO", "server"]).contains("redis_version:6.")
+    }
+
     /// All keys, in order.
     pub(crate) fn keys(&self) -> Vec<String> {
         let mut keys: Vec<String> =

@@ -271,11 +271,11 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                     is_final: one.repair,
                 })
                 .collect();
-            let answers: Vec<Released> = node
-                .release(&asks, subject.params(Duration::from_secs(5), more))
-                .await
-                .expect("carried out")
-                .value;
+            // The short form passes the vote only to places that outlast the deadline, and most of them do.
+            let params = subject.params(Duration::from_secs(5), more);
+            let params = CallParams { deadline: subject.subject.after(1400), ..params };
+            let answers: Vec<Released> =
+                node.release(&asks, params).await.expect("carried out").value;
             format!("{answers:?}")
         }
         Act::Foreign { name } => {

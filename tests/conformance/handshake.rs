@@ -11,6 +11,7 @@ use super::rig::{Rig, until};
 use crate::{
     config::Config,
     error::{NodeError, WrongServer},
+    message::Released,
     node::{Node, NodeEvent},
     server::Server,
     time::Time,
@@ -212,6 +213,28 @@ async fn who_may_not_listen_is_polled() {
         let rig = Rig::open(&url).up().await;
         assert!(!rig.node.incarnation().expect("up").pushes, "{url}");
         rig.enqueue("r", &rig.id()).await.expect("carried out");
+    }
+}
+
+#[tokio::test]
+async fn a_client_is_notified_even_without_sharded_channels() {
+    let server = Server::start();
+    let mut urls = vec![proxy(&server, "SSUBSCRIBE", Fate::IsUnknown).await];
+    // Redis 6.2 rejects rules for commands that it does not know.
+    let rules = ["~* &* +@all -ssubscribe", "~* &* +@all -spublish"];
+    let users: Vec<_> = rules.into_iter().filter(|_| !server.is_redis_6()).map(with_user).collect();
+    urls.extend(users.iter().map(|(_, url)| url.clone()));
+    for url in urls {
+        let (first, mut second) = (Rig::open(&url).up().await, Rig::open(&url).up().await);
+        let (holder, waiter) = (first.id(), second.id());
+        first.enqueue("r", &holder).await.expect("carried out");
+        second.enqueue("r", &waiter).await.expect("carried out");
+        first.release("r", &holder).await.expect("carried out");
+        assert_eq!(second.event().await, NodeEvent::Up);
+        assert!(
+            matches!(second.event().await, NodeEvent::Voted { id, .. } if id == **waiter.text())
+        );
+        assert_eq!(second.release("r", &waiter).await, Ok(Released::Vote), "{url}");
     }
 }
 

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use super::rig::{Rig, TTL, resource, until};
 use crate::{
+    holder::{ClientId, HolderId},
     message::{CallParams, Enqueue, Enqueued, Extended, Release, Released},
     node::{Node, NodeEvent},
+    runtime::rng::Rng,
     server::Server,
 };
 
@@ -132,10 +134,9 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
     assert!(spent() <= 10, "the first request for a held lock");
     other.enqueue("r", &stranger).await.expect("carried out");
     assert!(spent() <= 10, "the first request behind a waiter");
-    // Redis 6 cannot make `PEXPIRE` refuse to shorten a lease.
-    let is_old = server.text(&["INFO", "server"]).contains("redis_version:6.");
-    let extension = if is_old { 5 } else { 3 };
-    for (from, to, handoff) in [(&holder, &waiter, 7), (&waiter, &stranger, 9)] {
+    // Redis 6 has no `SPUBLISH`, and cannot make `PEXPIRE` refuse to shorten a lease.
+    let (to_another, extension) = if server.is_redis_6() { (8, 5) } else { (7, 3) };
+    for (from, to, handoff) in [(&holder, &waiter, 6), (&waiter, &stranger, to_another)] {
         assert_eq!(rig.release("r", from).await, Ok(Released::Vote));
         assert_eq!(spent(), handoff, "a handoff within one client, then one to another");
         let told = if to == &waiter { &mut rig } else { &mut other };
@@ -146,6 +147,20 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
     }
     assert_eq!(other.release("r", &stranger).await, Ok(Released::Vote));
     assert_eq!(spent(), 3, "a release that nobody waits for");
+}
+
+/// Otherwise, nodes that disagree about a subscription would give different counters, and the lease would need fencing.
+#[tokio::test]
+async fn a_handoff_that_nobody_hears_counts_once() {
+    let server = Server::start();
+    let rig = Rig::open(&server.url()).up().await;
+    let gone = HolderId::new(Rng.uuid(), &ClientId::new(Rng.uuid(), "gone"), 0);
+    let holder = rig.id();
+    rig.enqueue("r", &holder).await.expect("carried out");
+    let before = rig.enqueue("r", &gone).await.expect("carried out").counter();
+    rig.release("r", &holder).await.expect("carried out");
+    assert_eq!(server.text(&["GET", "{r}:redlock-fifo:seq"]), (before + 1).to_string());
+    assert!(server.number(&["PTTL", "r"]) <= 400);
 }
 
 #[tokio::test]

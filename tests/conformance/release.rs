@@ -1,9 +1,11 @@
 //! What `release` must do on every node.
 
-use super::subject::{LEASE, Subject, on_both};
+use std::time::Duration;
+
+use super::subject::{LEASE, Scripts, Subject, on_both, resource};
 use crate::{
     holder::{ClientId, HolderId},
-    message::{Enqueue, Enqueued, Released},
+    message::{CallParams, Enqueue, Enqueued, Release, Released},
     runtime::rng::Rng,
 };
 
@@ -12,6 +14,7 @@ on_both!(
     a_release_twice_or_of_another_is_harmless,
     a_waiter_leaves,
     a_dead_head_is_passed_over,
+    f3_a_late_release_leaves_the_lock_to_the_next_poll,
     a_vote_that_nobody_heard_of_is_short,
     the_waiters_of_a_process_that_does_not_hear_end_together,
     a_waiter_behind_many_of_other_dead_processes_is_told_to_look,
@@ -62,6 +65,29 @@ async fn a_dead_head_is_passed_over(s: Subject) {
     s.later(1000);
     s.release(&holder).await;
     assert_eq!(s.holder().await, Some(living.text().to_string()));
+}
+
+async fn f3_a_late_release_leaves_the_lock_to_the_next_poll(s: Subject) {
+    let (holder, expired, living, newcomer) = (s.id(), s.id(), s.id(), s.id());
+    let late = CallParams { deadline: s.after(0), start: 1 << 51, ..s.params() };
+    s.join(&holder).await;
+    let head = Some(s.join(&expired).await);
+    let number = Some(s.join(&living).await);
+    let brief = CallParams { waiter_ttl: Duration::from_millis(100), ..s.params() };
+    s.node.enqueue(&[Enqueue { number: head, ..s.ask(&expired) }], brief).await.expect("kept");
+    let waiter_end = s.inspect().await.line[0].waiter_end;
+    while s.inspect().await.clock <= waiter_end {
+        tokio::task::yield_now().await;
+    }
+    let release = Release { resource: resource("r"), id: holder, is_final: true };
+    // The client has stopped waiting for the answer, but the node runs the command before the next one.
+    let _ = s.node.release(&[release], late).await;
+    assert_eq!((s.holder().await, s.line().await), (None, vec![living.text().to_string()]));
+    assert!(matches!(s.enqueue(&s.ask(&newcomer)).await, Enqueued::Waiting { .. }), "F4");
+    assert!(matches!(
+        s.enqueue(&Enqueue { number, ..s.ask(&living) }).await,
+        Enqueued::Voted { .. }
+    ));
 }
 
 /// A client of the same kind that is gone: its channel has no listener.

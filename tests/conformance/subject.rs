@@ -117,10 +117,15 @@ impl Subject {
         HolderId::new(Rng.uuid(), &self.signature, 1_700_000_000_000)
     }
 
+    /// The client's time `millis` from now.
+    pub(super) fn after(&self, millis: u64) -> Time {
+        self.clock.now().plus(Duration::from_millis(millis))
+    }
+
     /// Terms by the node's own clock, under which every counter is trusted.
     pub(super) fn params(&self) -> CallParams {
         CallParams {
-            deadline: self.clock.now().plus(Duration::from_secs(5)),
+            deadline: self.after(5000),
             waiter_ttl: LEASE,
             unheard: Duration::from_millis(500),
             start: 0,

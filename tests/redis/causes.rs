@@ -99,7 +99,7 @@ async fn a_handoff_that_could_not_be_published_is_warned_of_at_once() {
     let other = on(&servers).fifo_ephemeral_ttl(PATIENCE).connect().await.unwrap();
     let held = other.lock("r", TTL).await.unwrap();
     let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
-    servers[0].command(&["ACL", "SETUSER", "default", "-publish"]);
+    servers[0].command(&["ACL", "SETUSER", "default", "-@pubsub"]);
     held.release().await.unwrap();
     let _next = ticket.acquire().await.unwrap();
     let warned = awaited(&listener, "permission revoked").await;

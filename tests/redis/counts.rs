@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// What the scripts call; the servers count that too, and it is no round trip.
-const WITHIN_SCRIPTS: [&str; 18] = [
+const WITHIN_SCRIPTS: [&str; 19] = [
     "get",
     "mget",
     "set",
@@ -30,6 +30,7 @@ const WITHIN_SCRIPTS: [&str; 18] = [
     "zscore",
     "time",
     "publish",
+    "spublish",
     "incr",
 ];
 

@@ -34,7 +34,7 @@ enum Cause {
 impl Cause {
     /// Those that stop the scripts of the server under test. Redis 6 lets scripts write however few replicas it has.
     fn all() -> Vec<Self> {
-        let is_old = Server::start().text(&["INFO", "server"]).contains("redis_version:6.");
+        let is_old = Server::start().is_redis_6();
         if is_old { vec![Self::Misconf] } else { vec![Self::Misconf, Self::NoReplicas] }
     }
 

@@ -65,7 +65,8 @@ fn a_single_first_request_or_final_release_takes_the_short_form() {
         assert_eq!(args(Command::Enqueue(enqueue("a", None, room))), ["2", "11", "13", rest]);
     }
     let Enqueue { resource, id, .. } = enqueue("a", None, None);
-    assert_eq!(args(Command::Release(Release { resource, id, is_final: true })), ["12 13 14 15 1"]);
+    let release = Command::Release(Release { resource, id, is_final: true });
+    assert_eq!(args(release), ["11 12 13 14 15 1"]);
 }
 
 #[test]

@@ -162,6 +162,8 @@ impl State {
     /// Runs a batch, and publishes any votes that it hands to other requests.
     pub(super) fn each(&mut self, header: Header, batch: &[Command]) -> Replies {
         let Self { table, clients, deaf, .. } = self;
+        let short_deadline = header.short_deadline.filter(|_| batch.len() == 1);
+        let header = Header { short_deadline, ..header };
         let mut publish = |push: &Push| {
             let listening = clients.iter().filter(|(channel, _)| **channel == *push.channel);
             let heard = listening

@@ -37,13 +37,8 @@ impl Session {
     ) -> Arc<Encoded<Replies>> {
         let now = self.clock.now();
         let listens = |release: &Release| self.pushes && release.id.has_channel(&self.channel);
-        // A call without a deadline is the same for all nodes, whatever their clocks.
-        let deadline = match payload.commands().first().is_some_and(Command::has_no_deadline) {
-            true => u64::MAX,
-            false => self.found.node_clock.deadline(params.deadline, self.node_timeout, now),
-        };
         let header = Header {
-            deadline,
+            deadline: self.found.node_clock.deadline(params.deadline, self.node_timeout, now),
             start: params.start,
             floor: params.floor(&self.incarnation()),
             keep: millis_up(params.keep),

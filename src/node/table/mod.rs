@@ -30,6 +30,8 @@ pub(crate) struct Header {
     pub(crate) keep: u64,
     pub(crate) unheard: u64,
     pub(crate) waiter_ttl: u64,
+    /// The deadline by the node's clock, if the call may take a short form.
+    pub(crate) short_deadline: Option<u64>,
 }
 
 impl Header {
@@ -42,6 +44,8 @@ impl Header {
             keep: millis_up(params.keep),
             unheard: millis_up(params.unheard),
             waiter_ttl: millis_up(params.waiter_ttl),
+            short_deadline: (params.start > 0)
+                .then(|| incarnation.node_micros(params.deadline) / 1000),
         }
     }
 

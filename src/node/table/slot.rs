@@ -181,8 +181,24 @@ impl Slot {
         } else {
             Released::Nothing
         };
-        self.settle(header, None, publish);
+        if had != Released::Vote || is_shared(id) || !self.wastes_vote(header, publish) {
+            self.settle(header, None, publish);
+        }
         had
+    }
+
+    /// Passes the vote to a subscribed writer whose place has expired since the deadline, and returns whether it did.
+    /// The short form of `release` does that when it runs late, because it does not read the clock.
+    fn wastes_vote(&mut self, header: Header, publish: Publish<'_>) -> bool {
+        let Some(((head, ends), deadline)) = self.head().zip(header.short_deadline) else {
+            return false;
+        };
+        let seems_alive = deadline < ends && ends <= header.now();
+        let is_notified = !is_shared(&head) && channel(&head).is_some();
+        let heard = seems_alive
+            && is_notified
+            && tell(&head, ends, self.count(header, None), publish) == Some(true);
+        heard && self.forget(&head)
     }
 
     pub(super) fn note_permits(&mut self, now: u64, permits: u32) -> u64 {
