@@ -9,7 +9,6 @@
 //! next scheduled wakeup.
 
 use std::{
-    pin::pin,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
@@ -31,6 +30,8 @@ use crate::{
     telemetry::{self, meter},
     time::Time,
 };
+
+mod shutdown;
 
 /// The maximum number of requests processed before the table is unlocked for other threads.
 const MOST_AT_ONCE: usize = 128;
@@ -170,66 +171,6 @@ impl Requests {
     /// Why the ticker stopped, if it has.
     pub(crate) fn stopped(&self) -> Option<ClientStopped> {
         self.stopped.get().copied()
-    }
-
-    /// Ends all waiting and future requests. Guards are not affected.
-    pub(crate) fn shut_down(&self) {
-        self.state().shut_down = true;
-        self.each(self.all(), |request, cx, ()| {
-            request.shut_down(cx.now);
-            request.release_anew();
-        });
-    }
-
-    /// Waits until every ended request is cleaned up, except on a minority of nodes that keep failing.
-    pub(crate) async fn idle(&self) {
-        loop {
-            let mut rung = pin!(self.cleaned.notified());
-            rung.as_mut().enable();
-            let now = self.nodes.clock.now();
-            let clean = |row: &Row| row.request.is_clean_enough() || row.request.is_expired(now);
-            let expires = {
-                let state = self.state();
-                let open = state.rows.values().filter(|row| !clean(row));
-                open.map(|row| row.request.expires()).max()
-            };
-            let Some(expires) = expires.filter(|_| self.stopped().is_none()) else {
-                return;
-            };
-            tokio::select! {
-                biased;
-                () = rung => {}
-                () = self.nodes.clock.sleep_until(expires) => {}
-            }
-        }
-    }
-
-    /// Waits until every request is released on a quorum or has expired. If `limit` comes first, it gives the leases
-    /// up and returns false.
-    pub(crate) async fn drain(&self, limit: Time) -> bool {
-        loop {
-            let mut rung = pin!(self.cleaned.notified());
-            rung.as_mut().enable();
-            let now = self.nodes.clock.now();
-            let expires = {
-                let state = self.state();
-                let requests = state.rows.values().map(|row| &row.request);
-                let open = requests.filter(|request| !request.is_confirmed());
-                open.map(Request::expires).max()
-            };
-            let Some(expires) = expires.filter(|expires| now < *expires) else {
-                return true;
-            };
-            if now >= limit {
-                self.each(self.all(), |request, cx, ()| request.let_expire(cx.now));
-                return false;
-            }
-            tokio::select! {
-                biased;
-                () = rung => {}
-                () = self.nodes.clock.sleep_until(expires.min(limit)) => {}
-            }
-        }
     }
 
     /// Records and returns the ticker's next wakeup: the next due time or `by`, whichever is earlier. Returns `None` if
