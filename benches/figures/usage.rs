@@ -65,3 +65,13 @@ pub(crate) fn cpu() -> Duration {
         .try_into()
         .expect("not negative")
 }
+
+/// Processor time that the living threads of this name have used. It needs Linux.
+pub(crate) fn threads_cpu(name: &str) -> Duration {
+    let used = |thread: std::fs::DirEntry| {
+        let read = |file| std::fs::read_to_string(thread.path().join(file)).ok();
+        read("comm").filter(|comm| comm.trim() == name)?;
+        read("schedstat")?.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+    };
+    std::fs::read_dir("/proc/self/task").expect("Linux").flatten().filter_map(used).sum()
+}

@@ -2,6 +2,7 @@
 
 use std::{
     collections::VecDeque,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -14,7 +15,7 @@ use crate::{
     server::Server,
     servers,
     stats::{Sample, micros, ratio, table},
-    usage::{Usage, cpu, server_cpu},
+    usage::{Usage, cpu, server_cpu, threads_cpu},
 };
 
 const ROUNDS: usize = 100;
@@ -101,18 +102,15 @@ pub(crate) fn lines() {
     table("Handoff at the front of a long line, five nodes", &head, &rows);
 }
 
-/// The processor time that it takes to keep `count` places or leases for `span`, by hand through the driver.
-async fn idle_by_hand(
-    servers: &[Server],
-    count: u64,
-    waits: bool,
-    ttl: Duration,
-    span: Duration,
-) -> Duration {
-    let floor = Floor::connect(servers, 1).await;
-    let kept_for = if waits { Duration::from_secs(5) } else { ttl };
-    let before = cpu();
-    for _ in 0..(3.0 * ratio(span, kept_for)).round() as u32 {
+/// The name of the threads that send calls by hand.
+const BY_HAND: &str = "by-hand";
+
+/// Keeps `count` places or leases for `span`, by hand through the driver. Each round starts when the lock's would.
+async fn idle_by_hand(floor: Arc<Floor>, count: u64, waits: bool, ttl: Duration, span: Duration) {
+    let every = if waits { Duration::from_secs(5) } else { ttl } / 3;
+    let mut rounds = tokio::time::interval(every);
+    for _ in 0..ratio(span, every).round() as u32 {
+        rounds.tick().await;
         for first in (0..count).step_by(128) {
             let batch = first..count.min(first + 128);
             let call = match waits {
@@ -122,7 +120,6 @@ async fn idle_by_hand(
             floor.full_round(&call).await;
         }
     }
-    cpu() - before
 }
 
 pub(crate) fn idle() {
@@ -134,7 +131,11 @@ pub(crate) fn idle() {
         ("10,000 held, ttl 10 s", 10_000, false, TTL),
         ("100,000 held, ttl 60 s", 100_000, false, minute),
     ] {
-        let servers = servers(5);
+        // The floor runs at the same time as the lock, because the speed of a shared machine varies by the second.
+        let (servers, its_servers) = (servers(5), servers(5));
+        let mut by_hand = tokio::runtime::Builder::new_multi_thread();
+        let by_hand = by_hand.thread_name(BY_HAND).enable_all().build().expect("a runtime");
+        let floor = Arc::new(by_hand.block_on(Floor::connect(&its_servers, 1)));
         let row = runtime().block_on(async {
             let builder = builder(&servers).restart_grace(ttl.max(3 * TTL));
             let redlock = builder.connect().await.expect("nodes");
@@ -155,15 +156,18 @@ pub(crate) fn idle() {
             tokio::time::sleep(ttl / 3).await;
             // A whole number of ticks, as most is done at once.
             let span = if ttl == TTL { TTL } else { ttl / 3 };
-            let (calls, busy, node) = (scripts(&servers[0]), cpu(), server_cpu(&servers[..1]));
-            tokio::time::sleep(span).await;
+            let (calls, node) = (scripts(&servers[0]), server_cpu(&servers[..1]));
+            let (all, floors) = (cpu(), threads_cpu(BY_HAND));
+            let sent = by_hand.spawn(idle_by_hand(floor, count as u64, waits, ttl, span));
+            tokio::join!(sent, tokio::time::sleep(span)).0.expect("answered");
+            let by_hand = threads_cpu(BY_HAND) - floors;
+            let busy = cpu() - all - by_hand;
             let calls = scripts(&servers[0]) - calls;
-            let (busy, node) = (cpu() - busy, server_cpu(&servers[..1]) - node);
+            let node = server_cpu(&servers[..1]) - node;
             let lost = guards.iter().filter(|guard| !guard.is_held()).count();
             assert_eq!(lost, 0, "{name}");
             drop((line, guards));
             redlock.shutdown().await;
-            let by_hand = idle_by_hand(&servers, count as u64, waits, ttl, span).await;
             vec![
                 name.to_owned(),
                 bytes.to_string(),
