@@ -3,6 +3,7 @@
 use std::{
     future::Future,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -10,7 +11,7 @@ use std::{
 use smallvec::SmallVec;
 
 use crate::{
-    client::window::Lane,
+    client::{cohort::Members, window::Lane},
     error::NodeError,
     message::{Answer, CallParams, Command, Enqueue, Release, Replies, Reply},
     node::{Call, Node, Payload},
@@ -26,6 +27,8 @@ pub(super) type Commands = SmallVec<[(u64, Outgoing); 1]>;
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) commands: Commands,
+    /// Set instead of `commands` if a cohort sends the call.
+    pub(super) cohort: Option<Arc<Members>>,
     pub(super) node: NodeIndex,
     pub(super) lane: Lane,
     pub(super) sent: Time,
@@ -78,7 +81,8 @@ pub(super) fn of(
             (like, commands) = commands.drain(..).partition(is_like);
             like
         };
-        Some(Batch { commands, node, lane, sent, deadline: sent.plus(timeout), late: 0 })
+        let deadline = sent.plus(timeout);
+        Some(Batch { commands, cohort: None, node, lane, sent, deadline, late: 0 })
     })
 }
 
@@ -94,6 +98,16 @@ fn kind(outgoing: &Outgoing) -> (u8, Duration) {
 }
 
 impl Batch {
+    pub(super) fn of_cohort(node: NodeIndex, members: Arc<Members>, sent: Time) -> Self {
+        let (lane, deadline) = (Lane::Keeping, sent.plus(members.cadence.timeout));
+        Self { cohort: Some(members), node, lane, sent, deadline, ..Self::default() }
+    }
+
+    /// The number of commands.
+    pub(super) fn size(&self) -> usize {
+        self.cohort.as_ref().map_or(self.commands.len(), |members| members.list.len())
+    }
+
     pub(super) fn timeout(&self) -> Duration {
         self.deadline.since(self.sent)
     }
@@ -105,13 +119,14 @@ impl Batch {
         payload: &mut Payload,
         params: CallParams,
     ) -> OpenCall {
-        let first = self.commands.first();
-        let params = CallParams {
-            deadline: self.deadline,
-            waiter_ttl: first.map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl),
-            ..params
+        let waiter_ttl = if let Some(members) = &self.cohort {
+            payload.set(members.list.iter().map(|(_, member)| &member.command));
+            members.cadence.waiter_ttl
+        } else {
+            payload.set(self.commands.iter().map(|(_, outgoing)| &outgoing.command));
+            self.commands.first().map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl)
         };
-        payload.set(self.commands.iter().map(|(_, outgoing)| &outgoing.command));
+        let params = CallParams { deadline: self.deadline, waiter_ttl, ..params };
         let call = node.call(payload, params);
         OpenCall { batch: self, call, waker: None }
     }

@@ -4,6 +4,7 @@
 //! first request. The task ends when the last handle is gone and nothing is left to release.
 
 mod batch;
+mod cohort;
 pub(crate) mod entry;
 pub(crate) mod nodes;
 pub(crate) mod notifier;

@@ -18,15 +18,16 @@ use uuid::Uuid;
 
 use crate::{
     client::{
-        batch::{Commands, side_by_side},
+        batch::{Answered, Commands, side_by_side},
+        cohort::Members,
         nodes::Nodes,
         notifier::Notifier,
         rows::{Effects, Row, Rows},
-        send_queues::Selected,
+        send_queues::{Selected, SendQueues},
     },
     error::ClientStopped,
     quorum::NodeIndex,
-    request::{Cx, End, Request, Urgency},
+    request::{Cx, End, Request},
     telemetry::{self, meter},
     time::Time,
 };
@@ -81,6 +82,7 @@ impl Requests {
             request,
             notifier: notifier.clone(),
             due: None,
+            cohort: None,
             overflow: false,
             let_in: false,
             owned: true,
@@ -115,15 +117,19 @@ impl Requests {
     }
 
     pub(crate) fn look<T>(&self, key: u64, look: impl FnOnce(&Request, Cx<'_>) -> T) -> Option<T> {
-        let (state, _) = self.lock_for_update();
-        let row = state.rows.get(&key)?;
-        Some(look(&row.request, state.cx()))
+        let (mut state, mut effects) = self.lock_for_update();
+        state.dissolve(key, &mut effects);
+        let seen = state.rows.get(&key).map(|row| look(&row.request, state.cx()));
+        drop(state);
+        self.apply(effects);
+        seen
     }
 
     pub(super) fn owner_dropped(&self, key: u64) {
         let (mut state, mut effects) = self.lock_for_update();
         // Without a ticker nothing can be released, so the votes and places are left to expire.
         let served = self.stopped().is_none();
+        state.dissolve(key, &mut effects);
         if let Some(row) = state.rows.get_mut(&key) {
             row.owned = false;
             row.abandoned = !served;
@@ -192,11 +198,11 @@ impl Requests {
     }
 
     /// Queues the commands of some due requests, the earliest first. Returns whether more requests may be due.
-    pub(crate) fn take_due(&self, mut queue: impl FnMut(u64, NodeIndex, Urgency)) -> bool {
+    pub(crate) fn take_due(&self, queues: &mut SendQueues) -> bool {
         let (mut state, mut effects) = self.lock_for_update();
         let now = state.now;
         (state.ticked, state.asleep_until, state.next_run_by) = (now, None, now);
-        let mut taken = 0;
+        let (mut taken, mut steady) = (0, Vec::new());
         while taken < MOST_AT_ONCE {
             let first = state.due.first().copied();
             let Some((_, key)) = first.filter(|(due, _)| *due <= now) else {
@@ -205,18 +211,42 @@ impl Requests {
             if taken == 0 {
                 self.nodes.refresh(&mut state.servers);
             }
-            let queue = |node, urgency| queue(key, node, urgency);
-            let take = |request: &mut Request, cx: Cx<'_>| request.take_due(cx, queue);
-            state.change(key, take, &mut effects);
+            if let Some(request) = state.take_if_steady(key) {
+                steady.push((key, request));
+            } else if !state.start_round(key, queues, &mut effects) {
+                state.queue_due(key, queues, &mut effects);
+            }
             taken += 1;
             // Delay a request that is still due but has nothing to send; otherwise this loop would spin.
             if state.due.first().copied() == first {
                 state.schedule(key, Some(now.plus(AGAIN)));
             }
         }
+        state.form_cohorts(steady, queues, &mut effects);
         drop(state);
         self.apply(effects);
         taken == MOST_AT_ONCE
+    }
+
+    /// See [`Rows::send_cohort`].
+    pub(super) fn send_cohort(&self, key: u64, node: NodeIndex) -> Option<Arc<Members>> {
+        self.on_node(node, |state, effects| state.send_cohort(key, node, effects))
+    }
+
+    /// See [`Rows::confirm`].
+    pub(super) fn confirm(&self, key: u64, answered: Answered) -> Option<Answered> {
+        let (node, quorum) = (answered.batch.node, self.nodes.quorum.size());
+        self.on_node(node, |state, effects| state.confirm(key, answered, quorum, effects))
+    }
+
+    /// Changes the table after reading the node's connection.
+    fn on_node<T>(&self, node: NodeIndex, change: impl FnOnce(&mut Rows, &mut Effects) -> T) -> T {
+        let (mut state, mut effects) = self.lock_for_update();
+        self.nodes.refresh_one(node, &mut state.servers);
+        let changed = change(&mut state, &mut effects);
+        drop(state);
+        self.apply(effects);
+        changed
     }
 
     /// Builds the commands that the selected requests send now, and appends each node's to its list in `commands`.
@@ -284,7 +314,8 @@ impl Requests {
         self.state().overflow.get(name)?.first().copied()
     }
 
-    /// Shows every request to `look`, in no particular order.
+    /// Shows every request to `look`, in no particular order. The votes and places of a cohort's members may last
+    /// longer than they seem to.
     pub(crate) fn scan(&self, mut look: impl FnMut(u64, &Request)) {
         self.state().rows.iter().for_each(|(key, row)| look(*key, &row.request));
     }

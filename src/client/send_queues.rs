@@ -45,13 +45,16 @@ pub(crate) struct Selected<'a> {
     pub(crate) node: NodeIndex,
     pub(crate) lane: Lane,
     pub(crate) keys: &'a [u64],
+    /// Whether the only key is that of a cohort.
+    pub(crate) is_cohort: bool,
 }
 
 /// One node's queues, which hold request keys.
 #[derive(Debug)]
 struct Queues {
-    /// Ordered by send deadline, then by arrival.
-    keep: BTreeMap<(Time, u64), u64>,
+    /// Ordered by send deadline, then by arrival. Each key comes with its number of commands, which exceeds one only
+    /// for a cohort.
+    keep: BTreeMap<(Time, u64), (u64, usize)>,
     ask: VecDeque<u64>,
     release: VecDeque<u64>,
     /// The requests selected for the next call.
@@ -97,14 +100,21 @@ impl Queues {
     /// How many renewals and keep-alives must be in flight for each to be sent in time, even if every answer takes the
     /// full timeout. Sending some of them does not change the result, so it is cached.
     fn needed(&mut self, now: Time) -> usize {
-        let (in_flight, timeout) = (self.keeping.in_flight, self.timeout.as_millis().max(1));
-        let needed = |(ahead, (by, _)): (usize, &(Time, u64))| {
+        let (mut commands, timeout) = (self.keeping.in_flight, self.timeout.as_millis().max(1));
+        let needed = |((by, _), (_, size)): (&(Time, u64), &(u64, usize))| {
             // One round can go out now, and one more per timeout until this command's send deadline.
             let rounds = 1 + by.since(now).as_millis() / timeout;
-            (in_flight + ahead + 1).div_ceil(usize::try_from(rounds).unwrap_or(usize::MAX))
+            commands += size;
+            commands.div_ceil(usize::try_from(rounds).unwrap_or(usize::MAX))
         };
-        let all = self.keep.keys().take(MOST_COUNTED).enumerate();
+        let all = self.keep.iter().take(MOST_COUNTED);
         *self.needed.get_or_insert_with(|| all.map(needed).max().unwrap_or(0))
+    }
+
+    fn push_keep(&mut self, by: Time, key: u64, size: usize) {
+        self.arrivals += 1;
+        self.needed = None;
+        self.keep.insert((by, self.arrivals), (key, size));
     }
 
     fn is_empty(&self) -> bool {
@@ -118,17 +128,28 @@ impl Queues {
         }
     }
 
-    /// Moves as many requests into `next` as their window has room for.
-    fn advance(&mut self, limit: usize, now: Time) -> Option<Lane> {
+    /// Moves one cohort into `next`, or as many requests as their window has room for. Returns the window, and whether
+    /// it chose a cohort.
+    fn advance(&mut self, limit: usize, now: Time) -> Option<(Lane, bool)> {
         self.next.clear();
         if !self.keep.is_empty() {
             let needed = self.needed(now);
             let room = self.keeping.room(needed, self.asking.in_flight);
             let most = limit.max(1).min(room);
-            let first = std::iter::from_fn(|| self.keep.pop_first());
-            self.next.extend(first.take(most).map(|(_, key)| key));
+            while self.next.len() < most
+                && let Some(first) = self.keep.first_entry()
+            {
+                let is_cohort = first.get().1 > 1;
+                if is_cohort && !self.next.is_empty() {
+                    break;
+                }
+                self.next.push(first.remove().0);
+                if is_cohort {
+                    return Some((Lane::Keeping, true));
+                }
+            }
             if !self.next.is_empty() {
-                return Some(Lane::Keeping);
+                return Some((Lane::Keeping, false));
             }
         }
         let room = self.asking.room(0, self.keeping.in_flight);
@@ -142,7 +163,7 @@ impl Queues {
         self.next.extend(queue.drain(..most));
         // Once both queues have drained, releases go first, so that relocking a dropped lock finds it free.
         self.release_next |= self.ask.is_empty() && self.release.is_empty();
-        (!self.next.is_empty()).then_some(Lane::Asking)
+        (!self.next.is_empty()).then_some((Lane::Asking, false))
     }
 }
 
@@ -157,14 +178,24 @@ impl SendQueues {
             return;
         };
         match urgency {
-            Urgency::Keep { by } => {
-                queues.arrivals += 1;
-                queues.needed = None;
-                queues.keep.insert((by, queues.arrivals), key);
-            }
+            Urgency::Keep { by } => queues.push_keep(by, key, 1),
             Urgency::Ask => queues.ask.push_back(key),
             Urgency::Release => queues.release.push_back(key),
         }
+    }
+
+    /// Queues a cohort of `size` requests for every node.
+    pub(crate) fn push_cohort(&mut self, by: Time, key: u64, size: usize) {
+        self.queues.iter_mut().for_each(|queues| queues.push_keep(by, key, size));
+    }
+
+    /// The size of the smallest window. A cohort's call cannot be split, so a slow node might not answer a larger one.
+    pub(crate) fn largest_cohort(&self) -> usize {
+        self.queues.iter().map(|queues| queues.keeping.size).min().unwrap_or(0)
+    }
+
+    pub(crate) fn quorum(&self) -> Quorum {
+        self.quorum
     }
 
     /// Returns the next requests for each node that has room in its window, at most one call's worth per node.
@@ -175,8 +206,8 @@ impl SendQueues {
     ) -> PerNode<Selected<'_>> {
         let queues = self.queues.iter_mut().enumerate().filter(|(_, queues)| !queues.is_empty());
         let selected = queues.filter_map(|(node, queues)| {
-            let lane = queues.advance(limit(node), now)?;
-            Some(Selected { node, lane, keys: &queues.next })
+            let (lane, is_cohort) = queues.advance(limit(node), now)?;
+            Some(Selected { node, lane, keys: &queues.next, is_cohort })
         });
         selected.collect()
     }
@@ -244,7 +275,7 @@ impl SendQueues {
     pub(crate) fn take_if_silent(&mut self, node: NodeIndex) -> Option<(Duration, Vec<u64>)> {
         let queues = self.queues.get_mut(node)?;
         let missed = queues.silent.take()?;
-        let keep = std::mem::take(&mut queues.keep).into_values();
+        let keep = std::mem::take(&mut queues.keep).into_values().map(|(key, _)| key);
         let others = queues.ask.drain(..).chain(queues.release.drain(..));
         Some((missed, keep.chain(others).collect()))
     }

@@ -87,12 +87,13 @@ async fn c3_what_waits_its_turn_is_decided_on_when_it_is_sent() {
     let request = client.request("r", TTL, None).unwrap();
     let requests = Arc::new(Requests::new(client.nodes.clone()));
     let entry = Entry::new(&requests, request);
-    let mut due = Vec::new();
-    requests.take_due(|key, _, _| due.push(key));
+    let mut queues = send_queues::SendQueues::new(client.nodes.quorum);
+    requests.take_due(&mut queues);
     entry.update(|request, cx| request.end(End::Done, cx.now));
     let mut commands = [batch::Commands::new()];
-    let selected = send_queues::Selected { node: 0, lane: window::Lane::Asking, keys: &due[..1] };
-    requests.next_commands(&[selected], &mut commands);
+    let selected = queues.next(Time::ORIGIN, |_| 1);
+    assert_eq!(selected.len(), 1);
+    requests.next_commands(&selected, &mut commands);
     assert!(commands[0].is_empty(), "nothing was ever sent");
 }
 

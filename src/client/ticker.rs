@@ -26,7 +26,7 @@ use crate::{
         batch::{self, Answered, Batch, Commands, OpenCall},
         nodes::Nodes,
         requests::Requests,
-        send_queues::SendQueues,
+        send_queues::{Selected, SendQueues},
     },
     error::ClientStopped,
     holder::ParsedId,
@@ -224,8 +224,7 @@ impl Ticker {
 
     /// Puts every due request into the send queues of the nodes that it has to ask.
     fn queue_due(&mut self) {
-        let (requests, send_queues) = (&self.requests, &mut self.send_queues);
-        while requests.take_due(|key, node, urgency| send_queues.push(node, urgency, key)) {}
+        while self.requests.take_due(&mut self.send_queues) {}
     }
 
     /// Sends as many queued commands as the windows allow.
@@ -238,22 +237,33 @@ impl Ticker {
             let limit = |node| {
                 self.nodes.list.get(node).map_or(1, |node: &Arc<dyn Node>| node.batch_limit())
             };
-            let selected = self.send_queues.next(sent, limit);
+            let mut selected = self.send_queues.next(sent, limit);
             if selected.is_empty() {
                 return self.payload.clear();
             }
+            let mut cohorts = PerNode::new();
+            selected.retain(|it| {
+                let &mut Selected { node, keys: &[key], is_cohort: true, .. } = it else {
+                    return true;
+                };
+                cohorts.extend(self.requests.send_cohort(key, node).map(|it| (node, it)));
+                false
+            });
+            let cohorts = cohorts.into_iter().map(|(node, it)| Batch::of_cohort(node, it, sent));
             let lanes: PerNode<_> = selected.iter().map(|it| (it.node, it.lane)).collect();
             let mut commands: PerNode<_> =
                 selected.iter().map(|it| Commands::with_capacity(it.keys.len())).collect();
             self.requests.next_commands(&selected, &mut commands);
             drop(selected);
+            let mut send = |batch| {
+                let now = self.nodes.clock.now();
+                params.take_if(|params| are_stale(params, now));
+                let params = params.get_or_insert_with(|| self.nodes.params(now));
+                self.send(batch, *params);
+            };
+            cohorts.for_each(&mut send);
             for ((node, lane), commands) in lanes.into_iter().zip(commands.drain(..)) {
-                for batch in batch::of(node, lane, commands, sent) {
-                    let now = self.nodes.clock.now();
-                    params.take_if(|params| are_stale(params, now));
-                    let params = params.get_or_insert_with(|| self.nodes.params(now));
-                    self.send(batch, *params);
-                }
+                batch::of(node, lane, commands, sent).for_each(&mut send);
             }
         }
     }
@@ -263,7 +273,7 @@ impl Ticker {
             return;
         };
         self.first_deadline = self.first_deadline.min(batch.deadline);
-        self.send_queues.sent(batch.node, batch.lane, batch.commands.len());
+        self.send_queues.sent(batch.node, batch.lane, batch.size());
         self.calls.push(batch.send(&**node, &mut self.payload, params));
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     error::NodeError,
     event::EventKind,
-    message::{Command, Enqueue, Extend},
+    message::{Command, Enqueue, Extend, Incarnation},
     quorum::{Majority, NodeIndex},
     request::{Cx, Outgoing, Phase, Request, Urgency, node_state::NodeState},
     time::Time,
@@ -24,7 +24,7 @@ impl Request {
         }
     }
 
-    fn is_due(&self, index: NodeIndex, cx: Cx<'_>) -> bool {
+    pub(super) fn is_due(&self, index: NodeIndex, cx: Cx<'_>) -> bool {
         self.node_due(index, cx).is_some_and(|due| due <= cx.now)
     }
 
@@ -65,16 +65,20 @@ impl Request {
             return None;
         }
         let (command, timeout) = self.command(index, cx)?;
-        self.last_serial = self.last_serial.wrapping_add(1);
-        let outgoing = Outgoing {
-            node: index,
-            serial: self.last_serial,
-            timeout,
-            waiter_ttl: self.waiter_ttl(),
-            command,
-        };
-        self.note_sent(&outgoing, cx);
+        let outgoing = self.outgoing(index, command, timeout);
+        self.note_sent(&outgoing, cx.servers.incarnation(index), cx.now);
         Some(outgoing)
+    }
+
+    /// Gives a command the next serial.
+    pub(super) fn outgoing(
+        &mut self,
+        node: NodeIndex,
+        command: Command,
+        timeout: Duration,
+    ) -> Outgoing {
+        self.last_serial = self.last_serial.wrapping_add(1);
+        Outgoing { node, serial: self.last_serial, timeout, waiter_ttl: self.waiter_ttl(), command }
     }
 
     /// Fails the queued command of a node that has just `missed` a timeout. A command with a longer timeout might be
@@ -121,7 +125,7 @@ impl Request {
             }
             return false;
         }
-        self.note_sent(outgoing, cx);
+        self.note_sent(outgoing, cx.servers.incarnation(outgoing.node), cx.now);
         if let Command::Release(_) = outgoing.command
             && let Some(node) = self.nodes.get_mut(outgoing.node)
             && may_have_run_partly
@@ -139,9 +143,12 @@ impl Request {
         awaited && (!releases || matches!(outgoing.command, Command::Release(_)))
     }
 
-    fn note_sent(&mut self, outgoing: &Outgoing, cx: Cx<'_>) {
-        let now = cx.now;
-        let connection = cx.servers.incarnation(outgoing.node);
+    pub(super) fn note_sent(
+        &mut self,
+        outgoing: &Outgoing,
+        connection: Option<Incarnation>,
+        now: Time,
+    ) {
         // The node checks the deadline against its own clock. The client's estimate of that clock may be off by
         // `clock_uncertainty`. The deadline that is sent makes up for any error beyond one `node_timeout`.
         let node_timeout = self.config.node_timeout;

@@ -24,7 +24,7 @@ pub(crate) struct Lease {
     pub(super) reserved: bool,
     /// No repair is sent before this; see [`pause_repairs`](Request::pause_repairs).
     pub(super) repairs_from: Time,
-    renewal: Renewal,
+    pub(super) renewal: Renewal,
     /// The minimum ttl for renewals, which is the ttl they started with.
     least_ttl: Duration,
     /// When `max_hold` ends the lease.
@@ -96,9 +96,14 @@ impl Lease {
         self.renewal != Renewal::Off
     }
 
-    /// Whether a caller may be waiting for the nodes' answers.
-    pub(super) fn is_watched(&self) -> bool {
-        self.reserved || self.extend_asked.is_some() || self.check_asked.is_some()
+    /// Whether a caller may be waiting for this node's answer.
+    pub(super) fn is_awaited_on(&self, node: &NodeState) -> bool {
+        self.reserved || self.is_extension_open(node) || self.is_check_open(node)
+    }
+
+    /// When `max_hold` or `long_hold` is reached.
+    pub(super) fn next_timer(&self) -> Option<Time> {
+        self.ends.into_iter().chain(self.warns).min()
     }
 
     /// The renewal interval for a vote that is valid for `span`.
@@ -310,6 +315,14 @@ impl Request {
                 ttl,
             };
             self.emit(kind);
+        }
+    }
+
+    /// Treats the renewals so far as reported.
+    pub(super) fn skip_renewal_event(&mut self) {
+        let until = self.lease().and_then(|_| self.trusted_until());
+        if let Some(lease) = self.lease_mut() {
+            lease.renewed_until = until;
         }
     }
 

@@ -5,7 +5,7 @@ use crate::{
     event::EventKind,
     message::{Answer, Command, Enqueue, Enqueued, Extend, Extended, Released, Reply},
     quorum::NodeIndex,
-    request::{Cx, Lease, Outgoing, Phase, Request, node_state::NodeState},
+    request::{Cx, Outgoing, Phase, Request, node_state::NodeState},
     time::Time,
 };
 
@@ -123,6 +123,9 @@ impl Request {
         // A late answer must not revive an expired lease.
         self.detect_loss(now);
         let probation = self.probation(outgoing.node, outcome.as_ref().ok(), cx);
+        let before = self.lease().zip(self.nodes.get(outgoing.node));
+        let is_routine =
+            before.is_some_and(|(lease, node)| node.stands(now) && !lease.is_awaited_on(node));
         let Some(node) = finish_command(&mut self.nodes, outgoing, cx, &outcome) else {
             return;
         };
@@ -146,7 +149,7 @@ impl Request {
             Err(error) => node.fail(error),
         }
         let found_gone = node.is_gone() && had_vote;
-        let is_renewed = had_vote && node.stands(now) && node.failure.is_none();
+        let is_renewed = is_routine && node.stands(now) && node.failure.is_none();
         self.wake_if_ended(now);
         self.on_fenced(cx);
         if self.lease().is_some() {
@@ -156,8 +159,8 @@ impl Request {
             self.note_renewal(now);
             self.check_lease(now);
             // A caller may await an extension or a check. `lost` must reset its timer if the validity has become
-            // shorter (S3), which a renewed vote cannot cause.
-            self.news.wake |= !is_renewed || self.lease().is_some_and(Lease::is_watched);
+            // shorter (S3), which a routine renewal cannot cause.
+            self.news.wake |= !is_renewed;
         }
     }
 

@@ -19,6 +19,7 @@ mod behaviour;
 mod bounds;
 mod builder;
 mod cancellation;
+mod cohorts;
 mod counters;
 mod drain;
 mod faults;

@@ -68,12 +68,18 @@ impl Ticker {
         }
         let now = self.nodes.clock.now();
         let took = now.since(batch.sent);
-        let size = batch.commands.len();
+        let size = batch.size();
         let sample = LatencySample::of(outcome, took, batch.timeout(), now);
         self.send_queues.on_call_ended(batch.node, batch.lane, size, sample);
         if outcome.is_ok() {
             self.end_silence(batch.node);
         }
+        let answered = match &batch.cohort {
+            Some(members) => self.requests.confirm(members.key, answered),
+            None => Some(answered),
+        };
+        let Some(answered) = answered else { return };
+        let Answered { batch, outcome } = &answered;
         match outcome {
             Err(NodeError::Late) if batch.late < MOST_LATE => {
                 self.resend(answered.batch, &NodeError::Late, size, now);
@@ -107,6 +113,7 @@ impl Ticker {
         while wanted.peek().is_some() {
             let batch = Batch {
                 commands: wanted.by_ref().take(at_a_time).collect(),
+                cohort: None,
                 sent: now,
                 deadline: now.plus(timeout),
                 late: batch.late + u8::from(*error == NodeError::Late),

@@ -27,7 +27,8 @@ impl Ticker {
             if let (Some(_), key) = longest {
                 let sent = self.nodes.clock.now();
                 let (lane, mut probe) = (Lane::Asking, [Commands::new()]);
-                self.requests.next_commands(&[Selected { node, lane, keys: &[key] }], &mut probe);
+                let selected = Selected { node, lane, keys: &[key], is_cohort: false };
+                self.requests.next_commands(&[selected], &mut probe);
                 let [probe] = probe;
                 for batch in batch::of(node, lane, probe, sent) {
                     self.send(batch, self.nodes.params(sent));

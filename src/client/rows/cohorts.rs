@@ -1,0 +1,141 @@
+//! Forms, schedules and dissolves the table's [cohorts](crate::client::cohort).
+
+use std::{mem, sync::Arc};
+
+use super::{Effects, Rows};
+use crate::{
+    client::{
+        batch::{Answered, Commands},
+        cohort::{Cohort, Members},
+        send_queues::SendQueues,
+    },
+    quorum::NodeIndex,
+    request::{Cx, Outgoing, Steady},
+};
+
+/// The smallest cohort: half a full call. Cohorts never merge, so smaller ones could add many calls. Tests use the
+/// smallest possible size, so that the simulation has cohorts in most runs.
+const SMALLEST: usize = if cfg!(test) { 2 } else { 64 };
+
+impl Rows {
+    /// If a due request can join a cohort, takes it off the schedule. It must then be passed to
+    /// [`form_cohorts`](Self::form_cohorts).
+    pub(in crate::client) fn take_if_steady(&mut self, key: u64) -> Option<Steady> {
+        // A shutdown reads the rows directly.
+        let is_possible = self.rows.len() >= SMALLEST && !self.shut_down;
+        let row = self.rows.get(&key).filter(|row| is_possible && !row.overflow)?;
+        let steady = row.request.steady(self.cx())?;
+        self.schedule(key, None);
+        Some(steady)
+    }
+
+    /// Groups steady requests into cohorts, and queues their calls. The other requests queue their own commands.
+    pub(in crate::client) fn form_cohorts(
+        &mut self,
+        mut steady: Vec<(u64, Steady)>,
+        queues: &mut SendQueues,
+        effects: &mut Effects,
+    ) {
+        while let Some(cadence) = steady.first().map(|(_, first)| first.cadence) {
+            let list: Vec<_> = steady.extract_if(.., |(_, it)| it.cadence == cadence).collect();
+            let fits = (SMALLEST..=queues.largest_cohort()).contains(&list.len());
+            self.arrivals += u64::from(fits);
+            let members = Arc::new(Members { key: self.arrivals, cadence, list });
+            let cohort = fits.then(|| Cohort::new(members.clone(), queues.quorum(), self.cx()));
+            let Some(cohort) = cohort.flatten() else {
+                members.list.iter().for_each(|(key, _)| self.queue_due(*key, queues, effects));
+                continue;
+            };
+            for (key, _) in &members.list {
+                self.rows.entry(*key).and_modify(|row| row.cohort = Some(members.key));
+            }
+            self.cohorts.insert(members.key, cohort);
+            self.start_round(members.key, queues, effects);
+        }
+    }
+
+    /// Queues the calls of a cohort that is due, or dissolves it. Returns false if `key` is not a cohort's.
+    pub(in crate::client) fn start_round(
+        &mut self,
+        key: u64,
+        queues: &mut SendQueues,
+        effects: &mut Effects,
+    ) -> bool {
+        let Some(cohort) = self.cohorts.get_mut(&key) else {
+            return false;
+        };
+        self.due.remove(&(cohort.next_round, key));
+        if cohort.start_round(self.now) {
+            self.due.insert((cohort.next_round, key));
+            let by = cohort.kept_until.minus(cohort.members.cadence.timeout);
+            queues.push_cohort(by, key, cohort.members.list.len());
+        } else {
+            self.dissolve(key, effects);
+        }
+        true
+    }
+
+    /// Records that a cohort's call to a node is sent now, and returns its members; `None` if there is no such call.
+    pub(in crate::client) fn send_cohort(
+        &mut self,
+        key: u64,
+        node: NodeIndex,
+        effects: &mut Effects,
+    ) -> Option<Arc<Members>> {
+        let cohort = self.cohorts.get_mut(&key)?;
+        if cohort.send(node, Cx { now: self.now, servers: &self.servers }) {
+            return Some(cohort.members.clone());
+        }
+        self.dissolve(key, effects);
+        None
+    }
+
+    /// Gives a cohort the outcome of its call. Unless that confirms every member, the call becomes an ordinary batch of
+    /// the members' commands, and is returned.
+    pub(in crate::client) fn confirm(
+        &mut self,
+        key: u64,
+        Answered { mut batch, mut outcome }: Answered,
+        quorum: usize,
+        effects: &mut Effects,
+    ) -> Option<Answered> {
+        let cx = Cx { now: self.now, servers: &self.servers };
+        if let Some(cohort) = self.cohorts.get_mut(&key)
+            && let Ok(answer) = outcome
+        {
+            let Some(answer) = cohort.confirm(batch.node, answer, cx) else {
+                if effects.interest.any && cohort.confirmed() == quorum {
+                    let (members, margin) = (&cohort.members.list, cohort.kept_until.since(cx.now));
+                    effects.events.extend(members.iter().filter_map(|(_, it)| it.renewed(margin)));
+                }
+                return None;
+            };
+            outcome = Ok(answer);
+        }
+        self.dissolve(key, effects);
+        (batch.cohort, batch.commands) = (None, self.handed_back.remove(&(key, batch.node))?);
+        Some(Answered { batch, outcome })
+    }
+
+    /// Dissolves the cohort of this key, or the one that this request is in. Must precede any use of a request's row.
+    pub(in crate::client) fn dissolve(&mut self, key: u64, effects: &mut Effects) {
+        if self.cohorts.is_empty() {
+            return;
+        }
+        let key = self.rows.get(&key).and_then(|row| row.cohort).unwrap_or(key);
+        let Some(cohort) = self.cohorts.remove(&key) else {
+            return;
+        };
+        self.due.remove(&(cohort.next_round, key));
+        let mut handed_back = mem::take(&mut self.handed_back);
+        for (position, &(member, _)) in cohort.members.list.iter().enumerate() {
+            self.rows.entry(member).and_modify(|row| row.cohort = None);
+            let in_flight = |outgoing: Outgoing| {
+                let commands: &mut Commands = handed_back.entry((key, outgoing.node)).or_default();
+                commands.push((member, outgoing));
+            };
+            self.change(member, |it, cx| cohort.catch_up(position, it, cx, in_flight), effects);
+        }
+        self.handed_back = handed_back;
+    }
+}
