@@ -100,9 +100,15 @@ impl Scripts {
 
     /// The command that runs `script` on `keys`; its arguments are still to come.
     pub(super) fn run(&self, script: Script, keys: &[&str]) -> Cmd {
-        let mut run = cmd("EVALSHA");
-        run.arg(&*self.names[script as usize]).arg(keys.len()).arg(keys);
+        let mut run = Cmd::new();
+        self.begin(&mut run, script, keys.len()).arg(keys);
         run
+    }
+
+    /// Makes `cmd` the start of a call to `script`, up to the number of keys.
+    fn begin<'a>(&self, cmd: &'a mut Cmd, script: Script, keys: usize) -> &'a mut Cmd {
+        cmd.clear();
+        cmd.arg("EVALSHA").arg(&*self.names[script as usize]).arg(keys)
     }
 }
 
@@ -153,8 +159,7 @@ impl Encoded<Replies> {
             _ => (Script::Enqueue, enqueued),
         };
         let has_deadline = first.is_some_and(|command| !command.has_no_deadline());
-        cmd.clear();
-        cmd.arg("EVALSHA").arg(&*scripts.names[script as usize]).arg(4 * batch.len());
+        scripts.begin(&mut cmd, script, 4 * batch.len());
         for key in batch.iter().map(Command::resource).flat_map(Resource::keys) {
             cmd.arg(key);
         }

@@ -46,11 +46,13 @@ impl Session {
             waiter_ttl: millis_up(params.waiter_ttl),
             listens: matches!(payload.commands(), [Command::Release(only)] if listens(only)),
         };
-        payload.encode(
-            self.scripts(),
-            header,
-            SLACK.min(millis_up(params.deadline.since(now)) / 64),
-        )
+        let timeout = millis_up(params.deadline.since(now));
+        let slack = match payload.commands().first().is_some_and(Command::has_no_deadline) {
+            // The node never refuses a final release. Its deadline only serves as an estimate of the clock.
+            true => timeout / 8,
+            false => SLACK.min(timeout / 64),
+        };
+        payload.encode(self.scripts(), header, slack)
     }
 
     /// Sends a call. If the server has forgotten the script or sees the deadline as passed, nothing runs and the call
