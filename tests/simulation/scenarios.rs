@@ -6,6 +6,7 @@
 mod away;
 mod burst;
 mod hold;
+mod idle;
 mod kinds;
 mod late;
 mod memory;
@@ -81,7 +82,8 @@ impl Scenario<'_> {
         if self.stage.readers > 0 && self.chance.is(40) {
             return self.of_other_kinds().await;
         }
-        match self.chance.below(155) {
+        match self.chance.below(160) {
+            155..=159 => self.left_alone().await,
             146 | 147 => self.place_left_at_a_hand_over().await,
             148 | 149 => self.stalls_before_writing().await,
             150..=152 => self.asks_after_a_long_pause().await,
