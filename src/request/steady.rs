@@ -104,6 +104,12 @@ impl Request {
         let (command, timeout) = self.command(due, cx)?;
         let (lease, waiter_ttl) = (self.lease(), self.waiter_ttl());
         let validity = self.config.validity(if lease.is_some() { self.ttl } else { waiter_ttl });
+        // A cohort calls every node. If only a slow node is due, that would repeat the calls to the others (L4).
+        let soon = cx.now.plus(validity / 12);
+        let is_due_soon = |index| self.node_due(index, cx).is_some_and(|due| due <= soon);
+        if !(0..self.nodes.len()).all(is_due_soon) {
+            return None;
+        }
         let cadence = Cadence { timeout, waiter_ttl, validity, is_lease: lease.is_some() };
         let limits = Limits {
             kept_until: self.nodes.iter().filter_map(NodeState::kept_until).min()?,

@@ -131,6 +131,23 @@ async fn l4_a_hung_node_delays_no_call_of_a_guard() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn l4_a_slow_node_adds_no_calls_to_the_others_while_guards_are_polled() {
+    let cluster = nodes(&[2; 3]);
+    let redlock = client(&cluster).await;
+    let guards = try_join_all((0..5000).map(|name| redlock.lock(format!("r{name}"), TTL))).await;
+    let guards = guards.unwrap();
+    sleep(2 * TTL).await;
+    cluster.node(2).set_latency(millis(300));
+    let (before, end) = (cluster.node(0).calls(), Instant::now() + TTL);
+    while Instant::now() < end {
+        assert!(guards.iter().step_by(100).all(LockGuard::is_held));
+        sleep(millis(20)).await;
+    }
+    let calls = cluster.node(0).calls() - before;
+    assert!(calls <= 4 * 40, "{calls} calls in three rounds of 40");
+}
+
+#[tokio::test(start_paused = true)]
 async fn max_hold_ends_one_lease_on_time() {
     let cluster = nodes(&[10; 3]);
     let redlock = client(&cluster).await;
