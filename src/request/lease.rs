@@ -98,7 +98,9 @@ impl Lease {
 
     /// Whether a caller may be waiting for this node's answer.
     pub(super) fn is_awaited_on(&self, node: &NodeState) -> bool {
-        self.reserved || self.is_extension_open(node) || self.is_check_open(node)
+        // A failed check is over, but the answer to the next command can still decide it.
+        let is_unchecked = is_open(self.check_asked, node.checked_serial);
+        self.reserved || self.is_extension_open(node) || is_unchecked
     }
 
     /// When `max_hold` or `long_hold` is reached.

@@ -233,3 +233,27 @@ async fn l6_a_poll_in_flight_at_the_handoff_does_not_delay_the_first_renewal() {
     sleep(ttl).await;
     assert!(guard.is_held());
 }
+
+#[tokio::test(start_paused = true)]
+async fn l4_a_check_ends_when_its_retry_completes_the_quorum() {
+    let cluster = nodes(&[2; 3]);
+    let guard = client(&cluster).await.lock("r", TTL).await.unwrap();
+    sleep(millis(100)).await;
+    cluster.node(2).pause();
+    // The renewal to the hung node is in flight, so that node's check starts late and ends last.
+    let left = || cluster.node(0).ttl("r");
+    while left() <= Some(TTL - millis(50)) {
+        sleep(millis(1)).await;
+    }
+    sleep(millis(10)).await;
+    cluster.node(0).pause();
+    let start = Instant::now();
+    let check = async { (guard.is_valid().await, start.elapsed()) };
+    let resume = async {
+        sleep(millis(600)).await;
+        cluster.node(0).resume();
+    };
+    let ((is_valid, took), ()) = tokio::join!(check, resume);
+    assert_eq!(is_valid, Ok(true));
+    assert!(took < millis(750), "{took:?}");
+}
