@@ -15,6 +15,7 @@ on_both!(
     a_waiter_leaves,
     a_dead_head_is_passed_over,
     f3_a_late_release_leaves_the_lock_to_the_next_poll,
+    a_late_release_that_nobody_hears_counts_once,
     a_vote_that_nobody_heard_of_is_short,
     the_waiters_of_a_process_that_does_not_hear_end_together,
     a_waiter_behind_many_of_other_dead_processes_is_told_to_look,
@@ -67,14 +68,15 @@ async fn a_dead_head_is_passed_over(s: Subject) {
     assert_eq!(s.holder().await, Some(living.text().to_string()));
 }
 
-async fn f3_a_late_release_leaves_the_lock_to_the_next_poll(s: Subject) {
-    let (holder, expired, living, newcomer) = (s.id(), s.id(), s.id(), s.id());
+/// Queues `head` and `living`, and runs a release after its deadline, when the place of `head` has expired. Returns the
+/// number of `living`.
+async fn release_late(s: &Subject, head: &HolderId, living: &HolderId) -> u64 {
+    let holder = s.id();
     let late = CallParams { deadline: s.after(0), start: 1 << 51, ..s.params() };
     s.join(&holder).await;
-    let head = Some(s.join(&expired).await);
-    let number = Some(s.join(&living).await);
+    let (first, number) = (Some(s.join(head).await), s.join(living).await);
     let brief = CallParams { waiter_ttl: Duration::from_millis(100), ..s.params() };
-    s.node.enqueue(&[Enqueue { number: head, ..s.ask(&expired) }], brief).await.expect("kept");
+    s.node.enqueue(&[Enqueue { number: first, ..s.ask(head) }], brief).await.expect("kept");
     let waiter_end = s.inspect().await.line[0].waiter_end;
     while s.inspect().await.clock <= waiter_end {
         tokio::task::yield_now().await;
@@ -82,6 +84,19 @@ async fn f3_a_late_release_leaves_the_lock_to_the_next_poll(s: Subject) {
     let release = Release { resource: resource("r"), id: holder, is_final: true };
     // The client has stopped waiting for the answer, but the node runs the command before the next one.
     let _ = s.node.release(&[release], late).await;
+    number
+}
+
+async fn a_late_release_that_nobody_hears_counts_once(s: Subject) {
+    let living = s.id();
+    let number = release_late(&s, &HolderId::new(Rng.uuid(), &gone(), 0), &living).await;
+    assert_eq!(s.holder().await, Some(living.text().to_string()));
+    assert_eq!(s.inspect().await.seq, Some(number + 1));
+}
+
+async fn f3_a_late_release_leaves_the_lock_to_the_next_poll(s: Subject) {
+    let (living, newcomer) = (s.id(), s.id());
+    let number = Some(release_late(&s, &s.id(), &living).await);
     assert_eq!((s.holder().await, s.line().await), (None, vec![living.text().to_string()]));
     assert!(matches!(s.enqueue(&s.ask(&newcomer)).await, Enqueued::Waiting { .. }), "F4");
     assert!(matches!(

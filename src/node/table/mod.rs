@@ -30,7 +30,7 @@ pub(crate) struct Header {
     pub(crate) keep: u64,
     pub(crate) unheard: u64,
     pub(crate) waiter_ttl: u64,
-    /// The deadline by the node's clock, if the call may take a short form.
+    /// The deadline on the node's clock; `None` if the call cannot use a short form.
     pub(crate) short_deadline: Option<u64>,
 }
 

@@ -181,14 +181,18 @@ impl Slot {
         } else {
             Released::Nothing
         };
+        let before = self.seq;
         if had != Released::Vote || is_shared(id) || !self.wastes_vote(header, publish) {
+            // The general form reuses a counter that the short form has raised.
+            let raised = std::mem::replace(&mut self.seq, before);
             self.settle(header, None, publish);
+            self.seq = self.seq.max(raised);
         }
         had
     }
 
-    /// Passes the vote to a subscribed writer whose place has expired since the deadline, and returns whether it did.
-    /// The short form of `release` does that when it runs late, because it does not read the clock.
+    /// Imitates a late short-form `release`, which does not read the clock. If the first waiter's place expired after
+    /// the deadline, that waiter is notified and removed. Returns whether that happened.
     fn wastes_vote(&mut self, header: Header, publish: Publish<'_>) -> bool {
         let Some(((head, ends), deadline)) = self.head().zip(header.short_deadline) else {
             return false;
