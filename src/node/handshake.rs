@@ -3,7 +3,13 @@
 mod eviction;
 mod identity;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures::future::join;
 use redis::{Cmd, RedisResult, Value, cmd};
@@ -47,10 +53,13 @@ pub(super) struct ServerInfo {
 
 /// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips, or
 /// one per command on a user-supplied connection.
+///
+/// With `sharded`, it also subscribes to the shard channel. That flag is left set if the command gets no answer.
 pub(super) async fn shake(
     connection: &Connection,
     context: &Context,
     listen: bool,
+    sharded: Option<&AtomicBool>,
 ) -> Result<ServerInfo, NodeError> {
     let handed = connection.is_handed();
     let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
@@ -85,7 +94,8 @@ pub(super) async fn shake(
         return Err(WrongServer::NotRedis.into());
     };
     let scripts = Scripts::new(names);
-    let subscribe = async { listen && subscribe(connection, context, &identity).await };
+    let sharded = sharded.filter(|_| identity.has_sharded_channels);
+    let subscribe = async { listen && subscribe(connection, context, sharded).await };
     let (probed, listens) = join(probe(connection, context, &scripts), subscribe).await;
     probed?;
     Ok(ServerInfo {
@@ -144,16 +154,22 @@ pub(super) async fn probe(
 
 /// Subscribes to the client's channel, and returns whether the server confirmed. The driver must not resubscribe
 /// automatically: that shifts replies, so that commands get each other's answers.
-async fn subscribe(connection: &Connection, context: &Context, identity: &Identity) -> bool {
+async fn subscribe(
+    connection: &Connection,
+    context: &Context,
+    sharded: Option<&AtomicBool>,
+) -> bool {
     let Connection::Own(own) = connection else {
         return false;
     };
     // A proxy may swallow the command.
     let patience = context.config.node_timeout.max(LEAST_PATIENCE);
     let sharded = async {
-        // If the server refuses, a handoff to this client merely takes more commands.
-        if identity.has_sharded_channels {
-            let _ = connection.request(cmd("SSUBSCRIBE").arg(&*context.channel)).await;
+        if let Some(unanswered) = sharded {
+            unanswered.store(true, Ordering::Relaxed);
+            let reply = connection.request(cmd("SSUBSCRIBE").arg(&*context.channel)).await;
+            // If the server refuses, a handoff to this client merely takes more commands.
+            unanswered.store(reply.is_err_and(|error| error.code().is_none()), Ordering::Relaxed);
         }
     };
     let subscribed = timeout(patience, join(own.subscribe(&context.channel), sharded)).await;

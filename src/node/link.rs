@@ -4,7 +4,11 @@
 //! session and never waits for a connection. We avoid the driver's reconnecting manager, which keeps a hung connection
 //! forever and lets its commands run late. Dropping the link ends the task; the connection closes after its last call.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use tokio::{sync::watch, time::timeout};
 
@@ -184,27 +188,42 @@ impl Supervisor {
 
     /// Connects with pushes, or falls back to polling if the server does not let the client subscribe.
     async fn connect(&mut self) -> Result<Session, NodeError> {
-        if let Some(session) = self.attempt(true).await? {
+        let unanswered = AtomicBool::new(false);
+        let mut listening = self.attempt(true, Some(&unanswered)).await;
+        if unanswered.into_inner() {
+            // A proxy may swallow `SSUBSCRIBE` or close the connection on it, and pushes work without it.
+            listening = self.attempt(true, None).await;
+        }
+        if let Some(session) = listening? {
             return Ok(session);
         }
-        let session = self.attempt(false).await?.ok_or(NodeError::Broken)?;
+        let session = self.attempt(false, None).await?.ok_or(NodeError::Broken)?;
         if !std::mem::replace(&mut self.is_polled, true) {
             telemetry::polled(&self.name);
         }
         Ok(session)
     }
 
-    async fn attempt(&self, listen: bool) -> Result<Option<Session>, NodeError> {
-        let outcome = timeout(self.source.patience(&self.context), self.greet(listen)).await;
+    async fn attempt(
+        &self,
+        listen: bool,
+        sharded: Option<&AtomicBool>,
+    ) -> Result<Option<Session>, NodeError> {
+        let outcome =
+            timeout(self.source.patience(&self.context), self.greet(listen, sharded)).await;
         outcome.unwrap_or(Err(NodeError::TimedOut))
     }
 
     /// Opens a session. Returns `None` if the server does not let the client subscribe.
-    async fn greet(&self, listen: bool) -> Result<Option<Session>, NodeError> {
+    async fn greet(
+        &self,
+        listen: bool,
+        sharded: Option<&AtomicBool>,
+    ) -> Result<Option<Session>, NodeError> {
         let Some(dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
         };
-        let found = shake(&dialled.connection, &self.context, dialled.listens).await;
+        let found = shake(&dialled.connection, &self.context, dialled.listens, sharded).await;
         let mut found = found.map_err(|error| dialled.health.explain(error))?;
         if dialled.listens && !found.listens {
             let broken = dialled.health.cause().is_some();

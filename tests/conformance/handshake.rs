@@ -219,7 +219,10 @@ async fn who_may_not_listen_is_polled() {
 #[tokio::test]
 async fn a_client_is_notified_even_without_sharded_channels() {
     let server = Server::start();
-    let mut urls = vec![proxy(&server, "SSUBSCRIBE", Fate::IsUnknown).await];
+    let mut urls = Vec::new();
+    for fate in [Fate::IsUnknown, Fate::IsSwallowed, Fate::Closes] {
+        urls.push(proxy(&server, "SSUBSCRIBE", fate).await);
+    }
     // Redis 6.2 rejects rules for commands that it does not know.
     let rules = ["~* &* +@all -ssubscribe", "~* &* +@all -spublish"];
     let users: Vec<_> = rules.into_iter().filter(|_| !server.is_redis_6()).map(with_user).collect();
