@@ -6,11 +6,11 @@
 //! call to every node, and only checks that every answer confirms every member.
 //!
 //! A cohort makes no other decision. It *dissolves* as soon as an answer differs, a call fails, a connection changes, a
-//! round is late, or anything reads or changes a member. Each member then [catches up](Cohort::catch_up) on each node's
-//! last answer and on the calls in flight, as if it had sent them itself.
+//! round is late, or anything reads or changes a member. Each member then [catches up](Cohort::catch_up): it records
+//! each node's last answer, and takes over the calls in flight.
 //!
-//! A round starts only if it will be over before any vote or place expires, and later answers dissolve the cohort. The
-//! members' votes therefore have no break, and a cohort cannot revive a lease (S3).
+//! A round starts only if it is due to end before any vote or place expires. An answer that arrives after that end
+//! dissolves the cohort. The votes therefore never lapse, and a cohort cannot revive a lease (S3).
 
 use std::sync::Arc;
 
@@ -35,9 +35,9 @@ pub(super) struct Cohort {
     pub(super) members: Arc<Members>,
     /// When the next round is due. The current one must be over by then.
     pub(super) next_round: Time,
-    /// When the first vote or place expires without the current round.
+    /// When the first vote or place expires if the current round fails.
     pub(super) kept_until: Time,
-    /// The limits once the current round is over.
+    /// The limits that will apply once the current round is confirmed.
     limits: Limits,
     nodes: Vec<Track>,
 }
@@ -52,7 +52,7 @@ struct Track {
     last: Option<(Sent, Answer<Replies>, Time)>,
 }
 
-/// How far the current round has come on one node.
+/// The progress of the current round on one node.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Queued,
@@ -132,7 +132,7 @@ impl Cohort {
         self.nodes.iter().filter(|track| matches!(track.step, Step::Confirmed)).count()
     }
 
-    /// Tells the member at `position` what happened on its behalf, and passes its commands in flight to `in_flight`.
+    /// Brings the member at `position` up to date, and calls `in_flight` with each of its unanswered commands.
     pub(super) fn catch_up(
         &self,
         position: usize,

@@ -239,7 +239,7 @@ impl Requests {
         self.on_node(node, |state, effects| state.confirm(key, answered, quorum, effects))
     }
 
-    /// Changes the table after reading the node's connection.
+    /// Refreshes the table's view of the node's connection, then runs `change`.
     fn on_node<T>(&self, node: NodeIndex, change: impl FnOnce(&mut Rows, &mut Effects) -> T) -> T {
         let (mut state, mut effects) = self.lock_for_update();
         self.nodes.refresh_one(node, &mut state.servers);
@@ -314,8 +314,8 @@ impl Requests {
         self.state().overflow.get(name)?.first().copied()
     }
 
-    /// Shows every request to `look`, in no particular order. The votes and places of a cohort's members may last
-    /// longer than they seem to.
+    /// Shows every request to `look`, in no particular order. Cohorts are not dissolved, so their members may show
+    /// outdated expiry times.
     pub(crate) fn scan(&self, mut look: impl FnMut(u64, &Request)) {
         self.state().rows.iter().for_each(|(key, row)| look(*key, &row.request));
     }

@@ -56,7 +56,7 @@ pub(super) struct Row {
     pub(super) request: Request,
     pub(super) notifier: Arc<Notifier>,
     pub(super) due: Option<Time>,
-    /// The cohort that acts for this request. The request is out of date until that dissolves.
+    /// The cohort that acts for this request. The request is out of date until the cohort dissolves.
     pub(super) cohort: Option<u64>,
     pub(super) overflow: bool,
     /// Whether this reader asks for room along with the reader ahead. Cleared when a node reports a full line.

@@ -45,7 +45,7 @@ pub(crate) struct Selected<'a> {
     pub(crate) node: NodeIndex,
     pub(crate) lane: Lane,
     pub(crate) keys: &'a [u64],
-    /// Whether the only key is that of a cohort.
+    /// Whether `keys` holds a single cohort key instead of request keys.
     pub(crate) is_cohort: bool,
 }
 
@@ -189,7 +189,8 @@ impl SendQueues {
         self.queues.iter_mut().for_each(|queues| queues.push_keep(by, key, size));
     }
 
-    /// The size of the smallest window. A cohort's call cannot be split, so a slow node might not answer a larger one.
+    /// The maximum size of a cohort, which is the smallest renewal window of any node. A cohort's call cannot be split,
+    /// so a larger cohort could overload a slow node.
     pub(crate) fn largest_cohort(&self) -> usize {
         self.queues.iter().map(|queues| queues.keeping.size).min().unwrap_or(0)
     }

@@ -105,7 +105,7 @@ impl Scripts {
         run
     }
 
-    /// Makes `cmd` the start of a call to `script`, up to the number of keys.
+    /// Resets `cmd` to `EVALSHA <sha> <keys>`.
     fn begin<'a>(&self, cmd: &'a mut Cmd, script: Script, keys: usize) -> &'a mut Cmd {
         cmd.clear();
         cmd.arg("EVALSHA").arg(&*self.names[script as usize]).arg(keys)

@@ -1,7 +1,7 @@
 //! Steady requests, which only repeat one renewal or keep-alive on every node.
 //!
-//! A [`Steady`] holds what the client needs to send that command and to judge the answers without the request. The
-//! request learns of those calls later, before anything else reads or changes it. See `client::cohort`.
+//! A [`Steady`] holds what the client needs to send that command and check the answers without touching the request.
+//! The request catches up later, before anything else reads or changes it. See `client::cohort`.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(crate) struct Cadence {
     is_lease: bool,
 }
 
-/// The times that a round of calls must end before.
+/// The times by which a round must end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// When the first vote or place expires.
@@ -50,7 +50,7 @@ pub(crate) struct Sent {
 }
 
 impl Cadence {
-    /// When the round after one that starts `now` is due; `None` if the limits come first.
+    /// If a round starts `now`, returns when the next one is due; `None` if a limit comes first.
     pub(crate) fn next_round(self, limits: Limits, now: Time) -> Option<Time> {
         let round = next(now, self.validity / 3);
         let is_in_time = round < limits.kept_until && limits.timer.is_none_or(|it| round <= it);
@@ -127,7 +127,7 @@ impl Request {
                     && node.stands(cx.now)
                     && node.has_full_ttl()
             }
-            // The first waiter polls more often, and so does one whose position is followed.
+            // The first waiter polls more often, and so does a waiter whose caller is watching its position.
             Phase::Waiting if self.position > 0 && !self.followed && !self.is_try_lock() => {
                 node.number == self.number
                     && node.place().is_some_and(|place| place.ahead == self.position)
@@ -145,12 +145,12 @@ impl Request {
         steady: &Steady,
         sent: Sent,
     ) -> Outgoing {
-        self.trace("a cohort has left a call in flight");
+        self.trace("took over a cohort's call in flight");
         self.note_steady_sent(node, steady, sent)
     }
 
-    /// Records a call whose answer confirmed the steady command at `cx.now`. Earlier rounds may be skipped, but each
-    /// must have been confirmed before the vote or place expired.
+    /// Records a call whose answer confirmed the steady command at `cx.now`. Earlier rounds need not be recorded,
+    /// provided that each was confirmed before the vote or place expired.
     pub(crate) fn catch_up_on_answer(
         &mut self,
         node: NodeIndex,
@@ -159,7 +159,7 @@ impl Request {
         answer: Answer<Reply>,
         cx: Cx<'_>,
     ) {
-        self.trace("a cohort has got an answer");
+        self.trace("caught up on a cohort's answer");
         let outgoing = self.note_steady_sent(node, steady, sent);
         let probation = self.probation(outgoing.node, Some(&answer), cx);
         let Some(node) = self.nodes.get_mut(outgoing.node) else {
@@ -168,8 +168,8 @@ impl Request {
         node.end(outgoing.serial, cx.now, true);
         match (&outgoing.command, answer.read(Reply::extended), answer.read(Reply::enqueued)) {
             (Command::Extend(asked), Ok(answer), _) => {
-                // The vote has had no break, so its old expiry must not count as having passed. For the same reason,
-                // neither the server's grace nor its probation matters.
+                // The cohort renewed this vote without a gap. Pass `Time::ORIGIN`, so that its old expiry and the
+                // restart grace are ignored. Probation does not apply either.
                 node.on_extended(&answer, asked, Time::ORIGIN, &self.config, Time::ORIGIN);
             }
             (Command::Enqueue(asked), _, Ok(answer)) => {

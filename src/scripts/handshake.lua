@@ -1,4 +1,4 @@
--- Tries each command that the other scripts use, so that a missing permission shows up on connect and not halfway
+-- Tries each command that the other scripts require, so that a missing permission shows up on connect and not halfway
 -- through taking a lock. Uses keys that cannot exist, and leaves nothing behind.
 --
 -- KEYS:    two probe keys of one slot

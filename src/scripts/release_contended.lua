@@ -3,7 +3,7 @@
 -- general form.
 --
 -- The script does not read the clock. If it runs after `deadline`, the place may have expired, and the vote then
--- expires at once. The next waiter finds the lock free when it polls.
+-- expires at once. The waiter behind it finds the lock free at its next poll.
 --
 -- `listens` is 1 if the releasing client is subscribed to its own channel. A message for that channel is then returned
 -- instead of published.
@@ -32,7 +32,7 @@ if #ARGV == 2 then
     end
   end
   -- `head` tells the general form that this request has the vote, and which waiter has been popped for it. That form
-  -- writes the lock key again. It reuses `counter`, so that the nodes' counters stay equal.
+  -- overwrites the lock key, and reuses `counter` so that every node increments its counter only once.
   ARGV = { 0, start, floor, keep, unheard, id, head = popped, counter = counter }
 end
 

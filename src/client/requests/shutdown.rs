@@ -21,8 +21,8 @@ impl Requests {
         self.wait_for_all(is_done, None).await;
     }
 
-    /// Waits until every request is released on a quorum or has expired. If `limit` comes first, it gives the leases
-    /// up and returns false.
+    /// Waits until every request is released on a quorum or has expired. If `limit` passes first, stops renewing the
+    /// leases and returns false.
     pub(crate) async fn drain(&self, limit: Time) -> bool {
         let drained = self.wait_for_all(Request::is_confirmed, Some(limit)).await;
         if !drained {
@@ -53,8 +53,8 @@ impl Requests {
         }
     }
 
-    /// When one of the open requests expires; `None` if there are none. `open` keeps the result of the last scan,
-    /// because scanning the table after every release would take quadratic time.
+    /// Returns the expiry of any one open request, or `None` if none is open. `open` caches the last scan, because
+    /// scanning the table after every release would take quadratic time.
     fn next_open(&self, open: &mut Vec<u64>, is_open: impl Fn(&Request) -> bool) -> Option<Time> {
         let state = self.state();
         let expires = |key: &u64| {

@@ -13,15 +13,15 @@ use crate::{
     request::{Cx, Outgoing, Steady},
 };
 
-/// The smallest cohort: half a full call. Cohorts never merge, so smaller ones could add many calls. Tests use the
-/// smallest possible size, so that the simulation has cohorts in most runs.
+/// The minimum size of a cohort: half a full batch. Cohorts never merge, so many small ones would mean many calls. Unit
+/// tests use the smallest possible size, so that the simulation has cohorts in most runs.
 const SMALLEST: usize = if cfg!(test) { 2 } else { 64 };
 
 impl Rows {
-    /// If a due request can join a cohort, takes it off the schedule. It must then be passed to
+    /// Takes a due request off the schedule if it can join a cohort. The caller must pass the result to
     /// [`form_cohorts`](Self::form_cohorts).
     pub(in crate::client) fn take_if_steady(&mut self, key: u64) -> Option<Steady> {
-        // A shutdown reads the rows directly.
+        // A shutdown reads rows without dissolving cohorts, so none may form once it has begun.
         let is_possible = self.rows.len() >= SMALLEST && !self.shut_down;
         let row = self.rows.get(&key).filter(|row| is_possible && !row.overflow)?;
         let steady = row.request.steady(self.cx())?;
@@ -54,7 +54,7 @@ impl Rows {
         }
     }
 
-    /// Queues the calls of a cohort that is due, or dissolves it. Returns false if `key` is not a cohort's.
+    /// Queues the calls of a cohort that is due, or dissolves it. Returns false if `key` does not belong to a cohort.
     pub(in crate::client) fn start_round(
         &mut self,
         key: u64,
@@ -90,8 +90,8 @@ impl Rows {
         None
     }
 
-    /// Gives a cohort the outcome of its call. Unless that confirms every member, the call becomes an ordinary batch of
-    /// the members' commands, and is returned.
+    /// Delivers the outcome of a cohort's call. Returns `None` if it confirms every member. Otherwise, dissolves the
+    /// cohort and returns the call as an ordinary batch.
     pub(in crate::client) fn confirm(
         &mut self,
         key: u64,
@@ -117,7 +117,7 @@ impl Rows {
         Some(Answered { batch, outcome })
     }
 
-    /// Dissolves the cohort of this key, or the one that this request is in. Must precede any use of a request's row.
+    /// Dissolves the cohort that `key` names or belongs to. Call this before you use a request's row.
     pub(in crate::client) fn dissolve(&mut self, key: u64, effects: &mut Effects) {
         if self.cohorts.is_empty() {
             return;
