@@ -72,7 +72,7 @@ async fn a_dead_head_is_passed_over(s: Subject) {
 /// number of `living`.
 async fn release_late(s: &Subject, head: &HolderId, living: &HolderId) -> u64 {
     let holder = s.id();
-    let late = CallParams { deadline: s.after(0), start: 1 << 51, ..s.params() };
+    let late = CallParams { deadline: s.after(0), start: 1 << 50, ..s.params() };
     s.join(&holder).await;
     let (first, number) = (Some(s.join(head).await), s.join(living).await);
     let brief = CallParams { waiter_ttl: Duration::from_millis(100), ..s.params() };
