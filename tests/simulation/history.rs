@@ -316,6 +316,12 @@ pub(super) enum What {
         client: usize,
         node: usize,
     },
+    /// A scenario drops everything between a client and a node, or stops doing so.
+    Cut {
+        client: usize,
+        node: usize,
+        is_cut: bool,
+    },
     Paused(usize),
     Resumed(usize),
     Crashed(usize),

@@ -165,6 +165,7 @@ pub(super) fn c4(history: &History) -> Vec<Violation> {
                     if let Some(since) =
                         since.filter(|since| !forgot && note.at.saturating_sub(*since) > bound)
                         && reached(history, call, since, note.at)
+                        && !was_cut_off(history, call, &has, since)
                     {
                         let took = note.at - since;
                         let what = format!(
@@ -187,6 +188,20 @@ fn quorum_since(has: &BTreeMap<usize, Ms>, quorum: usize) -> Option<Ms> {
     let mut since: Vec<Ms> = has.values().copied().collect();
     since.sort_unstable();
     since.get(quorum - 1).copied()
+}
+
+/// Whether the client was cut off from one of its voting nodes at `since`, so that it could not learn of its quorum.
+fn was_cut_off(history: &History, call: u16, votes: &BTreeMap<usize, Ms>, since: Ms) -> bool {
+    let own = history.call(call).client;
+    let is_cut = |voter: &usize| {
+        let before = history.notes.iter().rev().filter(|note| note.at <= since);
+        let mut cuts = before.filter_map(|note| match note.what {
+            What::Cut { client, node, is_cut } if (client, node) == (own, *voter) => Some(is_cut),
+            _ => None,
+        });
+        cuts.next() == Some(true)
+    };
+    votes.keys().any(is_cut)
 }
 
 /// Whether no fault befell anything meanwhile.

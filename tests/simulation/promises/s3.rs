@@ -5,7 +5,7 @@
 //! the validity, which is that of the weakest vote of a quorum, may rest on it in its last moments. And `lost()`
 //! completes by the end of the validity, whatever task of the client stands still meanwhile.
 
-use super::broken;
+use super::{broken, liveness::scenarios};
 use crate::simulation::history::{History, Ms, Note, Violation, What};
 
 pub(super) fn validate(history: &History) -> Vec<Violation> {
@@ -29,5 +29,5 @@ pub(super) fn validate(history: &History) -> Vec<Violation> {
         }
         _ => None,
     };
-    history.notes.iter().filter_map(unbacked).collect()
+    history.notes.iter().filter_map(unbacked).chain(scenarios(history, "S3")).collect()
 }

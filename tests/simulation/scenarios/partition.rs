@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use super::Scenario;
 use crate::simulation::{
     chaos::{self, Memory},
-    history::Settings,
+    history::{Settings, What},
 };
 
 impl Scenario<'_> {
@@ -102,6 +102,7 @@ impl Scenario<'_> {
         for node in nodes {
             self.stage.sim.with(|world| {
                 world.set_weather(party, node, |it| (it.cut_there, it.cut_back) = (is_cut, is_cut));
+                world.note(What::Cut { client: party, node, is_cut });
             });
         }
     }
