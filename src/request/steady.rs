@@ -105,9 +105,7 @@ impl Request {
         let (lease, waiter_ttl) = (self.lease(), self.waiter_ttl());
         let validity = self.config.validity(if lease.is_some() { self.ttl } else { waiter_ttl });
         // A cohort calls every node. If only a slow node is due, that would repeat the calls to the others (L4).
-        let soon = cx.now.plus(validity / 12);
-        let is_due_soon = |index| self.node_due(index, cx).is_some_and(|due| due <= soon);
-        if !(0..self.nodes.len()).all(is_due_soon) {
+        if self.nodes.iter().any(|node| cx.now.since(node.sent) < validity / 4) {
             return None;
         }
         let cadence = Cadence { timeout, waiter_ttl, validity, is_lease: lease.is_some() };

@@ -8,7 +8,7 @@ use futures::future::{join_all, try_join_all};
 use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, MemoryCluster, Ticket};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::rig::{millis, nodes, patient};
+use crate::rig::{ends, millis, nodes, patient};
 
 const TTL: Duration = Duration::from_secs(9);
 const MANY: usize = 200;
@@ -145,6 +145,25 @@ async fn l4_a_slow_node_adds_no_calls_to_the_others_while_guards_are_polled() {
     }
     let calls = cluster.node(0).calls() - before;
     assert!(calls <= 4 * 40, "{calls} calls in three rounds of 40");
+}
+
+#[test]
+fn l4_a_slow_node_causes_no_busy_loop_in_lines_behind_short_leases() {
+    ends(async || {
+        let cluster = nodes(&[0; 3]);
+        let redlock = client(&cluster).await;
+        let names = || (0..2000).map(|name| format!("r{name}"));
+        let guards = try_join_all(names().map(|name| redlock.lock(name, millis(2000)))).await;
+        let (guards, mut tickets) = (guards.unwrap(), Vec::new());
+        for _ in 0..4 {
+            tickets
+                .push(try_join_all(names().map(|name| redlock.enqueue(name, TTL))).await.unwrap());
+        }
+        sleep(millis(4000)).await;
+        cluster.node(2).set_latency(millis(5000));
+        sleep(millis(3000)).await;
+        assert!(guards.iter().all(LockGuard::is_held));
+    });
 }
 
 #[tokio::test(start_paused = true)]
