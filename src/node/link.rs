@@ -6,7 +6,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -92,6 +95,7 @@ impl Link {
             left: VecDeque::new(),
             reported: Vec::new(),
             is_polled: false,
+            is_unsharded: AtomicBool::new(false),
             down_since: None,
         };
         let _task = Owned::start(supervisor.run());
@@ -163,6 +167,8 @@ struct Supervisor {
     reported: Vec<NodeError>,
     /// Set once the warning that this node must be polled has been logged.
     is_polled: bool,
+    /// Set for good once `SSUBSCRIBE` got no answer. A proxy may be the cause, and pushes work without that command.
+    is_unsharded: AtomicBool,
     /// When the current outage began.
     down_since: Option<Time>,
 }
@@ -188,41 +194,32 @@ impl Supervisor {
 
     /// Connects with pushes, or falls back to polling if the server does not let the client subscribe.
     async fn connect(&mut self) -> Result<Session, NodeError> {
-        let unanswered = AtomicBool::new(false);
-        let mut listening = self.attempt(true, Some(&unanswered)).await;
-        if unanswered.into_inner() {
-            // A proxy may swallow `SSUBSCRIBE` or close the connection on it, and pushes work without it.
-            listening = self.attempt(true, None).await;
+        let was_unsharded = self.is_unsharded.load(Ordering::Relaxed);
+        let mut listening = self.attempt(true).await;
+        if !was_unsharded && self.is_unsharded.load(Ordering::Relaxed) {
+            listening = self.attempt(true).await;
         }
         if let Some(session) = listening? {
             return Ok(session);
         }
-        let session = self.attempt(false, None).await?.ok_or(NodeError::Broken)?;
+        let session = self.attempt(false).await?.ok_or(NodeError::Broken)?;
         if !std::mem::replace(&mut self.is_polled, true) {
             telemetry::polled(&self.name);
         }
         Ok(session)
     }
 
-    async fn attempt(
-        &self,
-        listen: bool,
-        sharded: Option<&AtomicBool>,
-    ) -> Result<Option<Session>, NodeError> {
-        let outcome =
-            timeout(self.source.patience(&self.context), self.greet(listen, sharded)).await;
+    async fn attempt(&self, listen: bool) -> Result<Option<Session>, NodeError> {
+        let outcome = timeout(self.source.patience(&self.context), self.greet(listen)).await;
         outcome.unwrap_or(Err(NodeError::TimedOut))
     }
 
     /// Opens a session. Returns `None` if the server does not let the client subscribe.
-    async fn greet(
-        &self,
-        listen: bool,
-        sharded: Option<&AtomicBool>,
-    ) -> Result<Option<Session>, NodeError> {
+    async fn greet(&self, listen: bool) -> Result<Option<Session>, NodeError> {
         let Some(dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
         };
+        let sharded = Some(&self.is_unsharded).filter(|it| !it.load(Ordering::Relaxed));
         let found = shake(&dialled.connection, &self.context, dialled.listens, sharded).await;
         let mut found = found.map_err(|error| dialled.health.explain(error))?;
         if dialled.listens && !found.listens {
