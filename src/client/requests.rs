@@ -72,35 +72,34 @@ impl Requests {
     /// the overflow so that it cannot overtake them. A takeover is exempt, because it needs no place in line.
     pub(super) fn add(&self, request: Request) -> (u64, Arc<Notifier>) {
         let notifier: Arc<Notifier> = Arc::default();
-        let (mut state, mut effects) = self.lock_for_update();
-        let has_overflow = state.waits_behind_others(&request);
-        let shut_down = state.shut_down;
-        state.arrivals += 1;
-        let key = state.arrivals;
-        state.keys.insert(request.id().uuid(), key);
-        let row = Row {
-            request,
-            notifier: notifier.clone(),
-            due: None,
-            cohort: None,
-            overflow: false,
-            let_in: false,
-            owned: true,
-            abandoned: false,
-            bare: false,
-        };
-        state.rows.insert(key, Box::new(row));
-        let start = |request: &mut Request, cx: Cx<'_>| {
-            if shut_down {
-                request.shut_down(cx.now);
-            } else if has_overflow && !request.takes_over() {
-                request.enter_no_room(cx.now);
-            }
-        };
-        state.change(key, start, &mut effects);
-        drop(state);
-        self.apply(effects);
-        (key, notifier)
+        self.with_rows(|state, effects| {
+            let has_overflow = state.waits_behind_others(&request);
+            let shut_down = state.shut_down;
+            state.arrivals += 1;
+            let key = state.arrivals;
+            state.keys.insert(request.id().uuid(), key);
+            let row = Row {
+                request,
+                notifier: notifier.clone(),
+                due: None,
+                cohort: None,
+                overflow: false,
+                let_in: false,
+                owned: true,
+                abandoned: false,
+                bare: false,
+            };
+            state.rows.insert(key, Box::new(row));
+            let start = |request: &mut Request, cx: Cx<'_>| {
+                if shut_down {
+                    request.shut_down(cx.now);
+                } else if has_overflow && !request.takes_over() {
+                    request.enter_no_room(cx.now);
+                }
+            };
+            state.change(key, start, effects);
+            (key, notifier)
+        })
     }
 
     /// Changes a request and reschedules it. Returns `None` if the request is gone.
@@ -109,42 +108,30 @@ impl Requests {
         key: u64,
         change: impl FnOnce(&mut Request, Cx<'_>) -> T,
     ) -> Option<T> {
-        let (mut state, mut effects) = self.lock_for_update();
-        let changed = state.change(key, change, &mut effects);
-        drop(state);
-        self.apply(effects);
-        changed
+        self.with_rows(|state, effects| state.change(key, change, effects))
     }
 
     pub(crate) fn look<T>(&self, key: u64, look: impl FnOnce(&Request, Cx<'_>) -> T) -> Option<T> {
-        let (mut state, mut effects) = self.lock_for_update();
-        state.dissolve(key, &mut effects);
-        let seen = state.rows.get(&key).map(|row| look(&row.request, state.cx()));
-        drop(state);
-        self.apply(effects);
-        seen
+        self.with_rows(|state, effects| {
+            let (row, cx) = state.row(key, effects)?;
+            Some(look(&row.request, cx))
+        })
     }
 
     pub(super) fn owner_dropped(&self, key: u64) {
-        let (mut state, mut effects) = self.lock_for_update();
-        // Without a ticker nothing can be released, so the votes and places are left to expire.
-        let served = self.stopped().is_none();
-        state.dissolve(key, &mut effects);
-        if let Some(row) = state.rows.get_mut(&key) {
-            row.owned = false;
-            row.abandoned = !served;
-        }
-        state.change(
-            key,
-            |request, cx| {
+        self.with_rows(|state, effects| {
+            if let Some((row, _)) = state.row(key, effects) {
+                row.owned = false;
+                // Without a ticker nothing can be released, so the votes and places are left to expire.
+                row.abandoned = self.stopped().is_some();
+            }
+            let end = |request: &mut Request, cx: Cx<'_>| {
                 // A lease that has already expired counts as lost, not released.
                 request.detect_loss(cx.now);
                 request.end(End::Done, cx.now);
-            },
-            &mut effects,
-        );
-        drop(state);
-        self.apply(effects);
+            };
+            state.change(key, end, effects);
+        });
     }
 
     /// Marks the table as closed, so that the ticker exits once it is empty.
@@ -199,33 +186,32 @@ impl Requests {
 
     /// Queues the commands of some due requests, the earliest first. Returns whether more requests may be due.
     pub(crate) fn take_due(&self, queues: &mut SendQueues) -> bool {
-        let (mut state, mut effects) = self.lock_for_update();
-        let now = state.now;
-        (state.ticked, state.asleep_until, state.next_run_by) = (now, None, now);
-        let (mut taken, mut steady) = (0, Vec::new());
-        while taken < MOST_AT_ONCE {
-            let first = state.due.first().copied();
-            let Some((_, key)) = first.filter(|(due, _)| *due <= now) else {
-                break;
-            };
-            if taken == 0 {
-                self.nodes.refresh(&mut state.servers);
+        self.with_rows(|state, effects| {
+            let now = state.now;
+            (state.ticked, state.asleep_until, state.next_run_by) = (now, None, now);
+            let (mut taken, mut steady) = (0, Vec::new());
+            while taken < MOST_AT_ONCE {
+                let first = state.due.first().copied();
+                let Some((_, key)) = first.filter(|(due, _)| *due <= now) else {
+                    break;
+                };
+                if taken == 0 {
+                    self.nodes.refresh(&mut state.servers);
+                }
+                if let Some(request) = state.take_if_steady(key) {
+                    steady.push((key, request));
+                } else if !state.start_round(key, queues, effects) {
+                    state.queue_due(key, queues, effects);
+                }
+                taken += 1;
+                // Delay a request that is still due but has nothing to send; otherwise this loop would spin.
+                if state.due.first().copied() == first {
+                    state.schedule(key, Some(now.plus(AGAIN)));
+                }
             }
-            if let Some(request) = state.take_if_steady(key) {
-                steady.push((key, request));
-            } else if !state.start_round(key, queues, &mut effects) {
-                state.queue_due(key, queues, &mut effects);
-            }
-            taken += 1;
-            // Delay a request that is still due but has nothing to send; otherwise this loop would spin.
-            if state.due.first().copied() == first {
-                state.schedule(key, Some(now.plus(AGAIN)));
-            }
-        }
-        state.form_cohorts(steady, queues, &mut effects);
-        drop(state);
-        self.apply(effects);
-        taken == MOST_AT_ONCE
+            state.form_cohorts(steady, queues, effects);
+            taken == MOST_AT_ONCE
+        })
     }
 
     /// See [`Rows::send_cohort`].
@@ -241,12 +227,10 @@ impl Requests {
 
     /// Refreshes the table's view of the node's connection, then runs `change`.
     fn on_node<T>(&self, node: NodeIndex, change: impl FnOnce(&mut Rows, &mut Effects) -> T) -> T {
-        let (mut state, mut effects) = self.lock_for_update();
-        self.nodes.refresh_one(node, &mut state.servers);
-        let changed = change(&mut state, &mut effects);
-        drop(state);
-        self.apply(effects);
-        changed
+        self.with_rows(|state, effects| {
+            self.nodes.refresh_one(node, &mut state.servers);
+            change(state, effects)
+        })
     }
 
     /// Builds the commands that the selected requests send now, and appends each node's to its list in `commands`.
@@ -284,22 +268,21 @@ impl Requests {
     ) {
         let mut items = items.into_iter().peekable();
         while items.peek().is_some() {
-            let (mut state, mut effects) = self.lock_for_update();
-            for node in nodes.clone() {
-                self.nodes.refresh_one(node, &mut state.servers);
-            }
-            for _ in 0..MOST_AT_ONCE {
-                let Some((key, first)) = items.next() else { break };
-                let change = |request: &mut Request, cx: Cx<'_>| {
-                    change(request, cx, first);
-                    while let Some((_, item)) = items.next_if(|(next, _)| *next == key) {
-                        change(request, cx, item);
-                    }
-                };
-                state.change(key, change, &mut effects);
-            }
-            drop(state);
-            self.apply(effects);
+            self.with_rows(|state, effects| {
+                for node in nodes.clone() {
+                    self.nodes.refresh_one(node, &mut state.servers);
+                }
+                for _ in 0..MOST_AT_ONCE {
+                    let Some((key, first)) = items.next() else { break };
+                    let change = |request: &mut Request, cx: Cx<'_>| {
+                        change(request, cx, first);
+                        while let Some((_, item)) = items.next_if(|(next, _)| *next == key) {
+                            change(request, cx, item);
+                        }
+                    };
+                    state.change(key, change, effects);
+                }
+            });
         }
     }
 
@@ -337,12 +320,15 @@ impl Requests {
         self.nodes.refresh(&mut self.state().servers);
     }
 
-    /// Locks the table for a change.
-    fn lock_for_update(&self) -> (MutexGuard<'_, Rows>, Effects) {
-        let effects = Effects { interest: telemetry::interest(), ..Effects::default() };
+    /// Runs `change` with the table locked, and applies its effects once the table is unlocked.
+    fn with_rows<T>(&self, change: impl FnOnce(&mut Rows, &mut Effects) -> T) -> T {
+        let mut effects = Effects { interest: telemetry::interest(), ..Effects::default() };
         let mut state = self.state();
         state.now = state.now.max(self.nodes.clock.now());
-        (state, effects)
+        let changed = change(&mut state, &mut effects);
+        drop(state);
+        self.apply(effects);
+        changed
     }
 
     fn state(&self) -> MutexGuard<'_, Rows> {

@@ -105,6 +105,12 @@ impl Rows {
         Cx { now: self.now, servers: &self.servers }
     }
 
+    /// Returns a request's row, after bringing it up to date.
+    pub(super) fn row(&mut self, key: u64, effects: &mut Effects) -> Option<(&mut Row, Cx<'_>)> {
+        self.dissolve(key, effects);
+        Some((self.rows.get_mut(&key)?, Cx { now: self.now, servers: &self.servers }))
+    }
+
     /// Changes a request, updates the schedule and the overflow, and collects the effects.
     pub(super) fn change<T>(
         &mut self,

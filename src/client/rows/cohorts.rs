@@ -117,8 +117,8 @@ impl Rows {
         Some(Answered { batch, outcome })
     }
 
-    /// Dissolves the cohort that `key` names or belongs to. Call this before you use a request's row.
-    pub(in crate::client) fn dissolve(&mut self, key: u64, effects: &mut Effects) {
+    /// Dissolves the cohort that `key` names or belongs to.
+    pub(super) fn dissolve(&mut self, key: u64, effects: &mut Effects) {
         if self.cohorts.is_empty() {
             return;
         }
