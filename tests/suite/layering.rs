@@ -115,7 +115,7 @@ fn only_the_redis_nodes_name_the_driver() {
 /// The core decides, and does nothing: it can be run without a runtime.
 #[test]
 fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
-    let core = ["request/", "config/", "quorum.rs", "message.rs", "event.rs", "time.rs"];
+    let core = ["request/", "config/", "quorum.rs", "message/", "event.rs", "time.rs"];
     for (file, text) in sources() {
         if core.iter().any(|of| file.starts_with(of)) {
             for outside in ["tokio", "tracing", "Mutex", "Atomic", "async", "Clock", "Instant"] {

@@ -21,7 +21,7 @@ mod error;
 mod event;
 #[path = "../../../src/holder/mod.rs"]
 mod holder;
-#[path = "../../../src/message.rs"]
+#[path = "../../../src/message/mod.rs"]
 mod message;
 #[path = "../../../src/quorum.rs"]
 mod quorum;

@@ -1,7 +1,10 @@
 //! Commands to a node and its replies: plain data, the same for every kind of node.
 
+mod report;
+
 use std::{sync::Arc, time::Duration};
 
+pub(crate) use report::{MAX_REPORTED, Report, Used, Waiting};
 use smallvec::SmallVec;
 
 use crate::{error::NodeError, holder::HolderId, resource::Resource, time::Time};
@@ -351,46 +354,9 @@ impl<T> Answer<T> {
     }
 }
 
-/// A resource's state on one node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Report {
-    /// The node's clock, in milliseconds.
-    pub(crate) clock: u64,
-    /// The lock key's value and remaining ttl.
-    pub(crate) holder: Option<(String, Option<Duration>)>,
-    /// The shared votes and their remaining ttls, longest first.
-    pub(crate) readers: Vec<(String, Duration)>,
-    pub(crate) seq: Option<u64>,
-    /// The total number of waiters.
-    pub(crate) waiting: u64,
-    /// The waiters at the front of the line, in order.
-    pub(crate) line: Vec<Waiting>,
-}
-
-/// A waiter as a node lists it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Waiting {
-    pub(crate) id: String,
-    pub(crate) number: u64,
-    /// When its waiter ttl ends, in milliseconds of the node's clock.
-    pub(crate) waiter_end: u64,
-}
-
-/// One page of the names in use on a node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Used {
-    /// Their lock keys.
-    pub(crate) locks: Vec<String>,
-    /// The cursor for the next page; `None` on the last page.
-    pub(crate) next: Option<u64>,
-}
-
 /// A lower bound for counters, which start from the time in microseconds; no server's clock is before 2005. The bound
 /// keeps other numbers in an answer from being mistaken for a counter.
 pub(crate) const LEAST_COUNTER: u64 = 1 << 50;
-
-/// The maximum number of waiters, and of readers, in a report.
-pub(crate) const MAX_REPORTED: usize = 1000;
 
 /// `span` in whole milliseconds, rounded up.
 pub(crate) fn millis_up(span: Duration) -> u64 {
