@@ -45,9 +45,7 @@ pub(super) struct Answered {
 impl Answered {
     /// The outcome of the command at this position in the batch.
     pub(super) fn outcome_of(&self, position: usize) -> Result<Answer<Reply>, NodeError> {
-        let Answer { sent, incarnation, value } = self.outcome.as_ref().map_err(Clone::clone)?;
-        let value = *value.get(position).ok_or(NodeError::Garbled)?;
-        Ok(Answer { sent: *sent, incarnation: *incarnation, value })
+        self.outcome.as_ref().map_err(Clone::clone)?.at(position).ok_or(NodeError::Garbled)
     }
 }
 

@@ -144,10 +144,9 @@ impl Cohort {
             return;
         };
         for (node, track) in self.nodes.iter().enumerate() {
-            if let Some((call, Answer { sent, incarnation, value }, arrived)) = &track.last
-                && let Some(&value) = value.get(position)
+            if let Some((call, answer, arrived)) = &track.last
+                && let Some(answer) = answer.at(position)
             {
-                let answer = Answer { sent: *sent, incarnation: *incarnation, value };
                 request.catch_up_on_answer(node, member, *call, answer, Cx { now: *arrived, ..cx });
             }
             if let Step::InFlight(call) = track.step {

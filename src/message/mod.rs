@@ -354,6 +354,14 @@ impl<T> Answer<T> {
     }
 }
 
+impl Answer<Replies> {
+    /// The answer to the command at this position in the call.
+    pub(crate) fn at(&self, position: usize) -> Option<Answer<Reply>> {
+        let value = *self.value.get(position)?;
+        Some(Answer { sent: self.sent, incarnation: self.incarnation, value })
+    }
+}
+
 /// A lower bound for counters, which start from the time in microseconds; no server's clock is before 2005. The bound
 /// keeps other numbers in an answer from being mistaken for a counter.
 pub(crate) const LEAST_COUNTER: u64 = 1 << 50;
