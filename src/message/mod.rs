@@ -279,8 +279,8 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Whether the command is harmless however late it runs.
-    pub(crate) fn has_no_deadline(&self) -> bool {
+    /// Whether the command is the release of an ended request, which is harmless however late it runs.
+    pub(crate) fn is_final_release(&self) -> bool {
         matches!(self, Self::Release(release) if release.is_final)
     }
 

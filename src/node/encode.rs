@@ -158,7 +158,7 @@ impl Encoded<Replies> {
             Some(Command::Enqueue(ask)) if ask.before.is_some() => (Script::TakeOver, enqueued),
             _ => (Script::Enqueue, enqueued),
         };
-        let has_deadline = first.is_some_and(|command| !command.has_no_deadline());
+        let has_deadline = first.is_some_and(|command| !command.is_final_release());
         scripts.begin(&mut cmd, script, 4 * batch.len());
         for key in batch.iter().map(Command::resource).flat_map(Resource::keys) {
             cmd.arg(key);

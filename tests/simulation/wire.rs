@@ -39,7 +39,7 @@ impl Node for Wire {
             [Command::Extend(_), ..] => Ask::Extend(of(batch, extend), params),
             _ => Ask::Enqueue(of(batch, enqueue), params),
         };
-        let harmless = batch.first().is_some_and(Command::has_no_deadline);
+        let harmless = batch.first().is_some_and(Command::is_final_release);
         let refused_after = (!harmless).then_some(params.deadline);
         self.ask(ask, params.deadline, refused_after, |reply| {
             Some(match reply {

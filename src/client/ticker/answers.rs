@@ -133,7 +133,7 @@ impl Ticker {
             }
             // The answer to an unbatched release may have announced a vote for this client's next waiter. The timeout
             // discarded that answer, so the waiter must poll.
-            (NodeError::TimedOut, [(key, only)]) if only.command.has_no_deadline() => {
+            (NodeError::TimedOut, [(key, only)]) if only.command.is_final_release() => {
                 let unheard = |request: &Request, _: Cx<'_>| {
                     (!request.is_released_on_quorum()).then(|| request.resource().clone())
                 };

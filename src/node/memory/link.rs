@@ -79,7 +79,7 @@ impl Node for MemoryLink {
 
     fn call(&self, payload: &mut Payload, params: CallParams) -> Call<Replies> {
         let batch = payload.commands();
-        let harmless = batch.first().is_some_and(Command::has_no_deadline);
+        let harmless = batch.first().is_some_and(Command::is_final_release);
         let refused_after = (!harmless).then_some(params.deadline);
         let batch = batch.to_vec();
         let all = move |state: &mut State, header| state.each(header, &batch);

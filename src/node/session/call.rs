@@ -47,7 +47,7 @@ impl Session {
             listens: matches!(payload.commands(), [Command::Release(only)] if listens(only)),
         };
         let timeout = millis_up(params.deadline.since(now));
-        let slack = match payload.commands().first().is_some_and(Command::has_no_deadline) {
+        let slack = match payload.commands().first().is_some_and(Command::is_final_release) {
             // The node never refuses a final release. Its deadline only serves as an estimate of the clock.
             true => timeout / 8,
             false => SLACK.min(timeout / 64),

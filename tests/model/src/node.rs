@@ -79,7 +79,7 @@ impl Node {
         lie: Lie,
         pushes: &mut Vec<Push>,
     ) -> Option<Reply> {
-        let any_time = asked.outgoing.command.has_no_deadline();
+        let any_time = asked.outgoing.command.is_final_release();
         if now > asked.deadline && !any_time && lie != Lie::CarriesOutLate {
             return None;
         }
