@@ -195,14 +195,14 @@ impl MemoryNode {
     /// `SET resource value NX PX ttl`, the bare command of other Redlock clients. True if it was set.
     pub fn set_nx(&self, resource: &str, value: &str, ttl: Duration) -> bool {
         let mut state = self.0.state();
-        let header = state.header(self.0.clock, None, Duration::ZERO);
+        let header = state.plain_header(self.0.clock);
         state.table.set_nx(header, resource, value, millis_up(ttl))
     }
 
     /// The value of the key `resource`: the holder id of the request that has this node's vote.
     pub fn get(&self, resource: &str) -> Option<String> {
         let mut state = self.0.state();
-        let header = state.header(self.0.clock, None, Duration::ZERO);
+        let header = state.plain_header(self.0.clock);
         let report = state.table.inspect(header, resource);
         report.holder.map(|(id, _)| id)
     }
@@ -210,7 +210,7 @@ impl MemoryNode {
     /// The time until the key `resource` expires; `None` if there is no such key.
     pub fn ttl(&self, resource: &str) -> Option<Duration> {
         let mut state = self.0.state();
-        let header = state.header(self.0.clock, None, Duration::ZERO);
+        let header = state.plain_header(self.0.clock);
         let report = state.table.inspect(header, resource);
         report.holder.and_then(|(_, left)| left)
     }

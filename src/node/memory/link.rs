@@ -244,10 +244,10 @@ where
             if limit.is_some_and(|limit| now > limit) {
                 return (incarnation, now, None);
             }
-            let mut header = state.header(clock, params.as_ref(), lag);
-            // The client converts the deadline with its own estimate of the node's clock.
-            let deadline = params.map(|params| incarnation.node_micros(params.deadline) / 1000);
-            header.short_deadline = header.short_deadline.and(deadline);
+            let header = match &params {
+                Some(params) => Header::of(state.micros(clock), params, &incarnation),
+                None => state.plain_header(clock),
+            };
             (incarnation, now, Some(act(state, header)))
         };
         let server = self.server.clone();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    message::{CallParams, Command, Incarnation, Replies},
+    message::{Command, Incarnation, Replies},
     node::{
         Context, EventSender, NodeEvent,
         table::{Header, Push, Table},
@@ -146,17 +146,9 @@ impl State {
         (self.offset(), Duration::ZERO)
     }
 
-    pub(super) fn header(
-        &self,
-        clock: Clock,
-        params: Option<&CallParams>,
-        lag: Duration,
-    ) -> Header {
-        let micros = self.micros(clock);
-        match params {
-            Some(params) => Header::of(micros, params, &self.incarnation(self.exactly(), lag)),
-            None => Header { micros, ..Header::default() },
-        }
+    /// The header for a call without commands.
+    pub(super) fn plain_header(&self, clock: Clock) -> Header {
+        Header { micros: self.micros(clock), ..Header::default() }
     }
 
     /// Runs a batch, and publishes any votes that it hands to other requests.
