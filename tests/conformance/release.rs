@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::subject::{LEASE, Scripts, Subject, on_both, resource};
+use super::{
+    rig::until,
+    subject::{LEASE, Scripts, Subject, on_both, resource},
+};
 use crate::{
     holder::{ClientId, HolderId},
     message::{CallParams, Enqueue, Enqueued, Release, Released},
@@ -78,9 +81,7 @@ async fn release_late(s: &Subject, head: &HolderId, living: &HolderId) -> u64 {
     let brief = CallParams { waiter_ttl: Duration::from_millis(100), ..s.params() };
     s.node.enqueue(&[Enqueue { number: first, ..s.ask(head) }], brief).await.expect("kept");
     let waiter_end = s.inspect().await.line[0].waiter_end;
-    while s.inspect().await.clock <= waiter_end {
-        tokio::task::yield_now().await;
-    }
+    until(|| async { s.inspect().await.clock > waiter_end }).await;
     let release = Release { resource: resource("r"), id: holder, is_final: true };
     // The client has stopped waiting for the answer, but the node runs the command before the next one.
     let _ = s.node.release(&[release], late).await;
