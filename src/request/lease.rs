@@ -142,6 +142,8 @@ impl Request {
         }
         self.phase = Phase::Held(Box::new(Lease::new(majority.token(), self.ttl, now)));
         self.missed_turns = 0;
+        // This emits nothing. It records the expiry that the first renewal is compared with.
+        self.note_renewal(now);
     }
 
     /// Records that the caller gets a guard. Returns the fencing token, or `None` if there is no lease.

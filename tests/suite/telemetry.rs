@@ -97,6 +97,21 @@ async fn a_healthy_run_is_told_at_debug_only() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn every_renewal_is_logged_once_on_any_number_of_nodes() {
+    for nodes in 1..=5 {
+        let redlock = client(&MemoryCluster::new(nodes)).await;
+        let (listener, _listening) = Listener::listen();
+        let _guard = redlock.lock("a", TTL).await.unwrap();
+        sleep(TTL * 5 / 6).await;
+        assert_eq!(
+            listener.names(),
+            ["lock acquired", "lease renewed", "lease renewed"],
+            "{nodes}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
