@@ -122,15 +122,26 @@ async fn idle_by_hand(floor: Arc<Floor>, count: u64, waits: bool, ttl: Duration,
     }
 }
 
+/// What the requests of an idle client are doing.
+#[derive(Clone, Copy, PartialEq)]
+enum Idle {
+    Waiting,
+    Held,
+    /// Held, with a task that awaits the loss of the lease, as `run` does.
+    Watched,
+}
+
 pub(crate) fn idle() {
     let mut rows = Vec::new();
     // A hundred thousand at a ttl of 10 s are 150,000 renewals a second on five nodes: more than two cores can do.
     let minute = Duration::from_secs(60);
-    for (name, count, waits, ttl) in [
-        ("10,000 waiting", 10_000, true, TTL),
-        ("10,000 held, ttl 10 s", 10_000, false, TTL),
-        ("100,000 held, ttl 60 s", 100_000, false, minute),
+    for (name, count, work, ttl) in [
+        ("10,000 waiting", 10_000, Idle::Waiting, TTL),
+        ("10,000 held, ttl 10 s", 10_000, Idle::Held, TTL),
+        ("the same, each awaiting `lost`", 10_000, Idle::Watched, TTL),
+        ("100,000 held, ttl 60 s", 100_000, Idle::Held, minute),
     ] {
+        let waits = work == Idle::Waiting;
         // The floor runs at the same time as the lock, because the speed of a shared machine varies by the second.
         let (servers, its_servers) = (servers(5), servers(5));
         let mut by_hand = tokio::runtime::Builder::new_multi_thread();
@@ -149,11 +160,16 @@ pub(crate) fn idle() {
                     line.push(redlock.enqueue("r", ttl).await.expect("room"));
                 } else {
                     let name = format!("r:{place}");
-                    guards.push(redlock.lock(name, ttl).await.expect("free"));
+                    let guard = redlock.lock(name, ttl).await.expect("free");
+                    if work == Idle::Watched {
+                        tokio::spawn(guard.lost());
+                    }
+                    guards.push(guard);
                 }
             }
             let bytes = before.kept() / count;
-            tokio::time::sleep(ttl / 3).await;
+            // The first timers of `lost` fire after one ttl.
+            tokio::time::sleep(if work == Idle::Watched { ttl } else { ttl / 3 }).await;
             // A whole number of ticks, as most is done at once.
             let span = if ttl == TTL { TTL } else { ttl / 3 };
             let (calls, node) = (scripts(&servers[0]), server_cpu(&servers[..1]));
