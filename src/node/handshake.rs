@@ -54,12 +54,12 @@ pub(super) struct ServerInfo {
 /// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips, or
 /// one per command on a user-supplied connection.
 ///
-/// With `sharded`, it also subscribes to the shard channel. That flag is left set if the command gets no answer.
+/// If `unanswered` is given, it also sends `SSUBSCRIBE`, and leaves that flag set if no answer arrives.
 pub(super) async fn shake(
     connection: &Connection,
     context: &Context,
     listen: bool,
-    sharded: Option<&AtomicBool>,
+    unanswered: Option<&AtomicBool>,
 ) -> Result<ServerInfo, NodeError> {
     let handed = connection.is_handed();
     let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
@@ -94,8 +94,8 @@ pub(super) async fn shake(
         return Err(WrongServer::NotRedis.into());
     };
     let scripts = Scripts::new(names);
-    let sharded = sharded.filter(|_| identity.has_sharded_channels);
-    let subscribe = async { listen && subscribe(connection, context, sharded).await };
+    let unanswered = unanswered.filter(|_| identity.has_sharded_channels);
+    let subscribe = async { listen && subscribe(connection, context, unanswered).await };
     let (probed, listens) = join(probe(connection, context, &scripts), subscribe).await;
     probed?;
     Ok(ServerInfo {
@@ -157,7 +157,7 @@ pub(super) async fn probe(
 async fn subscribe(
     connection: &Connection,
     context: &Context,
-    sharded: Option<&AtomicBool>,
+    unanswered: Option<&AtomicBool>,
 ) -> bool {
     let Connection::Own(own) = connection else {
         return false;
@@ -165,7 +165,7 @@ async fn subscribe(
     // A proxy may swallow the command.
     let patience = context.config.node_timeout.max(LEAST_PATIENCE);
     let sharded = async {
-        if let Some(unanswered) = sharded {
+        if let Some(unanswered) = unanswered {
             unanswered.store(true, Ordering::Relaxed);
             let reply = connection.request(cmd("SSUBSCRIBE").arg(&*context.channel)).await;
             // If the server refuses, a handoff to this client merely takes more commands.

@@ -219,8 +219,8 @@ impl Supervisor {
         let Some(dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
         };
-        let sharded = Some(&self.is_unsharded).filter(|it| !it.load(Ordering::Relaxed));
-        let found = shake(&dialled.connection, &self.context, dialled.listens, sharded).await;
+        let flag = Some(&self.is_unsharded).filter(|it| !it.load(Ordering::Relaxed));
+        let found = shake(&dialled.connection, &self.context, dialled.listens, flag).await;
         let mut found = found.map_err(|error| dialled.health.explain(error))?;
         if dialled.listens && !found.listens {
             let broken = dialled.health.cause().is_some();
