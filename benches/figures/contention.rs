@@ -83,10 +83,10 @@ impl Outcome {
 }
 
 const HEAD: [&str; 8] = [
-    "who",
+    "workload",
     "acquisitions/s",
-    "handoffs to another/s",
-    "inversions",
+    "handoffs/s",
+    "served out of order",
     "median wait ms",
     "p99.9 ms",
     "longest ms",

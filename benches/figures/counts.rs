@@ -114,5 +114,5 @@ fn usage() {
     }
     let head =
         ["nodes", "what", "allocations", "bytes allocated", "client CPU µs", "CPU µs of each node"];
-    table("What an uncontended cycle takes of the client and of a node", &head, &rows);
+    table("Client and node cost of an uncontended cycle", &head, &rows);
 }

@@ -120,7 +120,7 @@ pub(crate) fn run() {
     };
     table(
         "A holder is killed, five nodes",
-        &["ttl", "next guard after what was left of it, ms"],
+        &["ttl", "delay after the lease expires, ms"],
         &[1_000, 3_000, 10_000].map(row),
     );
     let row = |dead: usize| vec![dead.to_string(), millis(waiters(dead))];

@@ -90,7 +90,7 @@ pub(crate) fn run() {
     }
     let head = [
         "nodes",
-        "ms since the last",
+        "idle time before, ms",
         "p50 µs",
         "p99 µs",
         "same scripts and push by hand, p50 µs",

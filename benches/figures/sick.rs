@@ -57,6 +57,7 @@ pub(crate) fn run() {
             format!("{:.2}", ratio(sick.quantile(0.99), healthy.quantile(0.99))),
         ]);
     }
-    let head = ["one of five is", "healthy p50 µs", "p50 µs", "× healthy p50", "p99 × healthy p99"];
-    table("Uncontended, one of five nodes sick", &head, &rows);
+    let head =
+        ["state of one node", "healthy p50 µs", "p50 µs", "× healthy p50", "p99 × healthy p99"];
+    table("Uncontended, one of five nodes unhealthy", &head, &rows);
 }

@@ -95,9 +95,9 @@ pub(crate) fn lines() {
         "waiters",
         "handoff p50 µs",
         "p99 µs",
-        "× that of 10",
-        "client bytes a waiter",
-        "node bytes a waiter",
+        "× p50 with 10 waiters",
+        "client bytes per waiter",
+        "node bytes per waiter",
     ];
     table("Handoff at the front of a long line, five nodes", &head, &rows);
 }
@@ -138,7 +138,7 @@ pub(crate) fn idle() {
     for (name, count, work, ttl) in [
         ("10,000 waiting", 10_000, Idle::Waiting, TTL),
         ("10,000 held, ttl 10 s", 10_000, Idle::Held, TTL),
-        ("the same, each awaiting `lost`", 10_000, Idle::Watched, TTL),
+        ("10,000 held, each watched with `lost`", 10_000, Idle::Watched, TTL),
         ("100,000 held, ttl 60 s", 100_000, Idle::Held, minute),
     ] {
         let waits = work == Idle::Waiting;
@@ -198,7 +198,7 @@ pub(crate) fn idle() {
     let head = [
         "five nodes",
         "client bytes each",
-        "script calls per node and second",
+        "script calls per node per second",
         "client CPU, % of a core",
         "× the same calls by hand",
         "CPU of each node, % of a core",
