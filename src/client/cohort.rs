@@ -6,11 +6,12 @@
 //! call to every node, and only checks that every answer confirms every member.
 //!
 //! A cohort makes no other decision. It *dissolves* as soon as an answer differs, a call fails, a connection changes, a
-//! round is late, or anything reads or changes a member. Each member then [catches up](Cohort::catch_up): it records
-//! each node's last answer, and takes over the calls in flight.
+//! round is late, or a member is accessed through `Rows::row` or `Rows::change`. Each member then
+//! [catches up](Cohort::catch_up): it records each node's last answer, and takes over the calls in flight.
 //!
 //! A round starts only if it is due to end before any vote or place expires. An answer that arrives after that end
-//! dissolves the cohort. The votes therefore never lapse, and a cohort cannot revive a lease (S3).
+//! dissolves the cohort. A cohort thus accepts an answer only while the previous votes are valid, and cannot revive a
+//! lease (S3).
 
 use std::sync::Arc;
 

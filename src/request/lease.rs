@@ -98,7 +98,7 @@ impl Lease {
 
     /// Whether a caller may be waiting for this node's answer.
     pub(super) fn is_awaited_on(&self, node: &NodeState) -> bool {
-        // A failed check is over, but the answer to the next command can still decide it.
+        // A failed check is no longer in flight, but the answer to the next command can still complete it.
         let is_unchecked = is_open(self.check_asked, node.checked_serial);
         self.reserved || self.is_extension_open(node) || is_unchecked
     }
@@ -142,7 +142,7 @@ impl Request {
         }
         self.phase = Phase::Held(Box::new(Lease::new(majority.token(), self.ttl, now)));
         self.missed_turns = 0;
-        // This emits nothing. It records the expiry that the first renewal is compared with.
+        // Record the initial expiry, so that the first renewal is reported. No event is emitted here.
         self.note_renewal(now);
     }
 

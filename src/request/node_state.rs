@@ -169,7 +169,7 @@ impl NodeState {
         self.pending.awaits(serial) || self.releases(serial)
     }
 
-    /// Whether the node is idle: its last command succeeded, nothing is pending, and it can push to this request.
+    /// Whether the node's last command succeeded, nothing is pending, and the node can push to this request's client.
     pub(crate) fn is_idle(&self, run: u64, now: Time) -> bool {
         let is_busy = self.is_asked() || self.queued.is_some() || self.urgent || self.gives_back;
         let is_troubled = self.failure.is_some() || self.early.is_some();

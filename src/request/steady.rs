@@ -1,7 +1,7 @@
 //! Steady requests, which only repeat one renewal or keep-alive on every node.
 //!
 //! A [`Steady`] holds what the client needs to send that command and check the answers without touching the request.
-//! The request catches up later, before anything else reads or changes it. See `client::cohort`.
+//! The request catches up later, when its cohort dissolves. See `client::cohort`.
 
 use std::time::Duration;
 
@@ -104,7 +104,8 @@ impl Request {
         let (command, timeout) = self.command(due, cx)?;
         let (lease, waiter_ttl) = (self.lease(), self.waiter_ttl());
         let validity = self.config.validity(if lease.is_some() { self.ttl } else { waiter_ttl });
-        // A cohort calls every node. If only a slow node is due, that would repeat the calls to the others (L4).
+        // A cohort calls every node. Do not join one if a node was refreshed recently, or a slow node would cause extra
+        // calls to the others (L4).
         if self.nodes.iter().any(|node| cx.now.since(node.sent) < validity / 4) {
             return None;
         }

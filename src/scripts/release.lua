@@ -1,7 +1,7 @@
 -- Removes a request's vote or ticket.
 --
--- A final release has no deadline (ARGV[1] is 0), because it is harmless however late it runs. If the request may
--- rejoin the line, the release has a deadline, so that it cannot remove a newer vote or ticket.
+-- In this form, a final release has no deadline (ARGV[1] is 0), because it is harmless however late it runs. If the
+-- request may rejoin the line, the release has a deadline, so that it cannot remove a newer vote or ticket.
 --
 -- group:  id
 -- answer: 2 a vote, 1 a ticket, 0 nothing was here

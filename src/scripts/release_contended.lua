@@ -1,9 +1,8 @@
--- The rest of the short form of `release`. It passes an exclusive vote to the next waiter, if that waiter is a writer,
--- its place lasts beyond `deadline`, and its client is subscribed. In every other case, the call continues in the
--- general form.
+-- The rest of the short form of `release`. Passes an exclusive vote to the next waiter, which must be a writer with a
+-- subscribed client and a place that outlasts `deadline`. In every other case, the call continues in the general form.
 --
 -- The script does not read the clock. If it runs after `deadline`, the place may have expired, and the vote then
--- expires at once. The waiter behind it finds the lock free at its next poll.
+-- expires at once. The second waiter finds the lock free at its next keep-alive.
 --
 -- `listens` is 1 if the releasing client is subscribed to its own channel. A message for that channel is then returned
 -- instead of published.

@@ -53,8 +53,8 @@ impl Requests {
         }
     }
 
-    /// Returns the expiry of any one open request, or `None` if none is open. `open` caches the last scan, because
-    /// scanning the table after every release would take quadratic time.
+    /// Returns the expiry of any request for which `is_open` holds, or `None` if there is none. `open` caches the last
+    /// scan, because scanning the table after every release would take quadratic time.
     fn next_open(&self, open: &mut Vec<u64>, is_open: impl Fn(&Request) -> bool) -> Option<Time> {
         let state = self.state();
         let expires = |key: &u64| {

@@ -192,7 +192,7 @@ impl Slot {
     }
 
     /// Imitates a late short-form `release`, which does not read the clock. If the first waiter's place expired after
-    /// the deadline, that waiter is notified and removed. Returns whether that happened.
+    /// the deadline but before now, that waiter is notified and removed. Returns whether that happened.
     fn wastes_vote(&mut self, header: Header, publish: Publish<'_>) -> bool {
         let Some(((head, ends), deadline)) = self.head().zip(header.short_deadline) else {
             return false;
