@@ -3,13 +3,7 @@
 mod eviction;
 mod identity;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join;
 use redis::{Cmd, RedisResult, Value, cmd};
@@ -22,6 +16,7 @@ use super::{
     fault,
     node_clock::{NodeClock, VAGUE},
     reply,
+    shard_channel::ShardChannel,
 };
 use crate::{
     error::{NodeError, WrongServer},
@@ -54,12 +49,12 @@ pub(super) struct ServerInfo {
 /// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips, or
 /// one per command on a user-supplied connection.
 ///
-/// If `unanswered` is given, it also sends `SSUBSCRIBE`, and leaves that flag set if no answer arrives.
+/// A client that listens also subscribes to `shard`, if the server has shard channels.
 pub(super) async fn shake(
     connection: &Connection,
     context: &Context,
     listen: bool,
-    unanswered: Option<&AtomicBool>,
+    shard: Option<&ShardChannel>,
 ) -> Result<ServerInfo, NodeError> {
     let handed = connection.is_handed();
     let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
@@ -94,8 +89,8 @@ pub(super) async fn shake(
         return Err(WrongServer::NotRedis.into());
     };
     let scripts = Scripts::new(names);
-    let unanswered = unanswered.filter(|_| identity.has_sharded_channels);
-    let subscribe = async { listen && subscribe(connection, context, unanswered).await };
+    let shard = shard.filter(|_| identity.has_sharded_channels);
+    let subscribe = async { listen && subscribe(connection, context, shard).await };
     let (probed, listens) = join(probe(connection, context, &scripts), subscribe).await;
     probed?;
     Ok(ServerInfo {
@@ -157,7 +152,7 @@ pub(super) async fn probe(
 async fn subscribe(
     connection: &Connection,
     context: &Context,
-    unanswered: Option<&AtomicBool>,
+    shard: Option<&ShardChannel>,
 ) -> bool {
     let Connection::Own(own) = connection else {
         return false;
@@ -165,11 +160,8 @@ async fn subscribe(
     // A proxy may swallow the command.
     let patience = context.config.node_timeout.max(LEAST_PATIENCE);
     let sharded = async {
-        if let Some(unanswered) = unanswered {
-            unanswered.store(true, Ordering::Relaxed);
-            let reply = connection.request(cmd("SSUBSCRIBE").arg(&*context.channel)).await;
-            // If the server refuses, a handoff to this client merely takes more commands.
-            unanswered.store(reply.is_err_and(|error| error.code().is_none()), Ordering::Relaxed);
+        if let Some(shard) = shard {
+            shard.subscribe(connection, &context.channel).await;
         }
     };
     let subscribed = timeout(patience, join(own.subscribe(&context.channel), sharded)).await;

@@ -4,14 +4,7 @@
 //! session and never waits for a connection. We avoid the driver's reconnecting manager, which keeps a hung connection
 //! forever and lets its commands run late. Dropping the link ends the task; the connection closes after its last call.
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::timeout};
 
@@ -22,6 +15,7 @@ use super::{
     handshake::shake,
     roster::Roster,
     session::Session,
+    shard_channel::ShardChannel,
 };
 use crate::{
     error::{NodeError, WrongServer},
@@ -95,7 +89,7 @@ impl Link {
             left: VecDeque::new(),
             reported: Vec::new(),
             is_polled: false,
-            is_unsharded: AtomicBool::new(false),
+            shard: ShardChannel::default(),
             down_since: None,
         };
         let _task = Owned::start(supervisor.run());
@@ -167,8 +161,7 @@ struct Supervisor {
     reported: Vec<NodeError>,
     /// Set once the warning that this node must be polled has been logged.
     is_polled: bool,
-    /// Set for good once `SSUBSCRIBE` got no answer. A proxy may be the cause, and pushes work without that command.
-    is_unsharded: AtomicBool,
+    shard: ShardChannel,
     /// When the current outage began.
     down_since: Option<Time>,
 }
@@ -194,11 +187,14 @@ impl Supervisor {
 
     /// Connects with pushes, or falls back to polling if the server does not let the client subscribe.
     async fn connect(&mut self) -> Result<Session, NodeError> {
-        let was_unsharded = self.is_unsharded.load(Ordering::Relaxed);
-        let mut listening = self.attempt(true).await;
-        if !was_unsharded && self.is_unsharded.load(Ordering::Relaxed) {
-            listening = self.attempt(true).await;
-        }
+        let listening = loop {
+            let unanswered = self.shard.unanswered();
+            let listening = self.attempt(true).await;
+            // An attempt that `SSUBSCRIBE` has spoiled does not show whether pushes work.
+            if self.shard.unanswered() <= unanswered {
+                break listening;
+            }
+        };
         if let Some(session) = listening? {
             return Ok(session);
         }
@@ -219,8 +215,8 @@ impl Supervisor {
         let Some(dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
         };
-        let flag = Some(&self.is_unsharded).filter(|it| !it.load(Ordering::Relaxed));
-        let found = shake(&dialled.connection, &self.context, dialled.listens, flag).await;
+        let found =
+            shake(&dialled.connection, &self.context, dialled.listens, Some(&self.shard)).await;
         let mut found = found.map_err(|error| dialled.health.explain(error))?;
         if dialled.listens && !found.listens {
             let broken = dialled.health.cause().is_some();

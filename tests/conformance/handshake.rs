@@ -154,6 +154,8 @@ enum Fate {
     IsUnknown,
     IsSwallowed,
     Closes,
+    /// Only the first connection is closed.
+    ClosesOnce,
 }
 
 /// A proxy before `server` that does this to the commands of these names.
@@ -162,7 +164,10 @@ async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
     let url = format!("redis://{}", listener.local_addr().expect("an address"));
     let socket = server.url().replace("redis+unix://", "");
     tokio::spawn(async move {
+        let mut connections = 0;
         while let Ok((client, _)) = listener.accept().await {
+            connections += 1;
+            let is_first = connections == 1;
             let server = UnixStream::connect(&socket).await.expect("a server");
             tokio::spawn(async move {
                 let (requests, mut answers) = client.into_split();
@@ -178,6 +183,8 @@ async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
                         Fate::IsUnknown => words = vec!["NOSUCH".to_owned()],
                         Fate::IsSwallowed => continue,
                         Fate::Closes => break,
+                        Fate::ClosesOnce if is_first => break,
+                        Fate::ClosesOnce => {}
                     }
                     let words = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
                     let words: Vec<String> = words.collect();
@@ -239,6 +246,14 @@ async fn a_client_is_notified_even_without_sharded_channels() {
         );
         assert_eq!(second.release("r", &waiter).await, Ok(Released::Vote), "{url}");
     }
+}
+
+#[tokio::test]
+async fn one_broken_connection_does_not_cost_the_shard_channel() {
+    let server = Server::start();
+    let _rig = Rig::open(&proxy(&server, "SSUBSCRIBE", Fate::ClosesOnce).await).up().await;
+    let subscribed = server.text(&["CLIENT", "LIST"]).contains(" ssub=1 ");
+    assert_eq!(subscribed, !server.is_redis_6());
 }
 
 #[tokio::test]
