@@ -133,6 +133,11 @@ impl Cohort {
         self.nodes.iter().filter(|track| matches!(track.step, Step::Confirmed)).count()
     }
 
+    /// Whether the current round's call to some node has yet to be sent.
+    pub(super) fn is_queued(&self) -> bool {
+        self.nodes.iter().any(|track| matches!(track.step, Step::Queued))
+    }
+
     /// Brings the member at `position` up to date, and calls `in_flight` with each of its unanswered commands.
     pub(super) fn catch_up(
         &self,

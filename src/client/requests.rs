@@ -83,6 +83,7 @@ impl Requests {
                 notifier: notifier.clone(),
                 due: None,
                 cohort: None,
+                skips_cohort: false,
                 overflow: false,
                 let_in: false,
                 owned: true,
@@ -301,6 +302,12 @@ impl Requests {
     /// outdated expiry times.
     pub(crate) fn scan(&self, mut look: impl FnMut(u64, &Request)) {
         self.state().rows.iter().for_each(|(key, row)| look(*key, &row.request));
+    }
+
+    /// How many requests and cohorts the table has had.
+    #[cfg(test)]
+    pub(super) fn arrivals(&self) -> u64 {
+        self.state().arrivals
     }
 
     /// The request with this uuid.

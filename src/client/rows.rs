@@ -58,6 +58,9 @@ pub(super) struct Row {
     pub(super) due: Option<Time>,
     /// The cohort that acts for this request. The request is out of date until the cohort dissolves.
     pub(super) cohort: Option<u64>,
+    /// Whether the request sends its next commands by itself, because its cohort dissolved before sending them.
+    /// Otherwise, a caller that keeps checking its guard could make the cohort form and dissolve again and again.
+    pub(super) skips_cohort: bool,
     pub(super) overflow: bool,
     /// Whether this reader asks for room along with the reader ahead. Cleared when a node reports a full line.
     pub(super) let_in: bool,

@@ -23,8 +23,11 @@ impl Rows {
     pub(in crate::client) fn take_if_steady(&mut self, key: u64) -> Option<Steady> {
         // A shutdown reads rows without dissolving cohorts, so none may form once it has begun.
         let is_possible = self.rows.len() >= SMALLEST && !self.shut_down;
-        let row = self.rows.get(&key).filter(|row| is_possible && !row.overflow)?;
-        let steady = row.request.steady(self.cx())?;
+        let row = self.rows.get_mut(&key).filter(|_| is_possible)?;
+        if mem::take(&mut row.skips_cohort) || row.overflow {
+            return None;
+        }
+        let steady = row.request.steady(Cx { now: self.now, servers: &self.servers })?;
         self.schedule(key, None);
         Some(steady)
     }
@@ -127,9 +130,12 @@ impl Rows {
             return;
         };
         self.due.remove(&(cohort.next_round, key));
+        let is_queued = cohort.is_queued();
         let mut handed_back = mem::take(&mut self.handed_back);
         for (position, &(member, _)) in cohort.members.list.iter().enumerate() {
-            self.rows.entry(member).and_modify(|row| row.cohort = None);
+            self.rows
+                .entry(member)
+                .and_modify(|row| (row.cohort, row.skips_cohort) = (None, is_queued));
             let in_flight = |outgoing: Outgoing| {
                 let commands: &mut Commands = handed_back.entry((key, outgoing.node)).or_default();
                 commands.push((member, outgoing));
