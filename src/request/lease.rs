@@ -33,6 +33,8 @@ pub(crate) struct Lease {
     pub(super) warns: Option<Time>,
     /// The end of the validity after the last renewal; `None` until a quorum has the full ttl.
     renewed_until: Option<Time>,
+    /// The margin that the next renewal should have, by the ttl and interval at the last one.
+    usual_margin: Duration,
     /// The last serial sent before the user asked for an extension or a check, respectively. Only later commands count
     /// towards the result.
     extend_asked: Option<u32>,
@@ -86,6 +88,7 @@ impl Lease {
             ends: None,
             warns: None,
             renewed_until: None,
+            usual_margin: Duration::ZERO,
             extend_asked: None,
             check_asked: None,
             wanted_until: Time::default(),
@@ -304,21 +307,17 @@ impl Request {
             return;
         };
         let every = lease.interval(validity);
-        let (Some(before), Some(after)) = (lease.renewed_until, until) else {
-            lease.renewed_until = until;
+        let renewal = lease.renewed_until.zip(until).filter(|_| lease.renews());
+        if renewal.is_some_and(|(before, after)| after < before.plus(every / 2)) {
             return;
-        };
-        if !lease.renews() {
-            lease.renewed_until = until;
-        } else if after >= before.plus(every / 2) {
-            lease.renewed_until = until;
-            let kind = EventKind::Renewed {
-                token: lease.token,
-                margin: before.since(now),
-                usual: validity.saturating_sub(every),
-                ttl,
-            };
-            self.emit(kind);
+        }
+        // The ttl may have changed since the last renewal, which does not make this one late.
+        let usual = validity.saturating_sub(every);
+        let usual = std::mem::replace(&mut lease.usual_margin, usual).min(usual);
+        lease.renewed_until = until;
+        if let Some((before, _)) = renewal {
+            let (token, margin) = (lease.token, before.since(now));
+            self.emit(EventKind::Renewed { token, margin, usual, ttl });
         }
     }
 

@@ -112,6 +112,30 @@ async fn every_renewal_is_logged_once_on_any_number_of_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_of_the_ttl_is_no_late_renewal() {
+    let (short, long) = (Duration::from_secs(3), Duration::from_secs(30));
+    for nodes in [1, 3, 5] {
+        let redlock = client(&MemoryCluster::new(nodes)).await;
+        let (listener, _listening) = Listener::listen();
+        let _permit = redlock.semaphore("s", 1).acquire(long).await.unwrap();
+        let first = redlock.lock("a", short).await.unwrap();
+        let (next, ()) = tokio::join!(redlock.lock("a", short).into_future(), async {
+            sleep(short).await;
+            drop(first);
+        });
+        let guards = [next.unwrap(), redlock.lock("b", short).await.unwrap()];
+        for ttl in [long, short, long] {
+            for guard in &guards {
+                guard.extend(ttl).await.unwrap();
+            }
+            sleep(2 * long).await;
+        }
+        let told = listener.told();
+        assert!(told.iter().all(|told| told.name() != "lease renewed late"), "{nodes} nodes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
