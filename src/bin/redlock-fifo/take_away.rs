@@ -6,7 +6,7 @@ use crate::{
     args,
     failure::{Failure, NOTHING},
     json::{self, Taken},
-    text::{complain, describe, plain, print},
+    text::{complain, describe, is_taken_away, plain, print},
 };
 
 const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the lock when the ttl expires.";
@@ -30,6 +30,13 @@ pub(crate) async fn take_away(redlock: &FifoRedlock, args: args::TakeAway) -> Re
             holder.id().to_owned()
         }
     };
+    if is_taken_away(&id) && !args.now {
+        let name = plain(name);
+        complain(format!(
+            "{name}: already taken away; use --now to free the lock before its ttl expires"
+        ));
+        return Ok(NOTHING);
+    }
     let how = if args.now { TakeAway::Now } else { TakeAway::AfterTtl };
     let taken = redlock.take_away(name, &id, how).await?;
     if args.json {

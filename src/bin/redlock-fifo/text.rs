@@ -32,9 +32,14 @@ pub(crate) fn plain(text: &str) -> String {
     plain
 }
 
+/// Whether `id` is the placeholder that keeps a lock closed after it was taken away.
+pub(crate) fn is_taken_away(id: &str) -> bool {
+    id.starts_with("taken away")
+}
+
 /// Describes the holder: its client name, its id if another Redlock client wrote it, or the number of readers.
 pub(crate) fn who(holder: Option<&Holder>, readers: &[Holder]) -> String {
-    let is_live = |holder: &&Holder| !holder.id().starts_with("taken away");
+    let is_live = |holder: &&Holder| !is_taken_away(holder.id());
     match (holder.filter(is_live), readers.iter().filter(is_live).count()) {
         (None, 0) if holder.is_none() && readers.is_empty() => "nobody".into(),
         (None, 0) => "nobody (taken away)".into(),

@@ -129,6 +129,19 @@ async fn s1_a_lock_that_is_taken_away_is_given_on_after_its_ttl() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_is_taken_away_only_once_but_can_then_be_freed() {
+    let servers = servers(1);
+    let web = named(&servers, "web-1").await;
+    let _guard = web.lock("nightly", Duration::from_secs(60)).await.expect("free");
+    assert_eq!(ask(&servers, &["take-away", "nightly"]).1, Some(0));
+    let (told, complaint, code) = outcome(start(&servers, &["take-away", "nightly"]));
+    assert_eq!((told.as_str(), code), ("", Some(1)));
+    assert!(complaint.contains("already taken away"), "{complaint}");
+    assert_eq!(ask(&servers, &["take-away", "nightly", "--now"]).1, Some(0));
+    assert!(web.inspect("nightly").await.expect("a quorum").holder().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_can_be_taken_away_at_once_and_only_from_its_holder() {
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
