@@ -91,14 +91,7 @@ mod telemetry;
 mod time;
 
 #[cfg(test)]
-#[path = "../tests/conformance/mod.rs"]
-mod conformance;
-#[cfg(test)]
-#[path = "../tests/common/server.rs"]
-mod server;
-#[cfg(test)]
-#[path = "../tests/simulation/mod.rs"]
-mod simulation;
+mod tests;
 
 pub use acquire::{Guard, LockRequest, Positions, Semaphore, Ticket};
 pub use builder::FifoRedlockBuilder;
@@ -112,21 +105,21 @@ pub use node::memory::{MemoryCluster, MemoryNode};
 pub use redlock::FifoRedlock;
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file links at the end of
-// the page, which are for reading the repository. Some pages' examples need crates that only `_tests` brings.
+// the page, which are for reading the repository.
 #[doc = include_str!("docs/links.md")]
 #[doc = include_str!("docs/README.md")]
 pub mod docs {
     #[doc = include_str!("docs/links.md")]
-    #[cfg_attr(any(not(doctest), feature = "_tests"), doc = include_str!("docs/recipes.md"))]
+    #[doc = include_str!("docs/recipes.md")]
     pub mod recipes {}
     #[doc = include_str!("docs/links.md")]
-    #[cfg_attr(any(not(doctest), feature = "_tests"), doc = include_str!("docs/tuning.md"))]
+    #[doc = include_str!("docs/tuning.md")]
     pub mod tuning {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/operating.md")]
     pub mod operating {}
     #[doc = include_str!("docs/links.md")]
-    #[cfg_attr(any(not(doctest), feature = "_tests"), doc = include_str!("docs/observability.md"))]
+    #[doc = include_str!("docs/observability.md")]
     pub mod observability {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/testing.md")]

@@ -116,7 +116,7 @@ pub(crate) fn has_tag(prefix: &str) -> bool {
     tag(prefix).is_some()
 }
 
-#[cfg(all(test, feature = "_tests"))]
+#[cfg(test)]
 mod tests {
     use proptest::{prop_assert, prop_assume, proptest};
 
@@ -163,7 +163,7 @@ mod tests {
     fn names_that_would_leave_their_slot_or_collide_are_refused() {
         let refused = |name: &str| Resource::new("", name).expect_err(name);
         assert!(matches!(refused(""), ArgumentError::EmptyResource));
-        for name in ["a{b", "a}b", "a{}b", "}{"] {
+        for name in ["{", "a{b", "a}b", "a{}b", "}{"] {
             assert!(matches!(refused(name), ArgumentError::ResourceBraces), "{name}");
         }
         assert!(matches!(refused("{a}"), ArgumentError::ResourceBraced));

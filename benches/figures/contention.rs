@@ -13,6 +13,8 @@ use std::{
 use redlock_fifo::FifoRedlock;
 use tokio::task::JoinSet;
 
+use test_support::Server;
+
 use crate::{
     TTL, client,
     floor::Floor,
@@ -230,7 +232,7 @@ fn processes(nodes: usize, processes: u64, hold: Duration) -> Outcome {
     Outcome::of(all.into_inner().expect("not poisoned"))
 }
 
-fn server_url(server: &crate::server::Server) -> String {
+fn server_url(server: &Server) -> String {
     server.url()
 }
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use test_support::Server;
+
 use crate::{
-    TTL, client, level, runtime,
-    server::Server,
-    servers,
+    TTL, client, level, runtime, servers,
     stats::table,
     uncontended::Sides,
     usage::{Usage, server_cpu},

@@ -8,10 +8,10 @@ use std::{
 
 use redlock_fifo::FifoRedlock;
 
+use test_support::Server;
+
 use crate::{
-    TTL, builder, runtime,
-    server::Server,
-    servers,
+    TTL, builder, runtime, servers,
     stats::{millis, table},
 };
 

@@ -13,7 +13,7 @@ use redis::{
 };
 use tokio::sync::{Mutex, mpsc};
 
-use crate::server::Server;
+use test_support::Server;
 
 macro_rules! script {
     ($($name:literal),+) => {

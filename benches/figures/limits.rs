@@ -11,14 +11,14 @@ use redis::cmd;
 use redlock_fifo::FifoRedlock;
 use tokio::task::JoinSet;
 
+use test_support::Server;
+
 use crate::{
     TTL,
     contention::hold_for,
     floor::Floor,
     link::Link,
-    runtime,
-    server::Server,
-    servers,
+    runtime, servers,
     stats::{Sample, ratio, table},
 };
 

@@ -1,6 +1,6 @@
 //! What the lock costs, each figure against the floor of the same run, as tables in Markdown.
 //!
-//! `cargo bench --features _tests --bench figures` prints all of them; with `-- handoff sick`, those two.
+//! `cargo bench --bench figures` prints all of them; with `-- handoff sick`, those two.
 //! Ratios count, not times: floor and lock take turns, so that both see the same machine.
 
 // A bench measures the time that the code it measures must not read.
@@ -18,9 +18,6 @@ mod profile;
 #[path = "../../tests/redis/chaos/proxy.rs"]
 #[allow(dead_code)]
 mod proxy;
-#[path = "../../tests/common/server.rs"]
-#[allow(dead_code)]
-mod server;
 mod sick;
 mod stats;
 mod throughput;
@@ -31,7 +28,7 @@ mod waiters;
 use std::time::Duration;
 
 use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
-use server::Server;
+use test_support::Server;
 
 const TTL: Duration = Duration::from_secs(10);
 

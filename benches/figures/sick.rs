@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use redlock_fifo::FifoRedlockBuilder;
 
+use test_support::Server;
+
 use crate::{
     builder,
     proxy::{Link, Way},
-    runtime,
-    server::Server,
-    servers,
+    runtime, servers,
     stats::{Sample, micros, ratio, table},
     uncontended::by_crate,
 };

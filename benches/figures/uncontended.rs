@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use redlock_fifo::FifoRedlock;
 use tokio::runtime::Builder;
 
+use test_support::Server;
+
 use crate::{
     TTL, client,
     floor::{Commands, Floor},
-    runtime,
-    server::Server,
-    servers,
+    runtime, servers,
     stats::{Sample, micros, ratio, table},
 };
 

@@ -4,7 +4,7 @@ use std::{alloc::System, time::Duration};
 
 use stats_alloc::{INSTRUMENTED_SYSTEM, Stats, StatsAlloc};
 
-use crate::server::Server;
+use test_support::Server;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;

@@ -8,12 +8,12 @@ use std::{
 
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 
+use test_support::Server;
+
 use crate::{
     TTL, builder,
     floor::Floor,
-    runtime,
-    server::Server,
-    servers,
+    runtime, servers,
     stats::{Sample, micros, ratio, table},
     usage::{Usage, cpu, server_cpu, threads_cpu},
 };

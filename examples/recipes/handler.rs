@@ -1,6 +1,6 @@
 //! An axum service: `POST /work/NAME/MS` works for MS milliseconds under the lock NAME.
 //!
-//! `cargo run --features _axum --example recipes -- handler 127.0.0.1:3000` serves until SIGTERM or Ctrl-C.
+//! `cargo run --example recipes -- handler 127.0.0.1:3000` serves until SIGTERM or Ctrl-C.
 
 use std::{io, time::Duration};
 

@@ -1,18 +1,15 @@
 //! The recipes of the manual, as programs that assert their outcome.
 //!
-//! `cargo run --example recipes -- NAME` runs one recipe, and `all` runs them all. The two web services also need
-//! `--features _axum`. The nodes are in memory unless you set `REDIS_URLS=redis://a,redis://b,redis://c`.
+//! `cargo run --example recipes -- NAME` runs one recipe, and `all` runs them all. The nodes are in memory unless
+//! you set `REDIS_URLS=redis://a,redis://b,redis://c`.
 //!
 //! Each file starts with the code that `src/docs/recipes.md` shows. The function `demo` after it runs that code.
 
 mod at_most_n;
 mod cached_config;
-#[cfg(feature = "_axum")]
 mod deploy_queue;
 mod fencing;
-#[cfg(feature = "_axum")]
 mod handler;
-#[cfg(feature = "_axum")]
 mod http;
 mod job_queue;
 mod keep_place;
@@ -32,10 +29,8 @@ type Demo = fn(&FifoRedlock) -> LocalBoxFuture<'_, Outcome>;
 
 const RECIPES: &[(&str, Demo)] = &[
     ("once_per_night", |redlock| Box::pin(once_per_night::demo(redlock))),
-    #[cfg(feature = "_axum")]
     ("handler", |redlock| Box::pin(handler::demo(redlock))),
     ("long_job", |redlock| Box::pin(long_job::demo(redlock))),
-    #[cfg(feature = "_axum")]
     ("deploy_queue", |redlock| Box::pin(deploy_queue::demo(redlock))),
     ("keep_place", |redlock| Box::pin(keep_place::demo(redlock))),
     ("transfer", |redlock| Box::pin(transfer::demo(redlock))),
@@ -55,7 +50,6 @@ async fn main() -> Outcome {
     if chosen.is_empty() {
         let names: Vec<_> = RECIPES.iter().map(|(name, _)| *name).collect();
         eprintln!("Name a recipe, or `all`: {}.", names.join(", "));
-        eprintln!("`handler` and `deploy_queue` need `--features _axum`.");
         std::process::exit(2);
     }
     for (name, demo) in chosen {

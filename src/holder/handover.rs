@@ -64,7 +64,7 @@ impl FromStr for Handover {
     }
 }
 
-#[cfg(all(test, feature = "_tests"))]
+#[cfg(test)]
 mod tests {
     use proptest::{prop_assert, proptest};
 

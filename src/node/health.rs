@@ -145,7 +145,7 @@ impl Health {
     }
 }
 
-#[cfg(all(test, feature = "_tests"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

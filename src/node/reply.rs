@@ -200,10 +200,10 @@ pub(super) fn digits(text: &str) -> Option<u64> {
     text.parse().ok().filter(|value| all && *value < EXACT)
 }
 
-#[cfg(all(test, feature = "_tests"))]
+#[cfg(test)]
 pub(in crate::node) mod fuzz;
 
-#[cfg(all(test, feature = "_tests"))]
+#[cfg(test)]
 mod tests {
     use proptest::prelude::*;
     use redis::PushKind;

@@ -8,9 +8,6 @@
 #[path = "../common/clients.rs"]
 #[allow(dead_code)]
 mod clients;
-#[path = "../common/server.rs"]
-#[allow(dead_code)]
-mod server;
 
 use std::time::Duration;
 
@@ -18,10 +15,9 @@ use futures::future::join_all;
 use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::sync::Mutex;
 
-use crate::{
-    clients::{builder, client, now, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{builder, client, now, servers, until};
 
 const TTL: Duration = Duration::from_secs(30);
 

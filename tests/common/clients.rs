@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::server::Server;
+use test_support::Server;
 
 /// How long a test waits for what must come, on however busy a machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);

@@ -6,7 +6,9 @@ use redis::{FromRedisValue, Value};
 use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
 use tokio::{runtime::Runtime, time::Instant};
 
-use crate::{cluster::Nodes, server::Server};
+use test_support::Server;
+
+use crate::cluster::Nodes;
 
 /// Servers of one test.
 #[derive(Debug)]

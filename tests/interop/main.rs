@@ -4,9 +4,6 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod peer;
-#[path = "../common/server.rs"]
-#[allow(dead_code)]
-mod server;
 mod shared;
 
 use std::time::Duration;
@@ -15,7 +12,7 @@ use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockGuard};
 use tokio::time::{Instant, sleep, timeout};
 
 use peer::{Package, Peer};
-use server::Server;
+use test_support::Server;
 
 const NAME: &str = "invoice:42";
 const TTL: Duration = Duration::from_secs(10);

@@ -7,7 +7,7 @@ use std::{
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
 };
 
-use crate::server::Server;
+use test_support::Server;
 
 /// The packages, each in the version that `tests/interop/run` installs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,10 +6,11 @@ use futures::future::{join_all, try_join_all};
 use redlock_fifo::Ticket;
 use tokio::time::sleep;
 
+use test_support::Server;
+
 use crate::{
     LONG, NAME, TTL, client, ours,
     peer::{Package, Peer},
-    server::Server,
     servers, settled, values,
 };
 

@@ -1,6 +1,6 @@
 //! Random programs over the public API, on memory nodes under virtual time.
 //!
-//! Where `tests/simulation` drives the inside of the client, this knows only what a user can call and what the
+//! Where `src/tests/simulation` drives the inside of the client, this knows only what a user can call and what the
 //! pages promise: settings, requests, guards and faults are drawn from a seed, and `world` judges what comes of it.
 //!
 //! | what | command |

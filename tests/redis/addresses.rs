@@ -4,13 +4,14 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use redlock_fifo::{BuildError, FifoRedlock, LockError, NodeError, WrongServer};
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, servers, until},
     events::Listener,
     fake::{Act, Call, Fake},
     links::socket,
     rollouts::listening,
-    server::Server,
     telemetry::{awaited, told, unhurried, watchful},
 };
 

@@ -10,11 +10,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use test_support::Server;
+
 use crate::{
     chaos::proxy::{Link, Way},
     clients::{PATIENCE, builder, client, servers, until},
     links::{carrier, link, over, socket},
-    server::Server,
 };
 
 const TTL: Duration = Duration::from_secs(10);

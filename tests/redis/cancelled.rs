@@ -6,10 +6,9 @@ use futures::future::poll_fn;
 use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    clients::{builder, client, residue, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{builder, client, residue, servers, until};
 
 /// Long enough to be told from a lease that was left behind, as is the waiter ttl of 5 s.
 const TTL: Duration = Duration::from_secs(30);

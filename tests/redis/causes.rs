@@ -5,12 +5,13 @@ use std::{slice, time::Duration};
 use futures::FutureExt;
 use redlock_fifo::{FifoRedlockBuilder, LockError};
 
+use test_support::Server;
+
 use crate::{
     chaos::proxy::Way,
     clients::{PATIENCE, now, servers, urls},
     events::Listener,
     links::{carrier, link},
-    server::Server,
     telemetry::{awaited, told, unhurried},
 };
 

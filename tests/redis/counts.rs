@@ -6,10 +6,9 @@ use futures::future::try_join_all;
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 use tokio::time::sleep;
 
-use crate::{
-    clients::{PATIENCE, builder, client, residue, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, builder, client, residue, servers, until};
 
 /// What the scripts call; the servers count that too, and it is no round trip.
 const WITHIN_SCRIPTS: [&str; 19] = [

@@ -5,10 +5,11 @@ use std::{thread, time::Duration};
 use futures::future::join_all;
 use redlock_fifo::FifoRedlock;
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, builder, client, now, servers, until},
     process::Worker,
-    server::Server,
 };
 
 /// What a busy machine may add to a promised time.

@@ -6,10 +6,11 @@ use std::{
     time::Duration,
 };
 
+use test_support::Server;
+
 use crate::{
     clients::{residue, servers, urls},
     process::{Acquisition, Worker},
-    server::Server,
 };
 
 const PROCESSES: usize = 8;

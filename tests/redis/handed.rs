@@ -9,10 +9,9 @@ use redis::aio::ConnectionLike;
 use redlock_fifo::{FifoRedlock, LockError, NoQuorum};
 use tokio::{sync::mpsc, time::timeout};
 
-use crate::{
-    clients::{PATIENCE, patient},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, patient};
 
 const TTL: Duration = Duration::from_secs(30);
 

@@ -5,10 +5,9 @@ use std::time::Duration;
 use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
 use tokio::time::timeout;
 
-use crate::{
-    clients::{PATIENCE, builder, now, patient, residue, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, builder, now, patient, residue, servers, until};
 
 const TTL: Duration = Duration::from_secs(30);
 

@@ -13,11 +13,12 @@ use futures::{StreamExt, future::join_all, stream};
 use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockError};
 use tokio::time::timeout;
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, builder, now, servers, until},
     fake::{Act, Fake, Manner},
     misbehaviour,
-    server::Server,
 };
 
 /// Of leases and of waiter ttls: what a hostile node does not confirm is given up after that.

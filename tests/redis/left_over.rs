@@ -18,10 +18,11 @@ use tokio::{
     time::timeout,
 };
 
+use test_support::Server;
+
 use crate::{
     cancelled::polled,
     clients::{builder, client, now, residue, servers, until},
-    server::Server,
 };
 
 const TTL: Duration = Duration::from_secs(1);

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::{chaos::proxy::Link, clients::patient, server::Server};
+use test_support::Server;
+
+use crate::{chaos::proxy::Link, clients::patient};
 
 /// A runtime that carries between clients and servers.
 pub(crate) fn carrier() -> Runtime {

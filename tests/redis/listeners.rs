@@ -6,11 +6,12 @@ use std::{
     time::Duration,
 };
 
+use test_support::Server;
+
 use crate::{
     clients::{client, now, servers, until},
     links::socket,
     process::Worker,
-    server::Server,
 };
 
 /// What a busy machine may add to a promised time. Sixteen waiters that cost two polls each would take 6.4 s, and

@@ -13,12 +13,8 @@ mod cluster;
 mod events;
 #[path = "../common/servers.rs"]
 mod nodes;
-#[cfg(feature = "metrics")]
 #[path = "../common/recorder.rs"]
 mod recorder;
-#[path = "../common/server.rs"]
-#[allow(dead_code)]
-mod server;
 
 mod addresses;
 mod answers;
@@ -59,9 +55,7 @@ mod snapshots;
 mod soak;
 mod standing;
 mod telemetry;
-#[cfg(feature = "tls")]
 mod tls;
-#[cfg(feature = "cli")]
 mod tool;
 mod unpolled;
 mod votes;

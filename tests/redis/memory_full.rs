@@ -5,10 +5,9 @@ use std::time::Duration;
 use redlock_fifo::{FifoRedlock, Ticket};
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    clients::{PATIENCE, builder, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, builder, servers, until};
 
 const TTL: Duration = Duration::from_secs(10);
 const LEASE: Duration = Duration::from_secs(1);

@@ -10,10 +10,11 @@ use std::{
 use redlock_fifo::FifoRedlock;
 use tokio::{runtime::Builder, time::sleep};
 
+use test_support::Server;
+
 use crate::{
     clients::{patient, servers},
     links::socket,
-    server::Server,
 };
 
 /// The ttl as well.

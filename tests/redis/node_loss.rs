@@ -5,10 +5,9 @@ use std::time::Duration;
 use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::sync::mpsc;
 
-use crate::{
-    clients::{builder, client, now, residue, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{builder, client, now, residue, servers, until};
 
 const TTL: Duration = Duration::from_secs(3);
 

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use redis::Value;
 
-use crate::{
-    clients::{client, now, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{client, now, servers, until};
 
 const TTL: Duration = Duration::from_secs(10);
 

@@ -13,9 +13,10 @@ use std::{
     time::Duration,
 };
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, urls},
-    server::Server,
     worker::{MARK, ORDER},
 };
 

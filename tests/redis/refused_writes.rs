@@ -13,10 +13,11 @@ use redlock_fifo::{
 };
 use tokio::time::{sleep, timeout};
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, builder, now, servers, until},
     events::Listener,
-    server::Server,
 };
 
 const TTL: Duration = Duration::from_secs(4);

@@ -5,12 +5,13 @@ use std::time::Duration;
 use redlock_fifo::BuildError;
 use tokio::time::sleep;
 
+use test_support::Server;
+
 use crate::{
     clients::{patient, servers, until},
     events::Listener,
     process::Worker,
     rounds::{Rounds, TTL},
-    server::Server,
 };
 
 const GRACE: Duration = TTL;

@@ -16,10 +16,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    clients::{PATIENCE, client, now, patient, servers, until, urls},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, client, now, patient, servers, until, urls};
 
 const TTL: Duration = Duration::from_secs(1);
 

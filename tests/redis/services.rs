@@ -14,10 +14,9 @@ use tokio::{
     task::JoinHandle,
 };
 
-use crate::{
-    clients::{client, now, residue, servers},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{client, now, residue, servers};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -31,7 +30,7 @@ fn example(name: &str) -> PathBuf {
             build.env_remove(name);
         }
     }
-    let built = build.args(["build", "--quiet", "--all-features", "--example", name]).status();
+    let built = build.args(["build", "--quiet", "--profile", "test", "--example", name]).status();
     assert!(built.expect("cargo").success(), "{name} does not build");
     let test = env::current_exe().expect("this program");
     let profile = test.ancestors().nth(2).expect("target/debug");

@@ -8,10 +8,11 @@ use std::{
 use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder, WrongServer};
 use tokio::time::timeout;
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, builder, patient, servers, until},
     rollouts::listening,
-    server::Server,
 };
 
 const TTL: Duration = Duration::from_secs(30);

@@ -6,10 +6,9 @@ use redlock_fifo::{FifoRedlock, LockGuard};
 
 use tokio::time::sleep;
 
-use crate::{
-    clients::{PATIENCE, builder, now, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, builder, now, servers, until};
 
 const TTL: Duration = Duration::from_secs(1);
 

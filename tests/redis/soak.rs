@@ -1,7 +1,7 @@
 //! Hours compressed: many leases of many resources while servers fail, and then all is as it was.
 //!
-//!     cargo test --release --all-features --test redis soak::                 # 5,000 leases of 500 resources
-//!     SOAK=full cargo test --release --all-features --test redis soak::       # 100,000 of 10,000
+//!     cargo test --release --test redis soak::                 # 5,000 leases of 500 resources
+//!     SOAK=full cargo test --release --test redis soak::       # 100,000 of 10,000
 
 use std::{
     env, fs,
@@ -14,10 +14,9 @@ use futures::future::join_all;
 use redlock_fifo::FifoRedlock;
 use tokio::{runtime::Handle, time::timeout};
 
-use crate::{
-    clients::{builder, now, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{builder, now, servers, until};
 
 const TTL: Duration = Duration::from_secs(3);
 const LOCKERS: usize = 40;

@@ -8,11 +8,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use test_support::Server;
+
 use crate::{
     chaos::proxy::{Link, Way},
     clients::{PATIENCE, client, now, servers, until},
     links::{carrier, link, over},
-    server::Server,
 };
 
 /// How long the rest may take on a busy machine; far below a renewal interval of the ttls here.

@@ -10,13 +10,13 @@ use std::{
 use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockError, NodeError, NodeFailure};
 use tokio::time::{sleep, timeout};
 
-#[cfg(feature = "metrics")]
+use test_support::Server;
+
 use crate::recorder::{Ledger, Recorded};
 use crate::{
     clients::{PATIENCE, builder, client, patient, servers, until},
     events::{Listener, Told},
     fake::{Act, Call, Fake, Manner, now_millis},
-    server::Server,
 };
 
 const EVICTS: &str = "node may evict locks";
@@ -177,7 +177,6 @@ async fn clocks_may_differ_as_far_as_the_grace_covers() {
     assert!(warned.iter().all(|said| said.3 == 11_000), "{warned:?}");
 }
 
-#[cfg(feature = "metrics")]
 #[tokio::test]
 async fn connections_are_counted_and_a_node_that_was_never_reached_has_none() {
     let ledger = Arc::new(Ledger::default());

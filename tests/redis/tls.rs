@@ -11,10 +11,11 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder, WrongServer};
 use tokio::time::timeout;
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, now, patient, servers, until},
     rollouts::listening,
-    server::Server,
 };
 
 const TTL: Duration = Duration::from_secs(30);

@@ -5,10 +5,9 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_test::{assert_pending, task::spawn};
 
-use crate::{
-    clients::{PATIENCE, builder, client, now, servers, until},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, builder, client, now, servers, until};
 
 /// What a busy machine may add to a promised time.
 const SLACK: Duration = Duration::from_secs(2);

@@ -5,10 +5,11 @@ use std::time::Duration;
 use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
 use tokio::time::timeout;
 
+use test_support::Server;
+
 use crate::{
     clients::{PATIENCE, builder, client, now, servers, until},
     process::Worker,
-    server::Server,
 };
 
 /// What a busy machine may add to a promised time.

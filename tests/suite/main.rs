@@ -9,7 +9,6 @@ mod cluster;
 mod events;
 #[path = "../common/memory.rs"]
 mod nodes;
-#[cfg(feature = "metrics")]
 #[path = "../common/recorder.rs"]
 mod recorder;
 
@@ -32,7 +31,6 @@ mod layering;
 mod lines;
 mod manual;
 mod memory;
-#[cfg(feature = "metrics")]
 mod metrics;
 mod newcomers;
 mod panics;

@@ -172,7 +172,6 @@ async fn s3_a_subscriber_that_panics_in_the_owners_own_calls_harms_no_lock() {
 }
 
 /// What a panic left out of a gauge would be missing for ever.
-#[cfg(feature = "metrics")]
 #[tokio::test(start_paused = true)]
 async fn a_subscriber_that_panics_leaves_no_metric_out() {
     let ledger = Arc::new(crate::recorder::Ledger::default());
@@ -194,7 +193,6 @@ async fn a_subscriber_that_panics_leaves_no_metric_out() {
     assert!(fuse.blown() > 0, "the user's code was called");
 }
 
-#[cfg(feature = "metrics")]
 mod recorder {
     use metrics::{
         Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata,

@@ -9,12 +9,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use test_support::Server;
+
 use crate::{
     catalog::{Entry, Kind},
     flavour::Flavour,
     packages,
     relay::Relay,
-    server::Server,
     subject::clock,
 };
 

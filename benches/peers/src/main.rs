@@ -30,9 +30,6 @@ mod outcome;
 mod packages;
 mod plot;
 mod relay;
-#[path = "../../../tests/common/server.rs"]
-#[allow(dead_code)]
-mod server;
 #[path = "../../figures/stats.rs"]
 #[allow(dead_code)]
 mod stats;

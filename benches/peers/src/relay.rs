@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{link::Link, server::Server};
+use test_support::Server;
+
+use crate::link::Link;
 
 /// The process, as its parent sees it.
 pub(crate) struct Relay {

@@ -176,7 +176,7 @@ fn after_integer(bytes: &[u8]) -> Option<&[u8]> {
     line[digits..].strip_prefix(b"\r\n")
 }
 
-#[cfg(all(test, feature = "_tests"))]
+#[cfg(test)]
 mod fuzz;
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ fn told(payload: &str) -> Option<(u64, u64, &str)> {
     Some((waiter_end, seq, id))
 }
 
-#[cfg(all(test, feature = "_tests"))]
+#[cfg(test)]
 mod fuzz;
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! an hour instead of some seconds:
 //!
 //! ```text
-//! REDLOCK_FIFO_CHAOS_SECONDS=1800 cargo test --all-features --test redis chaos -- --nocapture
+//! REDLOCK_FIFO_CHAOS_SECONDS=1800 cargo test --test redis chaos -- --nocapture
 //! ```
 //!
 //! All processes report what they do, on the one clock that they share. What [`promises`] are checked in

@@ -9,6 +9,8 @@ use std::{
 
 use tokio::runtime::Runtime;
 
+use test_support::Server;
+
 use super::{
     EPHEMERAL, GRACE, NODE_TIMEOUT, NODES, SLOTS, faults::Fault, history::History, proxy::Link,
 };
@@ -17,7 +19,6 @@ use crate::{
     clients::{PATIENCE, now},
     links::link,
     process::Worker,
-    server::Server,
 };
 
 /// What the faults act on.

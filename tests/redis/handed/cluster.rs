@@ -7,11 +7,10 @@ use redis::{cluster::ClusterClient, cluster_async::ClusterConnection};
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 use tokio::time::timeout;
 
+use test_support::Server;
+
 use super::{TTL, left_over, no_quorum, over, port, serves_in_order};
-use crate::{
-    clients::{PATIENCE, now, patient, until},
-    server::Server,
-};
+use crate::clients::{PATIENCE, now, patient, until};
 
 const MASTERS: usize = 3;
 

@@ -9,8 +9,10 @@ use redis::{
 };
 use redlock_fifo::ReleaseError;
 
+use test_support::Server;
+
 use super::{TTL, left_over, no_quorum, over, port, serves_in_order};
-use crate::{clients::until, server::Server};
+use crate::clients::until;
 
 /// What the sentinel calls the master.
 const SERVICE: &str = "locks";

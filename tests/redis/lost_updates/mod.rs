@@ -6,16 +6,17 @@
 //! pauses. By default the times are scaled down, to take some seconds. The original ones, for five minutes:
 //!
 //! ```text
-//! REDLOCK_FIFO_LOST_UPDATES_SECONDS=300 cargo test --all-features --test redis lost_updates -- --nocapture
+//! REDLOCK_FIFO_LOST_UPDATES_SECONDS=300 cargo test --test redis lost_updates -- --nocapture
 //! ```
 
 use std::{collections::BTreeSet, env, sync::mpsc::Receiver, thread, time::Duration};
+
+use test_support::Server;
 
 use crate::{
     chance::Chance,
     clients::{PATIENCE, now, servers},
     process::Worker,
-    server::Server,
 };
 
 mod store;

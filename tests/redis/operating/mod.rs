@@ -7,10 +7,11 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::Value;
 use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, Ticket};
 
+use test_support::Server;
+
 use crate::{
     clients::{builder, now, until},
     process::Worker,
-    server::Server,
 };
 use page::{Answer, Vars, blocks, run};
 

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use redis::{FromRedisValue, Value};
 
-use crate::server::Server;
+use test_support::Server;
 
 const PAGE: &str = include_str!("../../../src/docs/operating.md");
 

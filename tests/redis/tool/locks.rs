@@ -5,11 +5,10 @@ use std::{path::PathBuf, process::Command, time::Duration};
 use redlock_fifo::{FifoRedlock, LeaseLost};
 use serde_json::{Value, json};
 
+use test_support::Server;
+
 use super::{command, outcome, start};
-use crate::{
-    clients::{builder, client, now, servers, urls},
-    server::Server,
-};
+use crate::clients::{builder, client, now, servers, urls};
 
 const TTL: Duration = Duration::from_secs(10);
 

@@ -12,10 +12,9 @@ use std::{
     thread,
 };
 
-use crate::{
-    clients::{PATIENCE, urls},
-    server::Server,
-};
+use test_support::Server;
+
+use crate::clients::{PATIENCE, urls};
 
 fn start(servers: &[Server], args: &[&str]) -> Child {
     command(servers, args).spawn().expect("it runs")

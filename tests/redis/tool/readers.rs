@@ -8,6 +8,8 @@ use std::{
 use redlock_fifo::{LeaseLost, LockGuard};
 use serde_json::{Value, json};
 
+use test_support::Server;
+
 use super::{
     command, first_line,
     locks::{ask, named, read},
@@ -16,7 +18,6 @@ use super::{
 use crate::{
     clients::{client, residue, servers},
     cluster::until,
-    server::Server,
 };
 
 const NAME: &str = "config";

@@ -7,11 +7,10 @@ use std::{
     time::Duration,
 };
 
+use test_support::Server;
+
 use super::{first_line, outcome, start};
-use crate::{
-    clients::{client, now, residue, servers, until},
-    server::Server,
-};
+use crate::clients::{client, now, residue, servers, until};
 
 const NAME: &str = "nightly";
 

@@ -9,9 +9,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use test_support::Server;
+
 use super::{Found, Plan, servers};
 use crate::{
-    server::Server,
     stats::{Sample, millis},
     subject::{TTL, clock},
     subjects::kinds::{Kind, Outcome, Rival},

@@ -8,7 +8,9 @@ pub(crate) mod sick;
 pub(crate) mod tune;
 pub(crate) mod uncontended;
 
-use crate::{catalog::Entry, driver::Team, flavour::Flavour, plot::Plot, server::Server};
+use test_support::Server;
+
+use crate::{catalog::Entry, driver::Team, flavour::Flavour, plot::Plot};
 
 /// What all workloads need to know.
 pub(crate) struct Plan {

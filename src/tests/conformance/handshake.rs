@@ -1,0 +1,383 @@
+//! What a handshake finds, each against a real server where there is one.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, UnixStream},
+};
+
+use test_support::Server;
+
+use super::rig::{Rig, until};
+use crate::{
+    config::Config,
+    error::{NodeError, WrongServer},
+    message::Released,
+    node::{Node, NodeEvent},
+    time::Time,
+};
+
+/// Everything that the scripts and the connection need, and nothing else.
+const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +mget +incr +set +del +pttl +pexpire +zadd +zrem \
+    +zcard +zpopmin +zrange +zrank +zrangebyscore +zremrangebyscore +zscore +publish +subscribe";
+
+/// A server with a user `ann`, and the URL to log in as her.
+fn with_user(rules: &str) -> (Server, String) {
+    let server = Server::start();
+    // Redis 6 starts users with all channels.
+    let mut command = vec!["ACL", "SETUSER", "ann", "reset", "resetchannels", "on", ">hunter2"];
+    command.extend(rules.split_whitespace());
+    server.command(&command);
+    let url = format!("{}?user=ann&pass=hunter2", server.url());
+    (server, url)
+}
+
+async fn missing_right(rules: &str) -> String {
+    let (_server, url) = with_user(rules);
+    match Rig::problem(&url).await {
+        WrongServer::MissingRights { right } => right,
+        other => panic!("{rules}: {other:?}"),
+    }
+}
+
+/// Answers every command of every connection by `answer`, given the command's words.
+async fn fake(answer: fn(&[String]) -> String) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("redis://:hunter2@{}", listener.local_addr().expect("an address"));
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut stream = BufReader::new(stream);
+                while let Some(words) = read_command(&mut stream).await {
+                    let reply = answer(&words);
+                    if stream.write_all(reply.as_bytes()).await.is_err() {
+                        return;
+                    }
+                }
+            });
+        }
+    });
+    url
+}
+
+async fn read_command(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<String>> {
+    let mut line = String::new();
+    stream.read_line(&mut line).await.ok()?;
+    let count: usize = line.trim().strip_prefix('*')?.parse().ok()?;
+    let mut words = Vec::new();
+    for _ in 0..count {
+        line.clear();
+        stream.read_line(&mut line).await.ok()?;
+        let length: usize = line.trim().strip_prefix('$')?.parse().ok()?;
+        let mut word = vec![0; length + 2];
+        stream.read_exact(&mut word).await.ok()?;
+        words.push(String::from_utf8_lossy(&word[..length]).into_owned());
+    }
+    Some(words)
+}
+
+#[tokio::test]
+async fn a_connection_names_its_run_its_start_and_its_clock() {
+    let server = Server::start();
+    let before = crate::runtime::clock::Clock::Boot.now();
+    let mut rig = Rig::open(&server.url()).up().await;
+    let incarnation = rig.node.incarnation().expect("up");
+    assert_eq!(incarnation.epoch, 1);
+    assert!(incarnation.pushes);
+    // It started a moment ago, and never seems older than it is by more than that.
+    assert!(incarnation.up_since.since(before) < Duration::from_secs(20));
+    assert!(before.since(incarnation.up_since) < Duration::from_secs(3));
+    let ours = i64::try_from(rig.context.clock.unix_millis()).expect("a time") * 1000;
+    let theirs = i64::try_from(incarnation.node_micros(rig.context.clock.now())).expect("a time");
+    assert!((ours - theirs).abs() < 1_000_000, "{ours} {theirs}");
+    assert_eq!(rig.event().await, NodeEvent::Up);
+    // Another one has the client's list of nodes for a name, as soon as it has one.
+    let channels = server.command(&["PUBSUB", "CHANNELS", "redlock-fifo:????????????"]);
+    let channels: Vec<String> = redis::from_redis_value(channels).expect("channels");
+    assert_eq!(channels, [&*rig.context.channel]);
+}
+
+#[tokio::test]
+async fn a_connection_that_speaks_resp2_is_polled() {
+    let server = Server::start();
+    let rig = Rig::open(&format!("{}?protocol=resp2", server.url())).up().await;
+    assert!(!rig.node.incarnation().expect("up").pushes);
+    assert!(rig.enqueue("r", &rig.id()).await.is_ok());
+}
+
+#[tokio::test]
+async fn the_documented_rights_suffice() {
+    let (_server, url) = with_user(&format!("~* &redlock-fifo:* {RIGHTS}"));
+    let rig = Rig::open(&url).up().await;
+    let id = rig.id();
+    rig.enqueue("r", &id).await.expect("carried out");
+    rig.release("r", &id).await.expect("carried out");
+}
+
+#[tokio::test]
+async fn an_idle_connection_is_asked_for_a_sign_of_life() {
+    let server = Server::start();
+    let rig = Rig::open(&server.url()).up().await;
+    let signs = || server.commandstats()["time"];
+    let before = signs();
+    until(|| async { signs() > before }).await;
+    assert_eq!(rig.node.incarnation().expect("up").epoch, 1);
+}
+
+#[tokio::test]
+async fn rights_to_some_keys_only_suffice_for_those() {
+    let (_server, url) = with_user(&format!("~app:* ~{{app:*}}* &redlock-fifo:* {RIGHTS}"));
+    let rig = Rig::open(&url).up().await;
+    rig.enqueue("app:r", &rig.id()).await.expect("carried out");
+    let refused = rig.enqueue("other", &rig.id()).await.expect_err("out of reach");
+    assert_eq!(refused, NodeError::Refused("NOPERM".to_owned()));
+    assert!(rig.node.incarnation().is_ok(), "the other names are not affected");
+}
+
+#[tokio::test]
+async fn a_missing_right_is_named() {
+    let all = |less: &str| format!("~* &* +@all {less}");
+    assert_eq!(missing_right(&all("-evalsha")).await, "evalsha");
+    assert_eq!(missing_right(&all("-script")).await, "script|load");
+    assert_eq!(missing_right(&all("-info")).await, "info");
+    assert_eq!(missing_right(&all("-time")).await, "time");
+    assert_eq!(missing_right(&all("-get")).await, "get");
+    assert_eq!(missing_right(&all("-zrangebyscore")).await, "zrangebyscore");
+    assert_eq!(missing_right(&all("-publish")).await, "publish");
+}
+
+/// What becomes of a command on its way to a server.
+#[derive(Clone, Copy)]
+enum Fate {
+    Passes,
+    /// The server is asked for what it does not have.
+    IsUnknown,
+    IsSwallowed,
+    Closes,
+    /// Only the first connection is closed.
+    ClosesOnce,
+}
+
+/// A proxy before `server` that does this to the commands of these names.
+async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("redis://{}", listener.local_addr().expect("an address"));
+    let socket = server.url().replace("redis+unix://", "");
+    tokio::spawn(async move {
+        let mut connections = 0;
+        while let Ok((client, _)) = listener.accept().await {
+            connections += 1;
+            let is_first = connections == 1;
+            let server = UnixStream::connect(&socket).await.expect("a server");
+            tokio::spawn(async move {
+                let (requests, mut answers) = client.into_split();
+                let (mut from, mut to) = server.into_split();
+                let back = tokio::spawn(async move {
+                    let _ = tokio::io::copy(&mut from, &mut answers).await;
+                });
+                let mut requests = BufReader::new(requests);
+                while let Some(mut words) = read_command(&mut requests).await {
+                    let hit = words[0].eq_ignore_ascii_case(command);
+                    match if hit { fate } else { Fate::Passes } {
+                        Fate::Passes => {}
+                        Fate::IsUnknown => words = vec!["NOSUCH".to_owned()],
+                        Fate::IsSwallowed => continue,
+                        Fate::Closes => break,
+                        Fate::ClosesOnce if is_first => break,
+                        Fate::ClosesOnce => {}
+                    }
+                    let words = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
+                    let words: Vec<String> = words.collect();
+                    let command = format!("*{}\r\n{}", words.len(), words.concat());
+                    if to.write_all(command.as_bytes()).await.is_err() {
+                        break;
+                    }
+                }
+                back.abort();
+            });
+        }
+    });
+    url
+}
+
+#[tokio::test]
+async fn who_may_not_listen_is_polled() {
+    let server = Server::start();
+    let mut urls = Vec::new();
+    for command in ["HELLO", "SUBSCRIBE"] {
+        for fate in [Fate::IsUnknown, Fate::IsSwallowed, Fate::Closes] {
+            // One that swallows the first command may hang, and one that closes later may have been restarted.
+            if matches!((command, fate), ("HELLO", Fate::IsSwallowed) | ("SUBSCRIBE", Fate::Closes))
+            {
+                continue;
+            }
+            urls.push(proxy(&server, command, fate).await);
+        }
+    }
+    let (_one, no_channel) = with_user("~* resetchannels &x +@all");
+    let (_two, no_subscribe) = with_user("~* &* +@all -subscribe");
+    for url in urls.into_iter().chain([no_channel, no_subscribe]) {
+        let rig = Rig::open(&url).up().await;
+        assert!(!rig.node.incarnation().expect("up").pushes, "{url}");
+        rig.enqueue("r", &rig.id()).await.expect("carried out");
+    }
+}
+
+#[tokio::test]
+async fn a_client_is_notified_even_without_sharded_channels() {
+    let server = Server::start();
+    let mut urls = Vec::new();
+    for fate in [Fate::IsUnknown, Fate::IsSwallowed, Fate::Closes] {
+        urls.push(proxy(&server, "SSUBSCRIBE", fate).await);
+    }
+    // Redis 6.2 rejects rules for commands that it does not know.
+    let rules = ["~* &* +@all -ssubscribe", "~* &* +@all -spublish"];
+    let users: Vec<_> = rules.into_iter().filter(|_| !server.is_redis_6()).map(with_user).collect();
+    urls.extend(users.iter().map(|(_, url)| url.clone()));
+    for url in urls {
+        let (first, mut second) = (Rig::open(&url).up().await, Rig::open(&url).up().await);
+        let (holder, waiter) = (first.id(), second.id());
+        first.enqueue("r", &holder).await.expect("carried out");
+        second.enqueue("r", &waiter).await.expect("carried out");
+        first.release("r", &holder).await.expect("carried out");
+        assert_eq!(second.event().await, NodeEvent::Up);
+        assert!(
+            matches!(second.event().await, NodeEvent::Voted { id, .. } if id == **waiter.text())
+        );
+        assert_eq!(second.release("r", &waiter).await, Ok(Released::Vote), "{url}");
+    }
+}
+
+#[tokio::test]
+async fn one_broken_connection_does_not_cost_the_shard_channel() {
+    let server = Server::start();
+    let _rig = Rig::open(&proxy(&server, "SSUBSCRIBE", Fate::ClosesOnce).await).up().await;
+    let subscribed = server.text(&["CLIENT", "LIST"]).contains(" ssub=1 ");
+    assert_eq!(subscribed, !server.is_redis_6());
+}
+
+#[tokio::test]
+async fn what_a_proxy_or_a_server_does_not_know_is_named() {
+    let server = Server::start();
+    let problem = async |command| {
+        let url = proxy(&server, command, Fate::IsUnknown).await;
+        Rig::problem(&url).await
+    };
+    for command in ["SCRIPT", "EVALSHA"] {
+        assert_eq!(problem(command).await, WrongServer::NoScripts);
+    }
+    for command in ["INFO", "TIME"] {
+        let command = (command, command.to_lowercase());
+        assert_eq!(problem(command.0).await, WrongServer::MissingCommand { command: command.1 });
+    }
+}
+
+#[tokio::test]
+async fn a_password_is_asked_for_and_checked() {
+    let server = Server::start_with(&["--requirepass", "hunter2"]);
+    let login = |rest: &str| format!("{}{rest}", server.url());
+    for rest in ["", "?pass=hunter3", "?protocol=2", "?pass=hunter3&protocol=2", "?user=ann&pass=x"]
+    {
+        assert_eq!(Rig::problem(&login(rest)).await, WrongServer::NeedsAuthentication, "{rest}");
+    }
+    for rest in ["?pass=hunter2", "?pass=hunter2&protocol=2"] {
+        Rig::open(&login(rest)).up().await;
+    }
+}
+
+#[tokio::test]
+async fn a_replica_is_refused_and_used_once_promoted() {
+    let server = Server::start_with(&["--replicaof", "127.0.0.1", "1"]);
+    let rig = Rig::open(&server.url());
+    let replica = NodeError::WrongServer(WrongServer::Replica);
+    assert_eq!(rig.node.greeted().await, Err(replica.clone()));
+    assert_eq!(rig.enqueue("r", &rig.id()).await, Err(replica.clone()));
+    server.command(&["REPLICAOF", "NO", "ONE"]);
+    rig.back_after(0).await;
+    rig.enqueue("r", &rig.id()).await.expect("carried out");
+
+    server.command(&["REPLICAOF", "127.0.0.1", "1"]);
+    assert_eq!(rig.enqueue("s", &rig.id()).await, Err(replica.clone()));
+    until(|| async { rig.node.incarnation() == Err(replica.clone()) }).await;
+}
+
+#[tokio::test]
+async fn a_node_of_a_cluster_is_refused() {
+    let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
+    assert_eq!(Rig::problem(&server.url()).await, WrongServer::ClusterNode);
+}
+
+#[tokio::test]
+async fn one_server_behind_two_addresses_is_one_node() {
+    let server = Server::start_tcp(&[]);
+    let roster = Arc::default();
+    let open =
+        |place, url: String| Rig::open_as(place, &url, Config::default(), Arc::clone(&roster));
+    let first = open(0, server.url()).up().await;
+    let second = open(1, server.socket_url());
+    let same = WrongServer::SameServer { other: first.node.name().to_owned() };
+    assert_eq!(second.node.greeted().await, Err(NodeError::WrongServer(same)));
+    // A restart is no second server.
+    server.restart();
+    first.back_after(1).await;
+}
+
+#[tokio::test]
+async fn what_is_not_redis_is_refused() {
+    let web = fake(|_| "HTTP/1.1 400 Bad Request\r\n\r\n".to_owned()).await;
+    assert_eq!(Rig::problem(&web).await, WrongServer::NotRedis);
+    let echo = fake(|words| format!("+{}\r\n", words.join(" "))).await;
+    assert_eq!(Rig::problem(&echo).await, WrongServer::NotRedis);
+    let number = fake(|_| ":1\r\n".to_owned()).await;
+    assert_eq!(Rig::problem(&number).await, WrongServer::NotRedis);
+}
+
+#[tokio::test]
+async fn a_server_before_resp3_is_too_old() {
+    let old = fake(|words| match words[0].as_str() {
+        "AUTH" => "+OK\r\n".to_owned(),
+        "INFO" => "$21\r\nredis_version:5.0.0\r\n\r\n".to_owned(),
+        _ => "-ERR unknown command\r\n".to_owned(),
+    });
+    let version = "5.0.0".to_owned();
+    assert_eq!(Rig::problem(&old.await).await, WrongServer::TooOld { version });
+    let older = fake(|words| match words[0].as_str() {
+        "AUTH" => "+OK\r\n".to_owned(),
+        _ => "-ERR wrong\r\n".to_owned(),
+    });
+    let command = "info".to_owned();
+    assert_eq!(Rig::problem(&older.await).await, WrongServer::MissingCommand { command });
+}
+
+#[tokio::test]
+async fn no_credentials_show_anywhere() {
+    let echo = fake(|words| format!("-{} {}\r\n", words.concat(), words.concat())).await;
+    let rig = Rig::open(&echo);
+    let error = rig.node.greeted().await.expect_err("refused");
+    let shown = format!("{error} {error:?} {:?} {}", rig.node, rig.node.name());
+    assert!(!shown.contains("hunter2"), "{shown}");
+}
+
+#[tokio::test]
+async fn a_server_that_accepts_and_is_silent_is_down() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("redis://{}", listener.local_addr().expect("an address"));
+    let rig = Rig::open(&url);
+    let connecting = rig.enqueue("r", &rig.id()).await;
+    assert_eq!(connecting, Err(NodeError::Down("connecting".to_owned())));
+    let silent = Err(NodeError::Down("no answer in time".to_owned()));
+    assert_eq!(rig.node.greeted().await, silent);
+}
+
+#[tokio::test]
+async fn a_server_that_is_not_there_is_down_until_it_is() {
+    let server = Server::start();
+    server.kill();
+    let rig = Rig::open(&server.url());
+    assert!(matches!(rig.node.greeted().await, Err(NodeError::Down(_))));
+    assert!(matches!(rig.node.incarnation(), Err(NodeError::Down(_))));
+    server.restart();
+    rig.back_after(0).await;
+    assert_ne!(rig.node.incarnation().expect("up").up_since, Time::default());
+}

@@ -1,0 +1,4 @@
+//! The tests that need the inside of the crate. `tests/README.md` says what each family proves.
+
+mod conformance;
+mod simulation;
