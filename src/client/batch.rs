@@ -3,7 +3,6 @@
 use std::{
     future::Future,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -11,7 +10,7 @@ use std::{
 use smallvec::SmallVec;
 
 use crate::{
-    client::{cohort::Members, window::Lane},
+    client::window::Lane,
     error::NodeError,
     message::{Answer, CallParams, Command, Enqueue, Release, Replies, Reply},
     node::{Call, Node, Payload},
@@ -27,8 +26,6 @@ pub(super) type Commands = SmallVec<[(u64, Outgoing); 1]>;
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) commands: Commands,
-    /// Set instead of `commands` if a cohort sends the call.
-    pub(super) cohort: Option<Arc<Members>>,
     pub(super) node: NodeIndex,
     pub(super) lane: Lane,
     pub(super) sent: Time,
@@ -80,7 +77,7 @@ pub(super) fn of(
             like
         };
         let deadline = sent.plus(timeout);
-        Some(Batch { commands, cohort: None, node, lane, sent, deadline, late: 0 })
+        Some(Batch { commands, node, lane, sent, deadline, late: 0 })
     })
 }
 
@@ -96,14 +93,9 @@ fn kind(outgoing: &Outgoing) -> (u8, Duration) {
 }
 
 impl Batch {
-    pub(super) fn of_cohort(node: NodeIndex, members: Arc<Members>, sent: Time) -> Self {
-        let (lane, deadline) = (Lane::Keeping, sent.plus(members.cadence.timeout));
-        Self { cohort: Some(members), node, lane, sent, deadline, ..Self::default() }
-    }
-
     /// The number of commands.
     pub(super) fn size(&self) -> usize {
-        self.cohort.as_ref().map_or(self.commands.len(), |members| members.list.len())
+        self.commands.len()
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -117,13 +109,9 @@ impl Batch {
         payload: &mut Payload,
         params: CallParams,
     ) -> OpenCall {
-        let waiter_ttl = if let Some(members) = &self.cohort {
-            payload.set(members.list.iter().map(|(_, member)| &member.command));
-            members.cadence.waiter_ttl
-        } else {
-            payload.set(self.commands.iter().map(|(_, outgoing)| &outgoing.command));
-            self.commands.first().map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl)
-        };
+        payload.set(self.commands.iter().map(|(_, outgoing)| &outgoing.command));
+        let waiter_ttl =
+            self.commands.first().map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl);
         let params = CallParams { deadline: self.deadline, waiter_ttl, ..params };
         let call = node.call(payload, params);
         OpenCall { batch: self, call, waker: None }

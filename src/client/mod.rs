@@ -4,7 +4,6 @@
 //! first request. The task ends when the last handle is gone and nothing is left to release.
 
 mod batch;
-mod cohort;
 pub(crate) mod entry;
 pub(crate) mod nodes;
 pub(crate) mod notifier;

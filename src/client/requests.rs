@@ -18,8 +18,7 @@ use uuid::Uuid;
 
 use crate::{
     client::{
-        batch::{Answered, Commands, side_by_side},
-        cohort::Members,
+        batch::{Commands, side_by_side},
         nodes::Nodes,
         notifier::Notifier,
         rows::{Effects, Row, Rows},
@@ -82,8 +81,6 @@ impl Requests {
                 request,
                 notifier: notifier.clone(),
                 due: None,
-                cohort: None,
-                skips_cohort: false,
                 overflow: false,
                 let_in: false,
                 owned: true,
@@ -113,15 +110,12 @@ impl Requests {
     }
 
     pub(crate) fn look<T>(&self, key: u64, look: impl FnOnce(&Request, Cx<'_>) -> T) -> Option<T> {
-        self.with_rows(|state, effects| {
-            let (row, cx) = state.row(key, effects)?;
-            Some(look(&row.request, cx))
-        })
+        self.with_rows(|state, _| Some(look(&state.rows.get(&key)?.request, state.cx())))
     }
 
     pub(super) fn owner_dropped(&self, key: u64) {
         self.with_rows(|state, effects| {
-            if let Some((row, _)) = state.row(key, effects) {
+            if let Some(row) = state.rows.get_mut(&key) {
                 row.owned = false;
                 // Without a ticker nothing can be released, so the votes and places are left to expire.
                 row.abandoned = self.stopped().is_some();
@@ -190,7 +184,7 @@ impl Requests {
         self.with_rows(|state, effects| {
             let now = state.now;
             (state.ticked, state.asleep_until, state.next_run_by) = (now, None, now);
-            let (mut taken, mut steady) = (0, Vec::new());
+            let mut taken = 0;
             while taken < MOST_AT_ONCE {
                 let first = state.due.first().copied();
                 let Some((_, key)) = first.filter(|(due, _)| *due <= now) else {
@@ -199,38 +193,15 @@ impl Requests {
                 if taken == 0 {
                     self.nodes.refresh(&mut state.servers);
                 }
-                if let Some(request) = state.take_if_steady(key) {
-                    steady.push((key, request));
-                } else if !state.start_round(key, queues, effects) {
-                    state.queue_due(key, queues, effects);
-                }
+                let queue = |node, urgency| queues.push(node, urgency, key);
+                state.change(key, |request, cx| request.take_due(cx, queue), effects);
                 taken += 1;
                 // Delay a request that is still due but has nothing to send; otherwise this loop would spin.
                 if state.due.first().copied() == first {
                     state.schedule(key, Some(now.plus(AGAIN)));
                 }
             }
-            state.form_cohorts(steady, queues, effects);
             taken == MOST_AT_ONCE
-        })
-    }
-
-    /// See [`Rows::send_cohort`].
-    pub(super) fn send_cohort(&self, key: u64, node: NodeIndex) -> Option<Arc<Members>> {
-        self.on_node(node, |state, effects| state.send_cohort(key, node, effects))
-    }
-
-    /// See [`Rows::confirm`].
-    pub(super) fn confirm(&self, key: u64, answered: Answered) -> Option<Answered> {
-        let (node, quorum) = (answered.batch.node, self.nodes.quorum.size());
-        self.on_node(node, |state, effects| state.confirm(key, answered, quorum, effects))
-    }
-
-    /// Refreshes the table's view of the node's connection, then runs `change`.
-    fn on_node<T>(&self, node: NodeIndex, change: impl FnOnce(&mut Rows, &mut Effects) -> T) -> T {
-        self.with_rows(|state, effects| {
-            self.nodes.refresh_one(node, &mut state.servers);
-            change(state, effects)
         })
     }
 
@@ -298,16 +269,9 @@ impl Requests {
         self.state().overflow.get(name)?.first().copied()
     }
 
-    /// Shows every request to `look`, in no particular order. Cohorts are not dissolved, so their members may show
-    /// outdated expiry times.
+    /// Shows every request to `look`, in no particular order.
     pub(crate) fn scan(&self, mut look: impl FnMut(u64, &Request)) {
         self.state().rows.iter().for_each(|(key, row)| look(*key, &row.request));
-    }
-
-    /// How many requests and cohorts the table has had.
-    #[cfg(test)]
-    pub(super) fn arrivals(&self) -> u64 {
-        self.state().arrivals
     }
 
     /// The request with this uuid.

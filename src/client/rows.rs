@@ -2,7 +2,7 @@
 //! next, and which callers are woken. [`Requests`](super::requests::Requests) owns the mutex.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap},
     hash::{BuildHasherDefault, Hasher},
     sync::Arc,
 };
@@ -11,14 +11,11 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use crate::{
-    client::{batch::Commands, cohort::Cohort, notifier::Notifier, send_queues::SendQueues},
+    client::notifier::Notifier,
     event::{Event, Interest},
-    quorum::NodeIndex,
     request::{Cx, Phase, Request, servers::Servers},
     time::Time,
 };
-
-mod cohorts;
 
 /// The state guarded by the table's mutex.
 #[derive(Debug)]
@@ -28,11 +25,8 @@ pub(super) struct Rows {
     /// Keyed by a sequence number, which is assigned in order of arrival.
     pub(super) rows: HashMap<u64, Box<Row>, BuildHasherDefault<KeyHasher>>,
     pub(super) keys: HashMap<Uuid, u64>,
-    /// When each request or cohort is due. Their keys come from the same sequence.
+    /// When each request is due.
     pub(super) due: BTreeSet<(Time, u64)>,
-    cohorts: HashMap<u64, Cohort, BuildHasherDefault<KeyHasher>>,
-    /// For each call in flight whose cohort has dissolved, the commands of the former members.
-    handed_back: BTreeMap<(u64, NodeIndex), Commands>,
     /// The requests waiting for room in each resource's line. Only the first one polls and the others follow one by
     /// one, so they enter in order.
     pub(super) overflow: HashMap<String, BTreeSet<u64>>,
@@ -56,11 +50,6 @@ pub(super) struct Row {
     pub(super) request: Request,
     pub(super) notifier: Arc<Notifier>,
     pub(super) due: Option<Time>,
-    /// The cohort that acts for this request. The request is out of date until the cohort dissolves.
-    pub(super) cohort: Option<u64>,
-    /// Whether the request sends its next commands by itself, because its cohort dissolved before sending them.
-    /// Otherwise, a caller that keeps checking its guard could make the cohort form and dissolve again and again.
-    pub(super) skips_cohort: bool,
     pub(super) overflow: bool,
     /// Whether this reader asks for room along with the reader ahead. Cleared when a node reports a full line.
     pub(super) let_in: bool,
@@ -91,8 +80,6 @@ impl Rows {
             rows: HashMap::default(),
             keys: HashMap::new(),
             due: BTreeSet::new(),
-            cohorts: HashMap::default(),
-            handed_back: BTreeMap::new(),
             overflow: HashMap::new(),
             arrivals: 0,
             now: Time::ORIGIN,
@@ -108,12 +95,6 @@ impl Rows {
         Cx { now: self.now, servers: &self.servers }
     }
 
-    /// Returns a request's row, after bringing it up to date.
-    pub(super) fn row(&mut self, key: u64, effects: &mut Effects) -> Option<(&mut Row, Cx<'_>)> {
-        self.dissolve(key, effects);
-        Some((self.rows.get_mut(&key)?, Cx { now: self.now, servers: &self.servers }))
-    }
-
     /// Changes a request, updates the schedule and the overflow, and collects the effects.
     pub(super) fn change<T>(
         &mut self,
@@ -121,7 +102,6 @@ impl Rows {
         change: impl FnOnce(&mut Request, Cx<'_>) -> T,
         effects: &mut Effects,
     ) -> Option<T> {
-        self.dissolve(key, effects);
         let changed = self.change_one(key, change, effects)?;
         let mut key = key;
         // When the first request leaves the overflow, the next one starts asking for room.
@@ -133,12 +113,6 @@ impl Rows {
             key = next;
         }
         Some(changed)
-    }
-
-    /// Queues a request for each node on which it is due.
-    pub(super) fn queue_due(&mut self, key: u64, queues: &mut SendQueues, effects: &mut Effects) {
-        let queue = |node, urgency| queues.push(node, urgency, key);
-        self.change(key, |request, cx| request.take_due(cx, queue), effects);
     }
 
     /// Once a reader has found the line empty, the readers right behind it all ask at once (F5). One by one, they could

@@ -45,16 +45,13 @@ pub(crate) struct Selected<'a> {
     pub(crate) node: NodeIndex,
     pub(crate) lane: Lane,
     pub(crate) keys: &'a [u64],
-    /// Whether `keys` holds a single cohort key instead of request keys.
-    pub(crate) is_cohort: bool,
 }
 
 /// One node's queues, which hold request keys.
 #[derive(Debug)]
 struct Queues {
-    /// Ordered by send deadline, then by arrival. Each key comes with its number of commands, which exceeds one only
-    /// for a cohort.
-    keep: BTreeMap<(Time, u64), (u64, usize)>,
+    /// Ordered by send deadline, then by arrival.
+    keep: BTreeMap<(Time, u64), u64>,
     ask: VecDeque<u64>,
     release: VecDeque<u64>,
     /// The requests selected for the next call.
@@ -101,20 +98,20 @@ impl Queues {
     /// full timeout. Sending some of them does not change the result, so it is cached.
     fn needed(&mut self, now: Time) -> usize {
         let (mut commands, timeout) = (self.keeping.in_flight, self.timeout.as_millis().max(1));
-        let needed = |((by, _), (_, size)): (&(Time, u64), &(u64, usize))| {
+        let needed = |(by, _): &(Time, u64)| {
             // One round can go out now, and one more per timeout until this command's send deadline.
             let rounds = 1 + by.since(now).as_millis() / timeout;
-            commands += size;
+            commands += 1;
             commands.div_ceil(usize::try_from(rounds).unwrap_or(usize::MAX))
         };
-        let all = self.keep.iter().take(MOST_COUNTED);
+        let all = self.keep.keys().take(MOST_COUNTED);
         *self.needed.get_or_insert_with(|| all.map(needed).max().unwrap_or(0))
     }
 
-    fn push_keep(&mut self, by: Time, key: u64, size: usize) {
+    fn push_keep(&mut self, by: Time, key: u64) {
         self.arrivals += 1;
         self.needed = None;
-        self.keep.insert((by, self.arrivals), (key, size));
+        self.keep.insert((by, self.arrivals), key);
     }
 
     fn is_empty(&self) -> bool {
@@ -128,28 +125,20 @@ impl Queues {
         }
     }
 
-    /// Moves one cohort into `next`, or as many requests as their window has room for. Returns the window, and whether
-    /// it chose a cohort.
-    fn advance(&mut self, limit: usize, now: Time) -> Option<(Lane, bool)> {
+    /// Moves as many requests into `next` as their window has room for, and returns that window.
+    fn advance(&mut self, limit: usize, now: Time) -> Option<Lane> {
         self.next.clear();
         if !self.keep.is_empty() {
             let needed = self.needed(now);
             let room = self.keeping.room(needed, self.asking.in_flight);
             let most = limit.max(1).min(room);
             while self.next.len() < most
-                && let Some(first) = self.keep.first_entry()
+                && let Some((_, key)) = self.keep.pop_first()
             {
-                let is_cohort = first.get().1 > 1;
-                if is_cohort && !self.next.is_empty() {
-                    break;
-                }
-                self.next.push(first.remove().0);
-                if is_cohort {
-                    return Some((Lane::Keeping, true));
-                }
+                self.next.push(key);
             }
             if !self.next.is_empty() {
-                return Some((Lane::Keeping, false));
+                return Some(Lane::Keeping);
             }
         }
         let room = self.asking.room(0, self.keeping.in_flight);
@@ -163,7 +152,7 @@ impl Queues {
         self.next.extend(queue.drain(..most));
         // Once both queues have drained, releases go first, so that relocking a dropped lock finds it free.
         self.release_next |= self.ask.is_empty() && self.release.is_empty();
-        (!self.next.is_empty()).then_some((Lane::Asking, false))
+        (!self.next.is_empty()).then_some(Lane::Asking)
     }
 }
 
@@ -178,25 +167,10 @@ impl SendQueues {
             return;
         };
         match urgency {
-            Urgency::Keep { by } => queues.push_keep(by, key, 1),
+            Urgency::Keep { by } => queues.push_keep(by, key),
             Urgency::Ask => queues.ask.push_back(key),
             Urgency::Release => queues.release.push_back(key),
         }
-    }
-
-    /// Queues a cohort of `size` requests for every node.
-    pub(crate) fn push_cohort(&mut self, by: Time, key: u64, size: usize) {
-        self.queues.iter_mut().for_each(|queues| queues.push_keep(by, key, size));
-    }
-
-    /// The maximum size of a cohort, which is the smallest renewal window of any node. A cohort's call cannot be split,
-    /// so a larger cohort could overload a slow node.
-    pub(crate) fn largest_cohort(&self) -> usize {
-        self.queues.iter().map(|queues| queues.keeping.size).min().unwrap_or(0)
-    }
-
-    pub(crate) fn quorum(&self) -> Quorum {
-        self.quorum
     }
 
     /// Returns the next requests for each node that has room in its window, at most one call's worth per node.
@@ -207,8 +181,8 @@ impl SendQueues {
     ) -> PerNode<Selected<'_>> {
         let queues = self.queues.iter_mut().enumerate().filter(|(_, queues)| !queues.is_empty());
         let selected = queues.filter_map(|(node, queues)| {
-            let (lane, is_cohort) = queues.advance(limit(node), now)?;
-            Some(Selected { node, lane, keys: &queues.next, is_cohort })
+            let lane = queues.advance(limit(node), now)?;
+            Some(Selected { node, lane, keys: &queues.next })
         });
         selected.collect()
     }
@@ -276,7 +250,7 @@ impl SendQueues {
     pub(crate) fn take_if_silent(&mut self, node: NodeIndex) -> Option<(Duration, Vec<u64>)> {
         let queues = self.queues.get_mut(node)?;
         let missed = queues.silent.take()?;
-        let keep = std::mem::take(&mut queues.keep).into_values().map(|(key, _)| key);
+        let keep = std::mem::take(&mut queues.keep).into_values();
         let others = queues.ask.drain(..).chain(queues.release.drain(..));
         Some((missed, keep.chain(others).collect()))
     }

@@ -292,21 +292,3 @@ async fn s2_a_call_after_a_stall_does_not_start_counters_from_the_time_before() 
     let starts = node.0.lock().unwrap().clone();
     assert!(starts[1] - starts[0] >= 100_000, "{starts:?}");
 }
-
-#[tokio::test(start_paused = true)]
-async fn a_cohort_that_dissolves_before_its_call_does_not_form_again_in_that_round() {
-    let cluster = MemoryCluster::new(3);
-    let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
-    let locks = (0..5000).map(|name| redlock.lock(format!("r{name}"), TTL));
-    let guards = futures::future::try_join_all(locks).await.unwrap();
-    sleep(2 * TTL).await;
-    // Cohorts now wait for room in the renewal windows.
-    cluster.nodes().for_each(|node| node.set_latency(millis(450)));
-    let (before, end) = (redlock.client.requests.arrivals(), Instant::now() + TTL);
-    while Instant::now() < end {
-        assert!(guards.iter().step_by(100).all(LockGuard::is_held));
-        sleep(millis(20)).await;
-    }
-    let formed = redlock.client.requests.arrivals() - before;
-    assert!((1..=4 * 40).contains(&formed), "{formed} cohorts in at most four rounds of 40");
-}

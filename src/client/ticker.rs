@@ -26,7 +26,7 @@ use crate::{
         batch::{self, Answered, Batch, Commands, OpenCall},
         nodes::Nodes,
         requests::Requests,
-        send_queues::{Selected, SendQueues},
+        send_queues::SendQueues,
     },
     error::ClientStopped,
     holder::ParsedId,
@@ -42,7 +42,11 @@ use crate::{
 mod answers;
 mod silence;
 
-/// How long the ticker sleeps when nothing is due.
+/// The longest the ticker sleeps. Timers stop while the machine is suspended, but leases go on expiring. The ticker
+/// therefore reads the clock regularly, ends the expired leases, and so wakes the callers of `lost` (S3).
+const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+
+/// The deadline when no call is open.
 const NEVER: Duration = Duration::from_secs(86_400);
 
 /// How many events the ticker handles before it sends new commands.
@@ -153,7 +157,9 @@ impl Ticker {
             if self.calls.is_empty() {
                 (self.first_deadline, self.given) = (never, Duration::ZERO);
             }
-            let Some(wake_at) = self.requests.plan_wakeup(self.first_deadline.min(never)) else {
+            let Some(wake_at) =
+                self.requests.plan_wakeup(self.first_deadline.min(now.plus(LONGEST_SLEEP)))
+            else {
                 return;
             };
             let has_work = was_answered || wake_at <= now;
@@ -237,19 +243,10 @@ impl Ticker {
             let limit = |node| {
                 self.nodes.list.get(node).map_or(1, |node: &Arc<dyn Node>| node.batch_limit())
             };
-            let mut selected = self.send_queues.next(sent, limit);
+            let selected = self.send_queues.next(sent, limit);
             if selected.is_empty() {
                 return self.payload.clear();
             }
-            let mut cohorts = PerNode::new();
-            selected.retain(|it| {
-                let &mut Selected { node, keys: &[key], is_cohort: true, .. } = it else {
-                    return true;
-                };
-                cohorts.extend(self.requests.send_cohort(key, node).map(|it| (node, it)));
-                false
-            });
-            let cohorts = cohorts.into_iter().map(|(node, it)| Batch::of_cohort(node, it, sent));
             let lanes: PerNode<_> = selected.iter().map(|it| (it.node, it.lane)).collect();
             let mut commands: PerNode<_> =
                 selected.iter().map(|it| Commands::with_capacity(it.keys.len())).collect();
@@ -261,7 +258,6 @@ impl Ticker {
                 let params = params.get_or_insert_with(|| self.nodes.params(now));
                 self.send(batch, *params);
             };
-            cohorts.for_each(&mut send);
             for ((node, lane), commands) in lanes.into_iter().zip(commands.drain(..)) {
                 batch::of(node, lane, commands, sent).for_each(&mut send);
             }

@@ -24,7 +24,7 @@ impl Request {
         }
     }
 
-    pub(super) fn is_due(&self, index: NodeIndex, cx: Cx<'_>) -> bool {
+    fn is_due(&self, index: NodeIndex, cx: Cx<'_>) -> bool {
         self.node_due(index, cx).is_some_and(|due| due <= cx.now)
     }
 
@@ -65,20 +65,11 @@ impl Request {
             return None;
         }
         let (command, timeout) = self.command(index, cx)?;
-        let outgoing = self.outgoing(index, command, timeout);
+        self.last_serial = self.last_serial.wrapping_add(1);
+        let (serial, waiter_ttl) = (self.last_serial, self.waiter_ttl());
+        let outgoing = Outgoing { node: index, serial, timeout, waiter_ttl, command };
         self.note_sent(&outgoing, cx.servers.incarnation(index), cx.now);
         Some(outgoing)
-    }
-
-    /// Gives a command the next serial.
-    pub(super) fn outgoing(
-        &mut self,
-        node: NodeIndex,
-        command: Command,
-        timeout: Duration,
-    ) -> Outgoing {
-        self.last_serial = self.last_serial.wrapping_add(1);
-        Outgoing { node, serial: self.last_serial, timeout, waiter_ttl: self.waiter_ttl(), command }
     }
 
     /// Fails the queued command of a node that has just `missed` a timeout. A command with a longer timeout might be
@@ -143,12 +134,7 @@ impl Request {
         awaited && (!releases || matches!(outgoing.command, Command::Release(_)))
     }
 
-    pub(super) fn note_sent(
-        &mut self,
-        outgoing: &Outgoing,
-        connection: Option<Incarnation>,
-        now: Time,
-    ) {
+    fn note_sent(&mut self, outgoing: &Outgoing, connection: Option<Incarnation>, now: Time) {
         // The node checks the deadline against its own clock. The client's estimate of that clock may be off by
         // `clock_uncertainty`. The deadline that is sent makes up for any error beyond one `node_timeout`.
         let node_timeout = self.config.node_timeout;

@@ -237,7 +237,7 @@ impl Request {
 }
 
 /// Returns `from + span`, rounded down so that nearby due times share a batch. Short spans are not rounded.
-pub(super) fn next(from: Time, span: Duration) -> Time {
+fn next(from: Time, span: Duration) -> Time {
     let grid = if span > Duration::from_millis(40) { span / 8 } else { Duration::ZERO };
     from.plus(span).aligned(grid).max(from)
 }

@@ -106,11 +106,6 @@ impl Lease {
         self.reserved || self.is_extension_open(node) || is_unchecked
     }
 
-    /// When `max_hold` or `long_hold` is reached.
-    pub(super) fn next_timer(&self) -> Option<Time> {
-        self.ends.into_iter().chain(self.warns).min()
-    }
-
     /// The renewal interval for a vote that is valid for `span`.
     pub(super) fn interval(&self, span: Duration) -> Duration {
         match self.renewal {
@@ -318,14 +313,6 @@ impl Request {
         if let Some((before, _)) = renewal {
             let (token, margin) = (lease.token, before.since(now));
             self.emit(EventKind::Renewed { token, margin, usual, ttl });
-        }
-    }
-
-    /// Treats the renewals so far as reported.
-    pub(super) fn skip_renewal_event(&mut self) {
-        let until = self.lease().and_then(|_| self.trusted_until());
-        if let Some(lease) = self.lease_mut() {
-            lease.renewed_until = until;
         }
     }
 

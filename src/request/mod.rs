@@ -50,14 +50,12 @@ mod probation;
 mod reply;
 mod reserve;
 pub(crate) mod servers;
-mod steady;
 
 pub(crate) use cleanup::Tally;
 pub(crate) use grant::Taken;
 pub(crate) use lease::{Extension, HoldOptions, Lease, Renewal, Verdict};
 use node_state::NodeState;
 pub(crate) use phase::{Cx, End, News, Outgoing, Phase, Urgency};
-pub(crate) use steady::{Cadence, Limits, Sent, Steady};
 
 /// The `room` of an *attempt*: a request that gets the lock immediately or not at all.
 pub(crate) const NEVER_WAITS: Option<u64> = Some(0);

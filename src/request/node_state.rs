@@ -169,14 +169,6 @@ impl NodeState {
         self.pending.awaits(serial) || self.releases(serial)
     }
 
-    /// Whether the node's last command succeeded, nothing is pending, and the node can push to this request's client.
-    pub(crate) fn is_idle(&self, run: u64, now: Time) -> bool {
-        let is_busy = self.is_asked() || self.queued.is_some() || self.urgent || self.gives_back;
-        let is_troubled = self.failure.is_some() || self.early.is_some();
-        let may_be_asked = self.may_be_asked_from(run) <= now && self.polled == Some(false);
-        may_be_asked && !is_busy && !is_troubled
-    }
-
     /// Whether anything may have reached the node.
     pub(crate) fn may_know(&self) -> bool {
         self.pending.may_know()

@@ -23,9 +23,6 @@ use tokio::{
 
 use crate::time::Time;
 
-/// How often a sleeping task checks the clock, in case the machine was suspended.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-
 /// Where a client's time comes from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Clock {
@@ -60,8 +57,7 @@ impl Clock {
 
     /// Sleeps until `deadline`, using the timer of the runtime that polls this future.
     ///
-    /// Timers stop while the machine is suspended, but the clock for real nodes does not. This method therefore
-    /// rechecks the clock regularly; otherwise a suspend would delay the report of a lost lease (S3).
+    /// Timers stop while the machine is suspended, so a suspend prolongs the sleep.
     pub(crate) async fn sleep_until(&self, deadline: Time) {
         let mut timer = pin!(None::<Sleep>);
         let mut timer_of = None;
@@ -81,14 +77,10 @@ impl Clock {
                     thread = None;
                     continue;
                 }
-                let span = match self {
-                    Self::Boot => left.min(LOOK_AGAIN),
-                    Self::Tokio { .. } => left,
-                };
                 let polled = catch_unwind(AssertUnwindSafe(|| {
                     // The timer of another runtime may never fire, and must not be polled once that runtime has ended.
                     if timer.is_none() || timer_of != here {
-                        timer.set(Some(sleep(span)));
+                        timer.set(Some(sleep(left)));
                         timer_of = here;
                     }
                     timer.as_mut().as_pin_mut().map(|timer| timer.poll(cx))
@@ -126,9 +118,8 @@ async fn sleep_in_thread(clock: Clock, span: Duration) {
         let end = clock.now().plus(span);
         let rest = || Some(end.since(clock.now())).filter(|left| !left.is_zero());
         while let Some(left) = rest()
-            && let Err(RecvTimeoutError::Timeout) = wanted.recv_timeout(left.min(LOOK_AGAIN))
-        {
-        }
+            && let Err(RecvTimeoutError::Timeout) = wanted.recv_timeout(left)
+        {}
         let _ = over.send(());
     };
     if thread::Builder::new().spawn(sleep).is_ok() {

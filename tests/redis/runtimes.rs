@@ -148,6 +148,21 @@ async fn s3_lost_completes_in_time_when_the_clients_runtime_has_ended() {
     assert!(!guard.is_held());
 }
 
+/// While a machine is suspended, its timers stand still and the clock for leases goes on.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn s3_lost_completes_within_a_second_after_a_suspend() {
+    let servers = servers(3);
+    let redlock = client(&servers).await;
+    let guard = redlock.lock("r", 4 * TTL).auto_extend(false).await.expect("free");
+    let lost = tokio::spawn(guard.lost());
+    sleep(TTL / 4).await;
+    tokio::time::pause();
+    thread::sleep(4 * TTL);
+    let lost = timeout(TTL + TTL / 10, lost).await.expect("S3: `lost` is ready");
+    assert_eq!(lost.expect("no panic"), LeaseLost::Expired);
+}
+
 /// A client that is used from a plain thread works, and goes on working on its runtime.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l6_a_client_whose_first_call_comes_from_a_thread_without_a_runtime_works() {

@@ -183,25 +183,3 @@ fn l4_commands_stuck_on_a_minority_make_no_crowd() {
     send_queues.sent(1, Lane::Asking, CROWD);
     assert!(send_queues.is_crowded());
 }
-
-#[test]
-fn a_cohort_gets_a_call_of_its_own_and_keeps_its_turn() {
-    let mut send_queues = SendQueues::new(Quorum::of(1));
-    send_queues.push(0, keep(10), 1);
-    send_queues.push_cohort(at(20), 2, 8);
-    send_queues.push(0, keep(30), 3);
-    for (key, is_cohort) in [(1, false), (2, true), (3, false)] {
-        let selected = send_queues.next(at(0), |_| 128);
-        assert_eq!((selected[0].keys, selected[0].is_cohort), (&[key][..], is_cohort));
-    }
-}
-
-#[test]
-fn l6_every_member_of_a_cohort_counts_towards_the_window_that_renewals_need() {
-    let mut send_queues = SendQueues::new(Quorum::of(1));
-    (0..4).for_each(|key| send_queues.push_cohort(at(0), key, AT_FIRST));
-    for key in 0..4 {
-        assert_eq!(next(&mut send_queues), Some((0, vec![key])));
-        send_queues.sent(0, Lane::Keeping, AT_FIRST);
-    }
-}

@@ -74,12 +74,6 @@ impl Ticker {
         if outcome.is_ok() {
             self.end_silence(batch.node);
         }
-        let answered = match &batch.cohort {
-            Some(members) => self.requests.confirm(members.key, answered),
-            None => Some(answered),
-        };
-        let Some(answered) = answered else { return };
-        let Answered { batch, outcome } = &answered;
         match outcome {
             Err(NodeError::Late) if batch.late < MOST_LATE => {
                 self.resend(answered.batch, &NodeError::Late, size, now);
@@ -113,7 +107,6 @@ impl Ticker {
         while wanted.peek().is_some() {
             let batch = Batch {
                 commands: wanted.by_ref().take(at_a_time).collect(),
-                cohort: None,
                 sent: now,
                 deadline: now.plus(timeout),
                 late: batch.late + u8::from(*error == NodeError::Late),

@@ -27,7 +27,7 @@ impl Ticker {
             if let (Some(_), key) = longest {
                 let sent = self.nodes.clock.now();
                 let (lane, mut probe) = (Lane::Asking, [Commands::new()]);
-                let selected = Selected { node, lane, keys: &[key], is_cohort: false };
+                let selected = Selected { node, lane, keys: &[key] };
                 self.requests.next_commands(&[selected], &mut probe);
                 let [probe] = probe;
                 for batch in batch::of(node, lane, probe, sent) {

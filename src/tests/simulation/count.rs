@@ -35,8 +35,6 @@ pub(super) const LOGGED: &[&str] = &[
     "a vote came after the verdict",
     "a vote came after the end",
     "a new connection puts a counted vote in doubt",
-    "caught up on a cohort's answer",
-    "took over a cohort's call in flight",
 ];
 
 /// What the network does to messages.

@@ -1,4 +1,4 @@
-//! Leases that nobody looks at for a long time, so that their cohorts last for many rounds.
+//! Leases that nobody looks at for a long time.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// Takes a lock whose guard the simulation does not watch. Watching would dissolve the guard's cohort.
+    /// Takes a lock whose guard the simulation does not watch.
     async fn unwatched(
         &mut self,
         party: usize,
