@@ -66,7 +66,8 @@
 //!
 //! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled, and I/O for real
 //! servers. After that runtime has ended, every call fails with an error that says so ([`ClientStopped`]). The client's
-//! futures may be polled anywhere; see [`docs::tuning`].
+//! futures may be polled on any Tokio runtime that has time enabled. Like `tokio::time::sleep`, they panic outside of
+//! one; see [`docs::tuning`].
 
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]

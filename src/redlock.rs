@@ -83,7 +83,7 @@ impl FifoRedlock {
     ///
     /// # Panics
     ///
-    /// If `nodes` is zero.
+    /// If `nodes` is zero, or if called outside a Tokio runtime.
     ///
     /// # Examples
     ///

@@ -17,7 +17,7 @@ use crate::{
         redis::RedisNode, roster::Roster,
     },
     quorum::Quorum,
-    runtime::{clock::Clock, rng::Rng, task},
+    runtime::{clock::Clock, rng::Rng},
 };
 
 /// The capacity of the node event channel. Excess events are dropped, and polling makes up for them.
@@ -108,9 +108,6 @@ pub(crate) fn to_memory(clusters: &[MemoryCluster], config: Config) -> Client {
 
 async fn on_servers(sources: Vec<(List, Source)>, config: Config) -> Result<Client, BuildError> {
     let (sources, quorum) = unite(sources)?;
-    if !task::can_connect() {
-        return Err(BuildError::NoRuntime);
-    }
     #[cfg(feature = "tls")]
     let sources = encrypt(sources, &config)?;
     let shared = Shared::new(config, Clock::Boot);

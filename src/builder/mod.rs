@@ -267,8 +267,8 @@ impl FifoRedlockBuilder {
     }
 
     /// Sets a callback that returns the current user name and password, for passwords that rotate. An empty name
-    /// selects the user in the URL. The callback runs for each new connection and must not block: keep the password in
-    /// memory, and refresh it elsewhere.
+    /// selects the user in the URL. The callback runs for each new connection and must not block or panic: keep the
+    /// password in memory, and refresh it elsewhere.
     ///
     /// Defaults to the credentials in each node's URL. See [`tuning`](crate::docs::tuning) for how to change a password
     /// without losing a lease.
@@ -310,7 +310,7 @@ impl FifoRedlockBuilder {
     }
 
     /// Like [`tls_client_pem`](Self::tls_client_pem), for certificates that rotate. `identity` returns the current
-    /// certificate and key. It is called for each new connection, and must not block. Needs the feature `tls`.
+    /// certificate and key. It is called for each new connection, and must not block or panic. Needs the feature `tls`.
     ///
     /// [`connect`](Self::connect) fails if the first certificate or key that `identity` gives is not valid. If a later
     /// one is not valid, the node counts as down until `identity` gives a valid one, and the log has the reason.
@@ -336,6 +336,10 @@ impl FifoRedlockBuilder {
     /// # Errors
     ///
     /// Returns [`BuildError`]. Errors in the settings are reported before any I/O.
+    ///
+    /// # Panics
+    ///
+    /// If polled outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
         let client = connect::connect(self.servers, self.memory, self.config).await?;
         Ok(FifoRedlock::new(client))

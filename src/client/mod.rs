@@ -1,7 +1,7 @@
 //! What all handles of one client share: its nodes, its requests, and its one background task.
 //!
-//! The task runs on the runtime that created the client. A client created outside a runtime starts the task on its
-//! first request. The task ends when the last handle is gone and nothing is left to release.
+//! The task runs on the runtime that created the client. It ends when the last handle is gone and nothing is left to
+//! release.
 
 mod batch;
 pub(crate) mod entry;
@@ -16,19 +16,16 @@ pub(crate) mod send_queues;
 pub(crate) mod ticker;
 mod window;
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::sync::oneshot;
 
 use crate::{
     client::{
         entry::Entry, nodes::Nodes, notifier::WaitStep, requests::Requests,
         requeue::RequeueDetector,
     },
-    error::{ClientStopped, LockError, ReleaseError},
+    error::{LockError, ReleaseError},
     request::{Cx, End, Request, Tally},
     resource::{Resource, Ttl},
     runtime::task,
@@ -46,23 +43,20 @@ pub(crate) struct Client {
     pub(crate) requests: Arc<Requests>,
     pub(crate) requeues: RequeueDetector,
     compared: permits::Compared,
-    /// The receiver of node events, stored here until the ticker starts.
-    pending_events: Mutex<Option<ticker::EventReceiver>>,
 }
 
 impl Client {
+    /// Creates a client, and starts its ticker on the current runtime.
     pub(crate) fn new(nodes: Arc<Nodes>, events: ticker::EventReceiver) -> Self {
-        telemetry::catch_panic(telemetry::meter::describe);
-        let client = Self {
-            requests: Arc::new(Requests::new(nodes.clone())),
+        telemetry::meter::describe();
+        let requests = Arc::new(Requests::new(nodes.clone()));
+        task::spawn(ticker::run(requests.clone(), events));
+        Self {
+            requests,
             nodes,
             requeues: RequeueDetector::default(),
             compared: permits::Compared::default(),
-            pending_events: Mutex::new(Some(events)),
-        };
-        // Without a runtime, the ticker starts on the first request instead.
-        let _ = client.start();
-        client
+        }
     }
 
     /// Creates a request without sending anything.
@@ -79,7 +73,7 @@ impl Client {
         let ttl = Ttl::new(ttl)?;
         self.nodes.warn_of_ttl(ttl);
         let resource = Arc::new(Resource::new(&config.key_prefix, resource)?);
-        self.start().map_err(LockError::Stopped)?;
+        self.check_running()?;
         let now = self.nodes.clock.now();
         let (id, quorum) = (self.nodes.holder_id(), self.nodes.quorum);
         Ok(Request::new(config.clone(), quorum, resource, id, ttl, room, now))
@@ -132,32 +126,15 @@ impl Client {
         self.requests.drain(limit).await
     }
 
-    /// Starts the ticker if necessary. Fails if it has stopped or cannot start.
-    pub(crate) fn start(&self) -> Result<(), ClientStopped> {
-        if let Some(cause) = self.requests.stopped() {
-            return Err(cause);
-        }
-        let mut pending_events = self.pending_events.lock().unwrap_or_else(PoisonError::into_inner);
-        if pending_events.is_some() && Handle::try_current().is_err() {
-            return Err(ClientStopped::NoRuntime);
-        }
-        let events = pending_events.take();
-        // A runtime that is shutting down drops the task at once. That calls the user's subscriber, which may call this
-        // client.
-        drop(pending_events);
-        if let Some(events) = events {
-            task::spawn(ticker::run(self.requests.clone(), events));
-        }
-        Ok(())
+    /// Fails if the ticker has stopped.
+    pub(crate) fn check_running(&self) -> Result<(), LockError> {
+        self.requests.stopped().map_or(Ok(()), |cause| Err(LockError::Stopped(cause)))
     }
 }
 
-/// Runs `calls` in a separate task if there is a runtime, so that they do not time out while the caller goes unpolled.
+/// Runs `calls` in a separate task, so that they do not time out while the caller goes unpolled.
 /// Returns `None` if the runtime shuts down first.
 async fn apart<T: Send + 'static>(calls: impl Future<Output = T> + Send + 'static) -> Option<T> {
-    if Handle::try_current().is_err() {
-        return Some(calls.await);
-    }
     let (tell, told) = oneshot::channel();
     task::spawn(async move {
         let _ = tell.send(calls.await);

@@ -4,7 +4,7 @@ use std::{pin::pin, sync::OnceLock};
 
 use tokio::sync::Notify;
 
-use crate::{error::LeaseLost, runtime::clock::Clock, telemetry, time::Time};
+use crate::{error::LeaseLost, runtime::clock::Clock, time::Time};
 
 /// The result of checking a request.
 #[derive(Clone, Copy, Debug)]
@@ -29,9 +29,9 @@ pub(crate) struct Notifier {
 }
 
 impl Notifier {
-    /// Wakes all waiting callers. Their wakers are user code, which may panic.
+    /// Wakes all waiting callers.
     pub(super) fn notify(&self) {
-        telemetry::catch_panic(|| self.changed.notify_waiters());
+        self.changed.notify_waiters();
     }
 
     pub(super) fn note_end(&self, why: LeaseLost) {

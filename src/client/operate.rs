@@ -90,7 +90,7 @@ impl Client {
         T: Send + 'static,
         F: Future<Output = Result<T, NodeError>> + Send + 'static,
     {
-        self.start().map_err(LockError::Stopped)?;
+        self.check_running()?;
         let (clock, timeout) = (self.nodes.clock, self.nodes.config.node_timeout);
         let nodes = self.nodes.list.iter().cloned();
         let asks: Vec<_> = nodes.map(|node| ask(Asked { node, clock, timeout })).collect();

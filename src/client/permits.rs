@@ -9,7 +9,6 @@ use std::{
 };
 
 use futures::future::join_all;
-use tokio::runtime::Handle;
 
 use super::Client;
 use crate::{node::punctual, resource::Resource, runtime::task, telemetry, time::Time};
@@ -40,7 +39,7 @@ impl Client {
     /// Warns, in the background, if the semaphore was last used with a different number of permits.
     pub(crate) fn compare_permits(&self, name: &str, permits: u32) {
         let (config, clock) = (&self.nodes.config, self.nodes.clock);
-        if Handle::try_current().is_err() || !self.compared.begin(name, permits, clock.now()) {
+        if !self.compared.begin(name, permits, clock.now()) {
             return;
         }
         let Ok(key) = Resource::new(&config.key_prefix, &format!("{name}:redlock-fifo:permits"))

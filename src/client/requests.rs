@@ -150,7 +150,7 @@ impl Requests {
             || !state.rows.values().all(|row| is_over(&row.request));
         drop(state);
         notifiers.iter().for_each(|notifier| notifier.notify());
-        telemetry::catch_panic(|| self.cleaned.notify_waiters());
+        self.cleaned.notify_waiters();
         if needed {
             telemetry::stopped(cause);
         }
@@ -312,7 +312,7 @@ impl Requests {
         }
         effects.notifiers.iter().for_each(|notifier| notifier.notify());
         if effects.cleaned {
-            telemetry::catch_panic(|| self.cleaned.notify_waiters());
+            self.cleaned.notify_waiters();
         }
         telemetry::change(meter::WAITERS, effects.waiters);
         telemetry::change(meter::BARE, effects.bare);

@@ -98,16 +98,6 @@ async fn c3_what_waits_its_turn_is_decided_on_when_it_is_sent() {
     assert!(commands[0].is_empty(), "nothing was ever sent");
 }
 
-#[test]
-fn a_client_without_a_runtime_says_so_and_works_once_there_is_one() {
-    let redlock = FifoRedlock::in_memory(3);
-    let refused = futures::executor::block_on(redlock.lock("r", TTL));
-    let stopped = crate::LockError::Stopped(ClientStopped::NoRuntime);
-    assert_eq!(refused.unwrap_err(), stopped);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    drop(runtime.block_on(redlock.lock("r", TTL)).unwrap());
-}
-
 #[tokio::test(start_paused = true)]
 async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
     let cluster = MemoryCluster::new(3);

@@ -1,10 +1,6 @@
 //! Secrets that may rotate, and are therefore fetched for each new connection.
 
-use std::{
-    fmt,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
-};
+use std::{fmt, sync::Arc};
 
 /// A user callback that returns a secret. The secret never appears in any output.
 pub(crate) struct Secret<T>(Arc<dyn Fn() -> T + Send + Sync>);
@@ -14,9 +10,9 @@ impl<T> Secret<T> {
         Self(Arc::new(tell))
     }
 
-    /// Returns the current secret, or `None` if the callback panicked.
-    pub(crate) fn tell(&self) -> Option<T> {
-        catch_unwind(AssertUnwindSafe(|| (self.0)())).ok()
+    /// Returns the current secret.
+    pub(crate) fn tell(&self) -> T {
+        (self.0)()
     }
 }
 

@@ -46,9 +46,6 @@ pub enum BuildError {
         /// The nodes of the other client.
         other: String,
     },
-    /// There is no Tokio runtime here that has timers and I/O. Connections to servers need one.
-    #[error("a Tokio runtime with timers and I/O is required (see enable_all)")]
-    NoRuntime,
     /// Memory nodes were mixed with real ones. The two kinds use different clocks.
     #[error("memory nodes and real nodes cannot be mixed")]
     MixedNodes,
@@ -231,9 +228,6 @@ pub enum ClientStopped {
     /// client that is used from several runtimes, as in a `static` of a test binary, needs a runtime that lasts.
     #[error("the runtime on which it was connected has ended")]
     RuntimeEnded,
-    /// The client was made outside of any runtime and is used outside of one, so its background task cannot run.
-    #[error("there is no Tokio runtime")]
-    NoRuntime,
     /// The client's background task has panicked.
     #[error("its background task has panicked")]
     Panicked,

@@ -214,6 +214,10 @@ impl LockGuard {
     ///
     /// Cancel safe: a lost lease stays lost, so a new future gives the same answer, and so does this one if it is
     /// polled again.
+    ///
+    /// # Panics
+    ///
+    /// The future panics if it has to wait outside a Tokio runtime with time enabled, as `tokio::time::sleep` does.
     pub fn lost(&self) -> Lost {
         Lost::new(self.entry.view().lost())
     }

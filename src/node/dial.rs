@@ -140,9 +140,7 @@ async fn open(
 ) -> Result<RedisResult<(Own, Option<SocketAddr>)>, NodeError> {
     let mut settings = address.info().redis_settings().clone();
     if let Some(credentials) = &context.config.credentials {
-        let told = credentials.tell();
-        let panicked = || NodeError::Down("the credentials callback panicked".to_owned());
-        let (user, password) = told.ok_or_else(panicked)?;
+        let (user, password) = credentials.tell();
         settings = settings.set_password(password);
         if !user.is_empty() {
             settings = settings.set_username(user);

@@ -61,8 +61,7 @@ impl Tls {
         let Some(client) = &self.client else {
             return Ok(builder.with_no_client_auth());
         };
-        let told = client.tell();
-        let (chain, key) = told.ok_or_else(|| refuse(CLIENT, "has a callback that panicked"))?;
+        let (chain, key) = client.tell();
         let chain = certificates(CLIENT, &chain)?;
         let key = PrivateKeyDer::from_pem_slice(&key)
             .map_err(|_| refuse(CLIENT, "contains no private key in PEM format"))?;

@@ -4,22 +4,9 @@
 //! replays exactly. Real nodes are timed by a clock that keeps running while the machine sleeps, because leases do so,
 //! too: closing a laptop must not make a lease look younger than it is (S3).
 
-use std::{
-    future::{Future, poll_fn},
-    panic::{AssertUnwindSafe, catch_unwind},
-    pin::pin,
-    sync::mpsc::{self, RecvTimeoutError},
-    task::{Poll, ready},
-    thread,
-    time::Duration,
-};
+use std::time::Duration;
 
-use tokio::{
-    runtime::Handle,
-    sync::oneshot,
-    task::yield_now,
-    time::{Instant, Sleep, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use crate::time::Time;
 
@@ -59,41 +46,10 @@ impl Clock {
     ///
     /// Timers stop while the machine is suspended, so a suspend prolongs the sleep.
     pub(crate) async fn sleep_until(&self, deadline: Time) {
-        let mut timer = pin!(None::<Sleep>);
-        let mut timer_of = None;
-        let mut thread = None;
-        let mut apart = false;
-        poll_fn(|cx| {
-            loop {
-                let left = deadline.since(self.now());
-                if left.is_zero() {
-                    return Poll::Ready(());
-                }
-                let here = Handle::try_current().ok().map(|runtime| runtime.id());
-                if here.is_none() || apart {
-                    let sleep = || Box::pin(sleep_in_thread(*self, left));
-                    let sleep = thread.get_or_insert_with(sleep);
-                    ready!(sleep.as_mut().poll(cx));
-                    thread = None;
-                    continue;
-                }
-                let polled = catch_unwind(AssertUnwindSafe(|| {
-                    // The timer of another runtime may never fire, and must not be polled once that runtime has ended.
-                    if timer.is_none() || timer_of != here {
-                        timer.set(Some(sleep(left)));
-                        timer_of = here;
-                    }
-                    timer.as_mut().as_pin_mut().map(|timer| timer.poll(cx))
-                }));
-                match polled {
-                    Ok(Some(Poll::Pending)) => return Poll::Pending,
-                    Ok(_) => timer.set(None),
-                    // Tokio's timer panics on a runtime that shuts down or has no timer.
-                    Err(_) => apart = true,
-                }
-            }
-        })
-        .await;
+        // The timer and this clock may differ slightly, and a caller must not wake before its deadline.
+        while self.now() < deadline {
+            sleep(deadline.since(self.now())).await;
+        }
     }
 
     /// Milliseconds since 1970. No decision depends on this value.
@@ -106,26 +62,6 @@ impl Clock {
                         .unwrap_or_default()
             }
         }
-    }
-}
-
-/// Sleeps on a thread, for futures polled without a runtime timer. The thread exits after `span`, or when this future
-/// is dropped. If no thread can be started, this only yields, and the caller polls the clock.
-async fn sleep_in_thread(clock: Clock, span: Duration) {
-    let (over, slept) = oneshot::channel();
-    let (_waiting, wanted) = mpsc::channel::<()>();
-    let sleep = move || {
-        let end = clock.now().plus(span);
-        let rest = || Some(end.since(clock.now())).filter(|left| !left.is_zero());
-        while let Some(left) = rest()
-            && let Err(RecvTimeoutError::Timeout) = wanted.recv_timeout(left)
-        {}
-        let _ = over.send(());
-    };
-    if thread::Builder::new().spawn(sleep).is_ok() {
-        let _ = slept.await;
-    } else {
-        yield_now().await;
     }
 }
 

@@ -3,20 +3,9 @@
 //! The simulation wraps what the core spawns, so that the tasks of a client stop with it when it is paused or
 //! crashes.
 
-use std::{future::Future, panic, time::Duration};
+use std::future::Future;
 
-use tokio::{runtime::Handle, task::AbortHandle};
-
-/// Whether the current runtime, if any, has timers and I/O. Tokio reveals that they are missing only by panicking,
-/// which would otherwise kill a background task.
-pub(crate) fn can_connect() -> bool {
-    let use_both = || {
-        drop(tokio::time::sleep(Duration::ZERO));
-        #[cfg(unix)]
-        drop(tokio::net::UnixDatagram::unbound());
-    };
-    Handle::try_current().is_ok() && panic::catch_unwind(use_both).is_ok()
-}
+use tokio::task::AbortHandle;
 
 /// Runs `task` in the background, on the runtime of the caller.
 pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {

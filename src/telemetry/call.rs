@@ -1,13 +1,8 @@
 //! The span of a call that may wait, and how it ends.
 
-use std::{
-    future::{Future, poll_fn},
-    pin::pin,
-};
+use tracing::{Instrument, debug, debug_span, field::Empty, warn};
 
-use tracing::{Span, debug, debug_span, field::Empty, warn};
-
-use super::{Limit, TARGET, catch_panic, meter};
+use super::{Limit, TARGET, meter};
 use crate::{error::LockError, runtime::clock::Clock, time::Time};
 
 /// The span fields of a public call.
@@ -25,57 +20,15 @@ pub(crate) async fn within<T>(
     carry_out: impl Future<Output = Result<T, LockError>>,
     token: impl Fn(&T) -> Option<u64>,
 ) -> Result<T, LockError> {
-    let open =
-        || debug_span!(target: TARGET, "lock", call, resource, shared, fencing_token = Empty);
-    let span = Guarded(catch_panic(open).unwrap_or_else(Span::none));
-    // Locals drop in reverse order, so a cancelled call is also dropped inside the span.
-    let _leave = OnDrop(|| span.leave());
-    let mut carry_out = pin!(carry_out);
-    let _enter = OnDrop(|| span.enter());
-    let outcome = poll_fn(|cx| span.within(|| carry_out.as_mut().poll(cx))).await;
+    let span = debug_span!(target: TARGET, "lock", call, resource, shared, fencing_token = Empty);
+    let outcome = carry_out.instrument(span.clone()).await;
     match &outcome {
         Ok(value) => {
-            catch_panic(|| span.0.record("fencing_token", token(value)));
+            span.record("fencing_token", token(value));
         }
-        Err(error) => span.within(|| {
-            catch_panic(|| refused(resource, error, limit, clock.now()));
-        }),
+        Err(error) => span.in_scope(|| refused(resource, error, limit, clock.now())),
     }
     outcome
-}
-
-/// A span that catches its subscriber's panics.
-struct Guarded(Span);
-
-impl Guarded {
-    fn within<T>(&self, run: impl FnOnce() -> T) -> T {
-        self.enter();
-        let _leave = OnDrop(|| self.leave());
-        run()
-    }
-
-    fn enter(&self) {
-        catch_panic(|| self.0.with_subscriber(|(id, to)| to.enter(id)));
-    }
-
-    fn leave(&self) {
-        catch_panic(|| self.0.with_subscriber(|(id, to)| to.exit(id)));
-    }
-}
-
-impl Drop for Guarded {
-    fn drop(&mut self) {
-        let span = std::mem::replace(&mut self.0, Span::none());
-        catch_panic(|| drop(span));
-    }
-}
-
-struct OnDrop<F: Fn()>(F);
-
-impl<F: Fn()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
 }
 
 /// Reports a call that ended without a guard.

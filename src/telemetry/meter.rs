@@ -2,9 +2,6 @@
 //!
 //! Every label has a bounded set of values, so resources and holder ids are never labels. A node's label is its
 //! address, without credentials.
-//!
-//! An update skipped by a panicking recorder or subscriber would leave a gauge wrong forever. Each measurement
-//! therefore catches panics separately, and callers record metrics before they log.
 
 // See `describe` for what each metric measures.
 pub(crate) const WAIT: &str = "redlock_fifo_wait_seconds";
@@ -34,7 +31,7 @@ mod facade {
         Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
     };
 
-    use super::{super::catch_panic, *};
+    use super::*;
 
     fn labels(label: Label<'_>) -> Vec<metrics::Label> {
         let own = |(name, value): (&'static str, &str)| metrics::Label::new(name, value.to_owned());
@@ -42,21 +39,19 @@ mod facade {
     }
 
     pub(crate) fn count(name: &'static str, label: Label<'_>) {
-        catch_panic(|| counter!(name, labels(label)).increment(1));
+        counter!(name, labels(label)).increment(1);
     }
 
     pub(crate) fn count_node_error(node: &str, kind: &'static str) {
-        catch_panic(|| {
-            counter!(NODE_ERRORS, "node" => node.to_owned(), "error" => kind).increment(1)
-        });
+        counter!(NODE_ERRORS, "node" => node.to_owned(), "error" => kind).increment(1);
     }
 
     pub(crate) fn change(name: &'static str, by: f64, label: Label<'_>) {
-        catch_panic(|| gauge!(name, labels(label)).increment(by));
+        gauge!(name, labels(label)).increment(by);
     }
 
     pub(crate) fn observe(name: &'static str, value: f64, label: Label<'_>) {
-        catch_panic(|| histogram!(name, labels(label)).record(value));
+        histogram!(name, labels(label)).record(value);
     }
 
     /// Describes the metrics to the recorder, which must already be installed. Series known in advance start at zero,

@@ -6,7 +6,6 @@
 //! without a subscriber.
 
 use std::{
-    panic::AssertUnwindSafe,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
@@ -55,11 +54,6 @@ pub(crate) fn interest() -> Interest {
     }
 }
 
-/// Runs code that calls a user's subscriber or recorder, and catches any panic.
-pub(crate) fn catch_panic<T>(tell: impl FnOnce() -> T) -> Option<T> {
-    std::panic::catch_unwind(AssertUnwindSafe(tell)).ok()
-}
-
 /// Changes a gauge of this process.
 pub(crate) fn change(gauge: &'static str, by: i32) {
     if by != 0 {
@@ -69,45 +63,38 @@ pub(crate) fn change(gauge: &'static str, by: i32) {
 
 /// A ttl is longer than the restart grace.
 pub(crate) fn ttl_above_grace(ttl: Duration, grace: Duration) {
-    catch_panic(|| {
-        let help = "use a shorter ttl (guards are extended anyway), or a longer restart_grace on all clients";
-        let (ttl_ms, restart_grace_ms) = (millis(ttl), millis(grace));
-        warn!(
-            target: TARGET,
-            ttl_ms,
-            restart_grace_ms,
-            help,
-            "a lease longer than restart_grace may be given away when a node restarts"
-        );
-    });
+    let help =
+        "use a shorter ttl (guards are extended anyway), or a longer restart_grace on all clients";
+    let (ttl_ms, restart_grace_ms) = (millis(ttl), millis(grace));
+    warn!(
+        target: TARGET,
+        ttl_ms,
+        restart_grace_ms,
+        help,
+        "a lease longer than restart_grace may be given away when a node restarts"
+    );
 }
 
 /// Another client or handle uses a different number of permits for this semaphore.
 pub(crate) fn permits_differ(resource: &str, permits: u32, other: u64, limits: &Limits, now: Time) {
     if let Some(suppressed) = limits.permits.pass_if(true, now) {
         let help = "use the same number of permits on all clients; until then, the largest number is the limit";
-        catch_panic(|| {
-            warn!(target: TARGET, resource, permits, other, suppressed, help, "clients disagree on the number of permits");
-        });
+        warn!(target: TARGET, resource, permits, other, suppressed, help, "clients disagree on the number of permits");
     }
 }
 
 /// The client's background task has ended with leases, waiters or releases outstanding.
 pub(crate) fn stopped(cause: ClientStopped) {
-    catch_panic(|| {
-        let help = "this client no longer renews or releases locks: await shutdown() before its runtime ends; to \
-                    continue, connect a new client on a long-lived runtime";
-        error!(target: TARGET, %cause, help, "client stopped");
-    });
+    let help = "this client no longer renews or releases locks: await shutdown() before its runtime ends; to \
+                continue, connect a new client on a long-lived runtime";
+    error!(target: TARGET, %cause, help, "client stopped");
 }
 
 /// Another copy of this process is running, with the same leases and places.
 pub(crate) fn copied() {
-    catch_panic(|| {
-        let help = "a snapshot of this process was resumed while the original was still running: this client is giving \
-                    up all its leases and places in line; restart the copy";
-        error!(target: TARGET, help, "client copied");
-    });
+    let help = "a snapshot of this process was resumed while the original was still running: this client is giving \
+                up all its leases and places in line; restart the copy";
+    error!(target: TARGET, help, "client copied");
 }
 
 fn millis(span: Duration) -> u64 {

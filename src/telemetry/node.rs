@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tracing::{debug, info, warn};
 
-use super::{AWAY, Limits, TARGET, catch_panic, meter, millis};
+use super::{AWAY, Limits, TARGET, meter, millis};
 use crate::{
     error::{NodeError, WrongServer},
     time::Time,
@@ -19,38 +19,34 @@ pub(crate) fn call_failed(node: &str, error: &NodeError) {
 
 /// A call to a node failed.
 pub(crate) fn node_failed(node: &str, error: &NodeError) {
-    catch_panic(|| {
-        let kind = match error {
-            NodeError::Down(_) => "down",
-            NodeError::TimedOut => "timed_out",
-            NodeError::Broken => "broken",
-            NodeError::Refused(_) => "refused",
-            NodeError::NotALock | NodeError::DamagedKey { .. } => "not_a_lock",
-            NodeError::Garbled => "garbled",
-            NodeError::TooLong => "too_long",
-            NodeError::Late => "late",
-            NodeError::RestartGrace { .. } => "restart_grace",
-            NodeError::WrongServer(_) => "wrong_server",
-        };
-        meter::count_node_error(node, kind);
-        // This was already reported when the node went down.
-        if !matches!(error, NodeError::Down(_) | NodeError::WrongServer(_)) {
-            debug!(target: TARGET, node, %error, "call failed");
-        }
-    });
+    let kind = match error {
+        NodeError::Down(_) => "down",
+        NodeError::TimedOut => "timed_out",
+        NodeError::Broken => "broken",
+        NodeError::Refused(_) => "refused",
+        NodeError::NotALock | NodeError::DamagedKey { .. } => "not_a_lock",
+        NodeError::Garbled => "garbled",
+        NodeError::TooLong => "too_long",
+        NodeError::Late => "late",
+        NodeError::RestartGrace { .. } => "restart_grace",
+        NodeError::WrongServer(_) => "wrong_server",
+    };
+    meter::count_node_error(node, kind);
+    // This was already reported when the node went down.
+    if !matches!(error, NodeError::Down(_) | NodeError::WrongServer(_)) {
+        debug!(target: TARGET, node, %error, "call failed");
+    }
 }
 
 /// A node that is up refuses commands, so that it has no vote.
 pub(crate) fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
-    catch_panic(|| {
-        let Some(suppressed) = limits.refused.pass(now) else {
-            return;
-        };
-        let help = "the node is connected but cannot vote: free some memory (OOM), make the disk writable (MISCONF), \
-                    restore its replicas (NOREPLICAS), end the running script (BUSY), or grant access to the keys \
-                    (NOPERM)";
-        warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
-    });
+    let Some(suppressed) = limits.refused.pass(now) else {
+        return;
+    };
+    let help = "the node is connected but cannot vote: free some memory (OOM), make the disk writable (MISCONF), \
+                restore its replicas (NOREPLICAS), end the running script (BUSY), or grant access to the keys \
+                (NOPERM)";
+    warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
 }
 
 /// Registers a node's gauge, so that it appears even if the node never connects.
@@ -72,12 +68,12 @@ impl Connected {
         news: bool,
     ) -> Self {
         meter::change(meter::NODES_UP, 1.0, Some(("node", &*node)));
-        catch_panic(|| match after.map(millis) {
+        match after.map(millis) {
             Some(away_ms) if news => {
                 info!(target: TARGET, node = &*node, epoch, server, away_ms, "node is back")
             }
             _ => debug!(target: TARGET, node = &*node, epoch, "connected"),
-        });
+        }
         Self(node)
     }
 }
@@ -90,113 +86,89 @@ impl Drop for Connected {
 
 /// A connection ended; it was the last of `in_a_row` short ones.
 pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
-    catch_panic(|| {
-        if news {
-            warn!(target: TARGET, node, cause, in_a_row, help = AWAY, "node lost");
-        } else {
-            debug!(target: TARGET, node, cause, in_a_row, "connection ended");
-        }
-    });
+    if news {
+        warn!(target: TARGET, node, cause, in_a_row, help = AWAY, "node lost");
+    } else {
+        debug!(target: TARGET, node, cause, in_a_row, "connection ended");
+    }
 }
 
 /// The server at a node's address does not let the client listen.
 pub(crate) fn polled(node: &str) {
-    catch_panic(|| {
-        let help = "the node refuses HELLO or SUBSCRIBE, so waiters poll it every fifo_retry_delay: grant the user \
-                    both commands and the channels redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling";
-        warn!(target: TARGET, node, help, "node is polled");
-    });
+    let help = "the node refuses HELLO or SUBSCRIBE, so waiters poll it every fifo_retry_delay: grant the user \
+                both commands and the channels redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling";
+    warn!(target: TARGET, node, help, "node is polled");
 }
 
 /// A server that serves as a node no longer lets the user run every command.
 pub(crate) fn withdrawn(node: &str, problem: &NodeError) {
-    catch_panic(|| {
-        let help = "locking continues where possible, but handoffs may be slower, and the node will stop voting after \
-                    a reconnect: restore the permission";
-        warn!(target: TARGET, node, %problem, help, "permission revoked");
-    });
+    let help = "locking continues where possible, but handoffs may be slower, and the node will stop voting after \
+                a reconnect: restore the permission";
+    warn!(target: TARGET, node, %problem, help, "permission revoked");
 }
 
 /// The server at a node's address cannot be used as a node.
 pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
-    catch_panic(|| {
-        let help = "this node cannot vote until its configuration is fixed";
-        warn!(target: TARGET, node, %problem, help, "not a node");
-    });
+    let help = "this node cannot vote until its configuration is fixed";
+    warn!(target: TARGET, node, %problem, help, "not a node");
 }
 
 /// A server that connected drops keys when its memory is full.
 pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
-    catch_panic(|| {
-        let help = "if a lock key is evicted, its vote is lost: set maxmemory-policy to noeviction, or use dedicated \
-                    servers for locks";
-        warn!(target: TARGET, node, policy, maxmemory, help, "node may evict locks");
-    });
+    let help = "if a lock key is evicted, its vote is lost: set maxmemory-policy to noeviction, or use dedicated \
+                servers for locks";
+    warn!(target: TARGET, node, policy, maxmemory, help, "node may evict locks");
 }
 
 /// The clock of a node that connected is `ahead` microseconds ahead of that of `other`, or behind if negative.
 pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration) {
-    catch_panic(|| {
-        let help = "a node that loses its data may repeat fencing tokens: synchronize the clocks with NTP, or use a \
-                    longer restart_grace on all clients";
-        let (ahead_ms, limit_ms) = (ahead / 1000, millis(limit));
-        warn!(target: TARGET, node, other, ahead_ms, limit_ms, help, "clocks of nodes are far apart");
-    });
+    let help = "a node that loses its data may repeat fencing tokens: synchronize the clocks with NTP, or use a \
+                longer restart_grace on all clients";
+    let (ahead_ms, limit_ms) = (ahead / 1000, millis(limit));
+    warn!(target: TARGET, node, other, ahead_ms, limit_ms, help, "clocks of nodes are far apart");
 }
 
 /// A node's address alternates between servers.
 pub(crate) fn several_servers(node: &str) {
-    catch_panic(|| {
-        let help = "a node's address must always reach the same server: a host name or load balancer in front of \
-                    several servers lets two clients hold the same lock";
-        warn!(target: TARGET, node, help, "several servers behind one address");
-    });
+    let help = "a node's address must always reach the same server: a host name or load balancer in front of \
+                several servers lets two clients hold the same lock";
+    warn!(target: TARGET, node, help, "several servers behind one address");
 }
 
 /// A node's address no longer leads to the connected server.
 pub(crate) fn moved(node: &str) {
-    catch_panic(|| {
-        let help = "this client is switching to the new server; until all clients have switched, two can hold the same \
-                    lock: stop a server before reassigning its address";
-        warn!(target: TARGET, node, help, "address leads to another server");
-    });
+    let help = "this client is switching to the new server; until all clients have switched, two can hold the same \
+                lock: stop a server before reassigning its address";
+    warn!(target: TARGET, node, help, "address leads to another server");
 }
 
 /// A node is still connected, but new connections to it fail.
 pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
-    catch_panic(|| {
-        let help = "the node can vote only until its current connection closes: check its address, password and \
-                    certificates";
-        warn!(target: TARGET, node, %cause, help, "new connections fail");
-    });
+    let help = "the node can vote only until its current connection closes: check its address, password and \
+                certificates";
+    warn!(target: TARGET, node, %cause, help, "new connections fail");
 }
 
 /// The name of a node's host has several addresses of one family.
 pub(crate) fn several_addresses(node: &str, addresses: &str) {
-    catch_panic(|| {
-        let help = "if these addresses belong to different servers, two clients can hold the same lock: give each \
-                    server its own host name";
-        warn!(target: TARGET, node, addresses, help, "several addresses of one name");
-    });
+    let help = "if these addresses belong to different servers, two clients can hold the same lock: give each \
+                server its own host name";
+    warn!(target: TARGET, node, addresses, help, "several addresses of one name");
 }
 
 /// Another client uses `other` nodes, so that both can hold a lock at once.
 pub(crate) fn other_nodes(own: &str, other: &str) {
     meter::count(meter::OTHER_NODES, None);
-    catch_panic(|| {
-        let help = "both clients can hold the same lock: change the list one node at a time, or use next_node; see \
-                    changing_nodes in the manual";
-        warn!(target: TARGET, own, other, help, "another client uses different nodes");
-    });
+    let help = "both clients can hold the same lock: change the list one node at a time, or use next_node; see \
+                changing_nodes in the manual";
+    warn!(target: TARGET, own, other, help, "another client uses different nodes");
 }
 
 /// There is no connection to a node: the first failure of an outage, or a later one.
 pub(crate) fn not_reachable(node: &str, cause: &NodeError, news: bool) {
-    catch_panic(|| {
-        if news {
-            warn!(target: TARGET, node, %cause, help = AWAY, "node not reachable");
-        } else {
-            debug!(target: TARGET, node, %cause, "attempt failed");
-        }
-    });
+    if news {
+        warn!(target: TARGET, node, %cause, help = AWAY, "node not reachable");
+    } else {
+        debug!(target: TARGET, node, %cause, "attempt failed");
+    }
 }

@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use tracing::{debug, trace, warn};
 
-use super::{Limits, STEPS, TARGET, catch_panic, meter, millis};
+use super::{Limits, STEPS, TARGET, meter, millis};
 use crate::{
     error::LeaseLost,
     event::{Event, EventKind, Fault, Subject},
@@ -26,10 +26,6 @@ macro_rules! tell {
 
 /// Reports what happened to a request, at `now`.
 pub(crate) fn emit<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Limits, now: Time) {
-    catch_panic(|| emit_unguarded(event, name, limits, now));
-}
-
-fn emit_unguarded<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &Limits, now: Time) {
     let Event { subject, kind } = event;
     match kind {
         EventKind::Step(words) => trace!(target: STEPS, holder_id = &*subject.holder_id, "{words}"),

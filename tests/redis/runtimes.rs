@@ -1,12 +1,10 @@
-//! Runtimes that are blocked, end, or are none at all.
+//! Runtimes that are blocked or end.
 
 use std::{
     error::Error,
     future::Future,
-    pin::pin,
-    sync::{Arc, OnceLock, mpsc},
-    task::{Context, Poll, Wake, Waker},
-    thread::{self, Thread},
+    sync::{OnceLock, mpsc},
+    thread,
     time::Duration,
 };
 
@@ -24,26 +22,6 @@ const TTL: Duration = Duration::from_secs(1);
 
 /// What is to come at once, on however busy a machine.
 const AT_ONCE: Duration = Duration::from_secs(5);
-
-/// Runs a future on this thread, without any runtime.
-fn block_on<F: Future>(future: F) -> F::Output {
-    struct Unpark(Thread);
-
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let mut future = pin!(future);
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => thread::park(),
-        }
-    }
-}
 
 /// Runs `work` on a plain thread.
 fn plainly<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
@@ -161,30 +139,6 @@ async fn s3_lost_completes_within_a_second_after_a_suspend() {
     thread::sleep(4 * TTL);
     let lost = timeout(TTL + TTL / 10, lost).await.expect("S3: `lost` is ready");
     assert_eq!(lost.expect("no panic"), LeaseLost::Expired);
-}
-
-/// A client that is used from a plain thread works, and goes on working on its runtime.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l6_a_client_whose_first_call_comes_from_a_thread_without_a_runtime_works() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    let used = redlock.clone();
-    let worked = plainly(move || {
-        block_on(async {
-            let guard = used.lock("plain", TTL).await.expect("free");
-            assert!(guard.is_valid().await.expect("all answer"));
-            guard.extend(2 * TTL).await.expect("held");
-            let mut ticket = used.enqueue("plain", TTL).await.expect("enqueued");
-            guard.release().await.expect("held");
-            let guard = ticket.acquire().await.expect("served");
-            thread::sleep(3 * TTL);
-            assert!(guard.is_held(), "L6: it is renewed on the client's runtime");
-            guard.release().await.expect("held");
-            used.inspect("plain").await.expect("all answer");
-        });
-    });
-    assert_eq!(worked, Some(()), "it hangs or panics");
-    works(&redlock, &servers).await;
 }
 
 /// Guards are renewed and released, waiters are served, and a shutdown waits for what is under way.

@@ -33,7 +33,6 @@ mod manual;
 mod memory;
 mod metrics;
 mod newcomers;
-mod panics;
 mod patience;
 mod renewals;
 mod reserved;

@@ -1,4 +1,4 @@
-//! A client, its futures and its guards on several runtimes, or on none, and what shuts down meanwhile.
+//! A client, its futures and its guards on several runtimes, and what shuts down meanwhile.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
@@ -10,7 +10,6 @@ use futures::{FutureExt, StreamExt};
 use redlock_fifo::{ClientStopped, ExtendError, FifoRedlock, LeaseLost, LockError, MemoryCluster};
 use tokio::{
     runtime::{Builder, Runtime},
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 
@@ -40,70 +39,6 @@ fn a_client_whose_runtime_ended_at_once_says_so() {
     let outcome =
         rt.block_on(async { timeout(Duration::from_secs(20), redlock.lock("r", TTL)).await });
     assert!(matches!(outcome, Ok(Err(LockError::Stopped(_)))), "{outcome:?}");
-}
-
-#[test]
-fn s3_lost_moves_from_a_runtime_that_ends() {
-    let home = other();
-    let guard = home.block_on(async {
-        let redlock = client().await;
-        redlock.lock("r", TTL).auto_extend(false).await.unwrap()
-    });
-    std::thread::sleep(Duration::from_millis(100));
-    let mut lost = guard.lost();
-    let rt1 = small();
-    rt1.block_on(async { assert!((&mut lost).now_or_never().is_none()) });
-    drop(rt1);
-    let rt2 = small();
-    let told = rt2.block_on(async { timeout(2 * TTL, &mut lost).await });
-    assert!(told.is_ok());
-}
-
-#[test]
-fn s3_lost_moves_from_a_runtime_that_is_not_driven_any_more() {
-    let rt1 = small();
-    let (guard, mut lost) = rt1.block_on(async {
-        let redlock = client().await;
-        let guard = redlock.lock("r", TTL).await.unwrap();
-        let mut lost = guard.lost();
-        assert!((&mut lost).now_or_never().is_none());
-        (guard, lost)
-    });
-    // rt1 is blocked: nobody drives it.
-    let rt2 = small();
-    let told = rt2.block_on(async { timeout(2 * TTL, &mut lost).await });
-    assert!(!guard.is_held());
-    assert!(told.is_ok(), "S3: the lease is over and lost() is not ready");
-    drop(rt1);
-}
-
-#[test]
-fn a_lock_moves_between_runtimes() {
-    let home = other();
-    let redlock = home.block_on(async { client().await });
-    let held = home.block_on(redlock.lock("r", TTL).into_future()).unwrap();
-    let mut lock = redlock.lock("r", TTL);
-    let rt1 = small();
-    rt1.block_on(async { tokio::select! { biased; _ = &mut lock => panic!(), () = sleep(Duration::from_millis(50)) => {} } });
-    drop(rt1);
-    let rt2 = small();
-    let served = rt2.block_on(async {
-        tokio::spawn(async move {
-            sleep(Duration::from_millis(200)).await;
-            drop(held);
-        });
-        timeout(Duration::from_secs(5), &mut lock).await
-    });
-    drop(served.unwrap().unwrap());
-}
-
-#[test]
-fn inspect_outside_of_a_runtime_works_on_slow_memory_nodes() {
-    let rt = other();
-    let cluster = MemoryCluster::new(3);
-    let redlock = rt.block_on(async { with_defaults(&cluster).await });
-    cluster.node(0).set_latency(Duration::from_millis(10));
-    futures::executor::block_on(redlock.inspect("r")).unwrap();
 }
 
 /// What was asked is on its way when the runtime that asked is no longer driven.
@@ -168,11 +103,11 @@ fn a_lock_gives_up_while_its_clients_runtime_is_blocked() {
 #[test]
 fn start_auto_extend_says_that_the_client_has_stopped() {
     let runtime = other();
-    let redlock = FifoRedlock::in_memory(3);
+    let redlock = runtime.block_on(client());
     let guard = runtime.block_on(redlock.lock("r", TTL).auto_extend(false)).unwrap();
     drop(runtime);
     assert_eq!(
-        futures::executor::block_on(guard.extend(TTL)),
+        small().block_on(guard.extend(TTL)),
         Err(ExtendError::Stopped(ClientStopped::RuntimeEnded))
     );
     assert_eq!(
@@ -195,9 +130,7 @@ impl tracing::Subscriber for ShutsDownFirst {
     fn event(&self, _: &tracing::Event<'_>) {
         if let Some(redlock) = self.0.lock().unwrap().take() {
             // Another thread gets to run here: it shuts down, and is told that this is done.
-            std::thread::spawn(move || futures::executor::block_on(redlock.shutdown()))
-                .join()
-                .unwrap();
+            std::thread::spawn(move || small().block_on(redlock.shutdown())).join().unwrap();
         }
     }
     fn enter(&self, _: &tracing::span::Id) {}
@@ -233,30 +166,6 @@ async fn positions_end_when_the_ticket_is_used() {
         assert!(ended.is_ok(), "auto_extend {auto}: the ticket is used, and the stream goes on");
         drop(guard);
     }
-}
-
-/// The thread that polls `lost` belongs to the runtime that ends, or to one without timers.
-#[test]
-fn s3_lost_needs_no_timer_of_the_runtime_that_polls_it() {
-    let (tell, told) = mpsc::channel();
-    let home = other();
-    let guard = home.block_on(async {
-        let guard = client().await.lock("r", TTL).await.unwrap();
-        let lost = guard.lost();
-        spawn_blocking(move || tell.send(futures::executor::block_on(lost)));
-        sleep(Duration::from_millis(100)).await;
-        guard
-    });
-    home.shutdown_background();
-    assert!(told.recv_timeout(2 * TTL).is_ok());
-    assert!(!guard.is_held());
-    let home = other();
-    let guard = home.block_on(async {
-        let redlock = client().await;
-        redlock.lock("r", TTL).auto_extend(false).await.unwrap()
-    });
-    let bare = Builder::new_current_thread().build().unwrap();
-    assert_eq!(bare.block_on(guard.lost()), LeaseLost::Expired);
 }
 
 /// The client's runtime is not driven any more when its calls have had one answer and need another.
@@ -323,6 +232,39 @@ fn a_panic_elsewhere_is_none_of_the_background_task() {
         panic!("{outcome:?}");
     };
     assert_eq!(cause, ClientStopped::RuntimeEnded);
+}
+
+/// A subscriber that panics when a renewal is reported, which happens on the client's background task.
+struct PanicsAtRenewal;
+impl tracing::Subscriber for PanicsAtRenewal {
+    fn enabled(&self, m: &tracing::Metadata<'_>) -> bool {
+        m.is_event() && m.fields().field("margin_ms").is_some()
+    }
+    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::span::Id {
+        tracing::span::Id::from_u64(1)
+    }
+    fn record(&self, _: &tracing::span::Id, _: &tracing::span::Record<'_>) {}
+    fn record_follows_from(&self, _: &tracing::span::Id, _: &tracing::span::Id) {}
+    fn event(&self, _: &tracing::Event<'_>) {
+        resume_unwind(Box::new("the user's own"));
+    }
+    fn enter(&self, _: &tracing::span::Id) {}
+    fn exit(&self, _: &tracing::span::Id) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time() {
+    let cluster = MemoryCluster::new(3);
+    let _set = set_default(PanicsAtRenewal);
+    let redlock = with_defaults(&cluster).await;
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    sleep(TTL / 2).await;
+    let refused = redlock.lock("other", TTL).await.unwrap_err();
+    assert_eq!(refused, LockError::Stopped(ClientStopped::Panicked));
+    assert!(guard.is_held());
+    assert_eq!(guard.lost().await, LeaseLost::Expired);
+    assert!(!guard.is_held());
+    assert!(cluster.nodes().all(|node| node.get("r").is_some()), "S3: before the keys expire");
 }
 
 /// What is sent is sent in the order in which it was decided on, however busy the runtime.

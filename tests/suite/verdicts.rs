@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use redlock_fifo::{BuildError, ExtendError, FifoRedlock, LeaseLost, LockError, MemoryCluster};
+use redlock_fifo::{ExtendError, FifoRedlock, LeaseLost, LockError, MemoryCluster};
 use tokio::time::{sleep, timeout};
 
 use crate::rig::{client, millis, nodes, with_defaults};
@@ -84,20 +84,6 @@ async fn c3_a_release_that_arrives_after_the_lease_has_run_out_is_no_loss() {
             7
         });
         assert_eq!(value.await, Ok(7), "ttl {ttl}, answers after {latency}");
-    }
-}
-
-#[test]
-fn connecting_to_servers_outside_of_a_runtime_is_an_error() {
-    let connect = FifoRedlock::connect(["redis://127.0.0.1:1"]);
-    let outcome = futures::executor::block_on(connect);
-    assert_eq!(outcome.unwrap_err(), BuildError::NoRuntime);
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    for _ in 0..2 {
-        let connect = FifoRedlock::connect(["redis://127.0.0.1:1"]);
-        let outcome = builder.build().unwrap().block_on(connect);
-        assert_eq!(outcome.unwrap_err(), BuildError::NoRuntime);
-        builder.enable_time(); // The second time only I/O is missing.
     }
 }
 

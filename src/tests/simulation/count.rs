@@ -11,7 +11,7 @@ use tracing::{
     span,
 };
 
-use super::{chance::Chance, faults::PANIC, life::is_own_task, world::World};
+use super::world::World;
 use crate::message::{Enqueue, Enqueued, Extend, Extended};
 
 pub(super) type Counts = BTreeMap<&'static str, u64>;
@@ -72,19 +72,10 @@ pub(super) const SEEN: &[&str] = &[
     "batch of several",
     "readers side by side",
     "shutdown amid the work",
-    RECORDER,
 ];
-
-/// How often the recorder panicked, beside the subscriber.
-const RECORDER: &str = "a recorder of the user's panics";
 
 thread_local! {
     static COUNTS: RefCell<Counts> = const { RefCell::new(Counts::new()) };
-}
-
-thread_local! {
-    /// By chance of this the listener and the recorder panic, as a user's may.
-    pub(super) static PANICS: RefCell<Option<Chance>> = const { RefCell::new(None) };
 }
 
 /// One more of these.
@@ -127,16 +118,6 @@ impl World {
     }
 }
 
-/// What a user has installed is called by the client's own task, and panics now and then.
-fn may_panic(what: &'static str) {
-    if is_own_task() && PANICS.with_borrow_mut(|panics| panics.as_mut().is_some_and(|it| it.is(3)))
-    {
-        count(what);
-        // Without a message for each.
-        std::panic::resume_unwind(Box::new("what a user has installed panics"));
-    }
-}
-
 /// Hears what the clients log.
 pub(super) struct Listener;
 
@@ -162,7 +143,6 @@ impl Subscriber for Listener {
             }
         }
         event.record(&mut Words);
-        may_panic(PANIC);
     }
 
     fn enter(&self, _: &span::Id) {}
@@ -189,41 +169,6 @@ impl Visit for Words {
         if field.name() == "message" {
             let words = format!("{value:?}");
             LOGGED.iter().filter(|known| **known == words).for_each(|known| count(known));
-        }
-    }
-}
-
-/// Takes what the clients measure.
-pub(super) mod recorder {
-    use metrics::{
-        Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit,
-    };
-
-    use super::{RECORDER, may_panic};
-
-    #[derive(Debug)]
-    pub(in crate::tests::simulation) struct Panicking;
-
-    impl Recorder for Panicking {
-        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-        fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
-            may_panic(RECORDER);
-            Counter::noop()
-        }
-
-        fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
-            may_panic(RECORDER);
-            Gauge::noop()
-        }
-
-        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-            may_panic(RECORDER);
-            Histogram::noop()
         }
     }
 }

@@ -23,7 +23,6 @@ pub(super) const STALE: &str = "a node restarts without its last second of write
 pub(super) const OLD: &str = "a node restarts with an old snapshot";
 pub(super) const MEDDLED: &str = "one node's keys are deleted or flushed, or its clock jumps ahead, while all nodes have every lease";
 pub(super) const STARVED: &str = "a client's background task or its callers stall";
-pub(super) const PANIC: &str = "a log subscriber or metrics recorder panics";
 pub(super) const PAUSE: &str = "a client is paused";
 pub(super) const LONG_PAUSE: &str = "a client is paused past its ttl";
 pub(super) const DEATH: &str = "a client crashes";
@@ -110,11 +109,6 @@ pub(super) const FAULTS: &[Fault] = &[
         name: STARVED,
         voids: &[],
         why: "its leases are either renewed when it resumes or lost, and `lost()` completes on time wherever it is polled",
-    },
-    Fault {
-        name: PANIC,
-        voids: &[],
-        why: "the client calls subscribers and recorders only where a panic cannot corrupt its state",
     },
     Fault { name: PAUSE, voids: &[], why: "its leases are either renewed when it resumes or lost" },
     Fault {

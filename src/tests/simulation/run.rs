@@ -8,7 +8,7 @@ use super::{
     chance::{self, Chance},
     chaos,
     count::{self, Counts, Listener},
-    faults::{self, LONG_TTL, ONE_MORE, OTHER_LISTS, PANIC, RATE},
+    faults::{self, LONG_TTL, ONE_MORE, OTHER_LISTS, RATE},
     history::{History, Ms, Settings, What},
     life::{self, Life, Part},
     relations, scenarios,
@@ -50,7 +50,6 @@ pub(super) fn run(seed: u64) -> Outcome {
     chance::seed_uuids(seed);
     life::follow_spawns();
     count::take();
-    count::PANICS.set(None);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -67,7 +66,6 @@ pub(super) fn run(seed: u64) -> Outcome {
     };
     let beyond = lists.filter(|lists| *lists == OTHER_LISTS).or(beyond);
     let readers = Chance::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
-    let _recorder = metrics::set_default_local_recorder(&count::recorder::Panicking);
     let mut history = tracing::subscriber::with_default(Listener, || {
         runtime.block_on(play(chance, beyond, lists, readers))
     });
@@ -147,8 +145,6 @@ async fn play(
         settings,
         readers,
     };
-    // The subscriber that hears what the clients' own tasks log panics now and then.
-    let panics = beyond.is_none() && chance.is(4);
     let sim = &stage.sim;
     let agenda = tokio::spawn(sim.clone().run());
     let memory = tokio::spawn(chaos::remember(sim.clone()));
@@ -183,10 +179,6 @@ async fn play(
     if lists == Some(ONE_MORE) {
         sim.with(|world| world.fault(ONE_MORE, "in this run".into()));
     }
-    if panics {
-        sim.note(What::Fault(PANIC, "now and then, in this run".into()));
-    }
-    count::PANICS.set(panics.then(|| chance.fork()));
     let mut workers = Vec::new();
     for (client, party) in parties.iter().enumerate() {
         for _ in 0..chance.between(1, 3) {
@@ -232,9 +224,8 @@ async fn play(
         stage.tell_starved();
     }
     workers.iter().for_each(|worker| worker.abort());
-    count::PANICS.set(None);
     // Those have every client on all nodes.
-    if beyond.is_none() && lists.is_none() && !panics {
+    if beyond.is_none() && lists.is_none() {
         scenarios::run(&stage, &mut chance, &mut parties).await;
     }
 
