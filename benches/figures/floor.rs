@@ -64,7 +64,7 @@ impl Floor {
         for url in urls {
             let sender = sender.clone();
             let listen = move |push: PushInfo| {
-                if matches!(push.kind, PushKind::Message | PushKind::SMessage) {
+                if push.kind == PushKind::Message {
                     let _ = sender.send(());
                 }
                 Ok::<(), redis::aio::SendError>(())
@@ -79,8 +79,6 @@ impl Floor {
             let opened = client.get_multiplexed_async_connection_with_config(&config);
             let mut node = opened.await.expect("a node");
             node.subscribe(&channel).await.expect("a channel");
-            // Redis 6.2 refuses this, and the script then uses the first subscription.
-            let _ = cmd("SSUBSCRIBE").arg(&channel).exec_async(&mut node).await;
             for (sha, script) in shas.iter_mut().zip([ENQUEUE, EXTEND, RELEASE, UNLOCK]) {
                 let mut load = cmd("SCRIPT");
                 load.arg("LOAD").arg(script);

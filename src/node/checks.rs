@@ -92,9 +92,7 @@ impl Checks<'_> {
         let found = run_id(&connection).await.map_err(|error| health.explain(error))?;
         let is_another = found.is_some_and(|found| self.is_another(&found));
         if is_another {
-            shake(&connection, self.context, false, None)
-                .await
-                .map_err(|error| health.explain(error))?;
+            shake(&connection, self.context, false).await.map_err(|error| health.explain(error))?;
         }
         Ok((is_another, peer))
     }

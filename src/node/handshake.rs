@@ -16,7 +16,6 @@ use super::{
     fault,
     node_clock::{NodeClock, VAGUE},
     reply,
-    shard_channel::ShardChannel,
 };
 use crate::{
     error::{NodeError, WrongServer},
@@ -48,13 +47,10 @@ pub(super) struct ServerInfo {
 
 /// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips, or
 /// one per command on a user-supplied connection.
-///
-/// A client that listens also subscribes to `shard`, if the server has shard channels.
 pub(super) async fn shake(
     connection: &Connection,
     context: &Context,
     listen: bool,
-    shard: Option<&ShardChannel>,
 ) -> Result<ServerInfo, NodeError> {
     let handed = connection.is_handed();
     let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
@@ -89,8 +85,7 @@ pub(super) async fn shake(
         return Err(WrongServer::NotRedis.into());
     };
     let scripts = Scripts::new(names);
-    let shard = shard.filter(|_| identity.has_sharded_channels);
-    let subscribe = async { listen && subscribe(connection, context, shard).await };
+    let subscribe = async { listen && subscribe(connection, context).await };
     let (probed, listens) = join(probe(connection, context, &scripts), subscribe).await;
     probed?;
     Ok(ServerInfo {
@@ -149,23 +144,13 @@ pub(super) async fn probe(
 
 /// Subscribes to the client's channel, and returns whether the server confirmed. The driver must not resubscribe
 /// automatically: that shifts replies, so that commands get each other's answers.
-async fn subscribe(
-    connection: &Connection,
-    context: &Context,
-    shard: Option<&ShardChannel>,
-) -> bool {
+async fn subscribe(connection: &Connection, context: &Context) -> bool {
     let Connection::Own(own) = connection else {
         return false;
     };
     // A proxy may swallow the command.
     let patience = context.config.node_timeout.max(LEAST_PATIENCE);
-    let sharded = async {
-        if let Some(shard) = shard {
-            shard.subscribe(connection, &context.channel).await;
-        }
-    };
-    let subscribed = timeout(patience, join(own.subscribe(&context.channel), sharded)).await;
-    matches!(subscribed, Ok((Ok(()), ())))
+    matches!(timeout(patience, own.subscribe(&context.channel)).await, Ok(Ok(())))
 }
 
 fn info(section: &str) -> Cmd {

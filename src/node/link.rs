@@ -15,7 +15,6 @@ use super::{
     handshake::shake,
     roster::Roster,
     session::Session,
-    shard_channel::ShardChannel,
 };
 use crate::{
     error::{NodeError, WrongServer},
@@ -89,7 +88,6 @@ impl Link {
             left: VecDeque::new(),
             reported: Vec::new(),
             is_polled: false,
-            shard: ShardChannel::default(),
             down_since: None,
         };
         let _task = Owned::start(supervisor.run());
@@ -161,7 +159,6 @@ struct Supervisor {
     reported: Vec<NodeError>,
     /// Set once the warning that this node must be polled has been logged.
     is_polled: bool,
-    shard: ShardChannel,
     /// When the current outage began.
     down_since: Option<Time>,
 }
@@ -187,15 +184,7 @@ impl Supervisor {
 
     /// Connects with pushes, or falls back to polling if the server does not let the client subscribe.
     async fn connect(&mut self) -> Result<Session, NodeError> {
-        let listening = loop {
-            let unanswered = self.shard.unanswered();
-            let listening = self.attempt(true).await;
-            // An attempt that `SSUBSCRIBE` has spoiled does not show whether pushes work.
-            if self.shard.unanswered() <= unanswered {
-                break listening;
-            }
-        };
-        if let Some(session) = listening? {
+        if let Some(session) = self.attempt(true).await? {
             return Ok(session);
         }
         let session = self.attempt(false).await?.ok_or(NodeError::Broken)?;
@@ -215,8 +204,7 @@ impl Supervisor {
         let Some(dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
         };
-        let found =
-            shake(&dialled.connection, &self.context, dialled.listens, Some(&self.shard)).await;
+        let found = shake(&dialled.connection, &self.context, dialled.listens).await;
         let mut found = found.map_err(|error| dialled.health.explain(error))?;
         if dialled.listens && !found.listens {
             let broken = dialled.health.cause().is_some();

@@ -25,7 +25,6 @@ pub(crate) mod redis;
 mod reply;
 pub(crate) mod roster;
 mod session;
-mod shard_channel;
 pub(crate) mod table;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;

@@ -21,10 +21,7 @@ if #ARGV == 2 then
     redis.call('SET', lock, head, 'PXAT', ends)
     local message, client = ends .. ' ' .. digits(counter) .. ' ' .. head, string.sub(head, 25, 36)
     local on = not (listens == '1' and client == string.sub(id, 25, 36)) and 'redlock-fifo:' .. client
-    -- SPUBLISH exists since Redis 7. Unlike PUBLISH, it does not count pattern subscribers.
-    local heard = on and redis.REDIS_VERSION_NUM and redis.pcall('SPUBLISH', on, message)
-    heard = not on or type(heard) == 'number' and heard > 0
-      or (redis.pcall('PUBSUB', 'NUMSUB', on)[2] or 0) > 0 and redis.pcall('PUBLISH', on, message)
+    local heard = not on or (redis.pcall('PUBSUB', 'NUMSUB', on)[2] or 0) > 0 and redis.pcall('PUBLISH', on, message)
     if heard then
       redis.call('ZREM', waiters, head)
       return on and 2 or message

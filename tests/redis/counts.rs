@@ -11,7 +11,7 @@ use test_support::Server;
 use crate::clients::{PATIENCE, builder, client, residue, servers, until};
 
 /// What the scripts call; the servers count that too, and it is no round trip.
-const WITHIN_SCRIPTS: [&str; 19] = [
+const WITHIN_SCRIPTS: [&str; 18] = [
     "get",
     "mget",
     "set",
@@ -29,7 +29,6 @@ const WITHIN_SCRIPTS: [&str; 19] = [
     "zscore",
     "time",
     "publish",
-    "spublish",
     "incr",
 ];
 

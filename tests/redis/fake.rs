@@ -276,9 +276,9 @@ impl Connection {
                 self.loaded += 1;
                 bulk(&format!("{:040}", (self.loaded - 1) % 7))
             }
-            kind @ ("SUBSCRIBE" | "SSUBSCRIBE") => {
+            "SUBSCRIBE" => {
                 self.channel.clone_from(&call.words[1]);
-                format!(">3\r\n{}{}:1\r\n", bulk(&kind.to_lowercase()), bulk(&call.words[1]))
+                format!(">3\r\n{}{}:1\r\n", bulk("subscribe"), bulk(&call.words[1]))
             }
             "EVALSHA" => match call.script {
                 Some(Script::Handshake) => bulk(""),

@@ -182,11 +182,7 @@ fn denied(server: &Server) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_with_exactly_the_documented_rights() {
     let server = Server::start_tcp(&[]);
-    let mut rules = documented();
-    if !server.is_redis_6() {
-        assert!(TUNING.contains("`+ssubscribe +spublish`"));
-        rules.extend(["+ssubscribe", "+spublish"]);
-    }
+    let rules = documented();
     assert!(rules.len() > 20, "{rules:?}");
     all_works(&login(&server, &rules)).await;
     // What the driver says of itself is refused, and not needed.

@@ -22,7 +22,7 @@ pub(super) fn listener(
     move |push| {
         match push.kind {
             PushKind::Disconnection => health.lose("the connection broke"),
-            PushKind::Message | PushKind::SMessage => {
+            PushKind::Message => {
                 if let Some(event) = event(&context, &push) {
                     deliver(event, &health, &context.events);
                 }

@@ -13,14 +13,10 @@ use crate::{
 /// The oldest supported version.
 const OLDEST: (u32, u32) = (6, 2);
 
-/// The first version with `SSUBSCRIBE` and `SPUBLISH`.
-const SHARDED_CHANNELS: (u32, u32) = (7, 0);
-
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Identity {
     /// Identifies this run of the server; `None` if the connection may lead to several servers.
     pub(super) run_id: Option<String>,
-    pub(super) has_sharded_channels: bool,
     uptime: Uptime,
 }
 
@@ -56,8 +52,7 @@ impl Identity {
         let server = |key| field(&server, key);
         let version = server("redis_version").ok_or(WrongServer::NotRedis)?;
         let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
-        let is_at_least = |least| valkey || parse_version(version) >= Some(least);
-        if !is_at_least(OLDEST) {
+        if !valkey && parse_version(version) < Some(OLDEST) {
             let version = Some(version).filter(|version| is_version(version)).unwrap_or("unknown");
             return Err(WrongServer::TooOld { version: version.to_owned() }.into());
         }
@@ -76,7 +71,6 @@ impl Identity {
             uptime.map(|uptime| u64::try_from(uptime).map_or(Uptime::Negative, Uptime::Seconds));
         Ok(Self {
             run_id: server("run_id").map(str::to_owned),
-            has_sharded_channels: is_at_least(SHARDED_CHANNELS),
             uptime: uptime.unwrap_or(Uptime::Unsaid),
         })
     }

@@ -13,7 +13,6 @@ use super::rig::{Rig, until};
 use crate::{
     config::Config,
     error::{NodeError, WrongServer},
-    message::Released,
     node::{Node, NodeEvent},
     time::Time,
 };
@@ -155,8 +154,6 @@ enum Fate {
     IsUnknown,
     IsSwallowed,
     Closes,
-    /// Only the first connection is closed.
-    ClosesOnce,
 }
 
 /// A proxy before `server` that does this to the commands of these names.
@@ -165,10 +162,7 @@ async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
     let url = format!("redis://{}", listener.local_addr().expect("an address"));
     let socket = server.url().replace("redis+unix://", "");
     tokio::spawn(async move {
-        let mut connections = 0;
         while let Ok((client, _)) = listener.accept().await {
-            connections += 1;
-            let is_first = connections == 1;
             let server = UnixStream::connect(&socket).await.expect("a server");
             tokio::spawn(async move {
                 let (requests, mut answers) = client.into_split();
@@ -184,8 +178,6 @@ async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
                         Fate::IsUnknown => words = vec!["NOSUCH".to_owned()],
                         Fate::IsSwallowed => continue,
                         Fate::Closes => break,
-                        Fate::ClosesOnce if is_first => break,
-                        Fate::ClosesOnce => {}
                     }
                     let words = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
                     let words: Vec<String> = words.collect();
@@ -222,39 +214,6 @@ async fn who_may_not_listen_is_polled() {
         assert!(!rig.node.incarnation().expect("up").pushes, "{url}");
         rig.enqueue("r", &rig.id()).await.expect("carried out");
     }
-}
-
-#[tokio::test]
-async fn a_client_is_notified_even_without_sharded_channels() {
-    let server = Server::start();
-    let mut urls = Vec::new();
-    for fate in [Fate::IsUnknown, Fate::IsSwallowed, Fate::Closes] {
-        urls.push(proxy(&server, "SSUBSCRIBE", fate).await);
-    }
-    // Redis 6.2 rejects rules for commands that it does not know.
-    let rules = ["~* &* +@all -ssubscribe", "~* &* +@all -spublish"];
-    let users: Vec<_> = rules.into_iter().filter(|_| !server.is_redis_6()).map(with_user).collect();
-    urls.extend(users.iter().map(|(_, url)| url.clone()));
-    for url in urls {
-        let (first, mut second) = (Rig::open(&url).up().await, Rig::open(&url).up().await);
-        let (holder, waiter) = (first.id(), second.id());
-        first.enqueue("r", &holder).await.expect("carried out");
-        second.enqueue("r", &waiter).await.expect("carried out");
-        first.release("r", &holder).await.expect("carried out");
-        assert_eq!(second.event().await, NodeEvent::Up);
-        assert!(
-            matches!(second.event().await, NodeEvent::Voted { id, .. } if id == **waiter.text())
-        );
-        assert_eq!(second.release("r", &waiter).await, Ok(Released::Vote), "{url}");
-    }
-}
-
-#[tokio::test]
-async fn one_broken_connection_does_not_cost_the_shard_channel() {
-    let server = Server::start();
-    let _rig = Rig::open(&proxy(&server, "SSUBSCRIBE", Fate::ClosesOnce).await).up().await;
-    let subscribed = server.text(&["CLIENT", "LIST"]).contains(" ssub=1 ");
-    assert_eq!(subscribed, !server.is_redis_6());
 }
 
 #[tokio::test]

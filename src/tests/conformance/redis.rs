@@ -135,9 +135,9 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
     assert!(spent() <= 10, "the first request for a held lock");
     other.enqueue("r", &stranger).await.expect("carried out");
     assert!(spent() <= 10, "the first request behind a waiter");
-    // Redis 6 has no `SPUBLISH`, and cannot make `PEXPIRE` refuse to shorten a lease.
-    let (to_another, extension) = if server.is_redis_6() { (8, 5) } else { (7, 3) };
-    for (from, to, handoff) in [(&holder, &waiter, 6), (&waiter, &stranger, to_another)] {
+    // Redis 6 cannot make `PEXPIRE` refuse to shorten a lease.
+    let extension = if server.is_redis_6() { 5 } else { 3 };
+    for (from, to, handoff) in [(&holder, &waiter, 6), (&waiter, &stranger, 8)] {
         assert_eq!(rig.release("r", from).await, Ok(Released::Vote));
         assert_eq!(spent(), handoff, "a handoff within one client, then one to another");
         let told = if to == &waiter { &mut rig } else { &mut other };
