@@ -27,7 +27,6 @@
 //! | many readers, one writer | [`lock(name, ttl).shared()`](LockRequest#method.shared) for the readers |
 //! | at most *n* at a time | [`semaphore`](FifoRedlock::semaphore) |
 //! | one leader | [`lead`](FifoRedlock::lead) |
-//! | to pass a held lock to another process | [`LockGuard::hand_over`], then [`take_over`](FifoRedlock::take_over) |
 //! | to see the holder and the waiters | [`inspect`](FifoRedlock::inspect) |
 //!
 //! By default, a request gives up after 12 s at the same position in line. If the holder may work for longer, add

@@ -219,9 +219,8 @@ impl FifoRedlock {
     /// [`fifo_retry_count`](crate::FifoRedlockBuilder::fifo_retry_count).
     ///
     /// When the lease is lost, `work` is dropped at its next await. The timer for this belongs to the runtime that
-    /// polls this future. Work that [hands the lock over](LockGuard::hand_over) is not stopped. If `work` finishes
-    /// under the lease but its release is not confirmed, you still get the value, and the clean-up goes on in the
-    /// background.
+    /// polls this future. If `work` finishes under the lease but its release is not confirmed, you still get the
+    /// value, and the clean-up goes on in the background.
     ///
     /// # Cancel safety
     ///

@@ -11,7 +11,6 @@ mod deploy_queue;
 mod fencing;
 mod handler;
 mod http;
-mod job_queue;
 mod keep_place;
 mod leader;
 mod long_job;
@@ -37,7 +36,6 @@ const RECIPES: &[(&str, Demo)] = &[
     ("cached_config", |redlock| Box::pin(cached_config::demo(redlock))),
     ("at_most_n", |redlock| Box::pin(at_most_n::demo(redlock))),
     ("leader", |redlock| Box::pin(leader::demo(redlock))),
-    ("job_queue", |redlock| Box::pin(job_queue::demo(redlock))),
     ("fencing", |redlock| Box::pin(fencing::demo(redlock))),
     ("own_tests", |_| Box::pin(own_tests::demo())),
 ];

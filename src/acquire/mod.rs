@@ -1,6 +1,5 @@
 //! Acquiring a lock: [`LockRequest`] and the ways to complete it.
 
-mod handover;
 mod kind;
 mod lead;
 mod multi;
@@ -22,7 +21,6 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-pub(crate) use handover::take_over;
 pub use kind::Guard;
 use kind::Queued;
 pub(crate) use lead::lead;
@@ -158,9 +156,8 @@ impl<G: Guard> LockRequest<G> {
     /// Waits for the lock, runs `work` under it, and stops `work` when the lease is lost.
     ///
     /// When the lease is lost, `work` is dropped at its next await. The timer for this belongs to the runtime that
-    /// polls this future. Work that [hands the lock over](LockGuard::hand_over) is not stopped. If `work` finishes
-    /// under the lease but its release is not confirmed, you still get the value, and the clean-up goes on in the
-    /// background.
+    /// polls this future. If `work` finishes under the lease but its release is not confirmed, you still get the
+    /// value, and the clean-up goes on in the background.
     ///
     /// # Cancel safety
     ///
@@ -288,7 +285,7 @@ impl<G: Queued> LockRequest<G> {
 impl LockGuard {
     /// Runs `work` under this guard, stops `work` when the lease is lost, and releases the lock.
     ///
-    /// This is [`LockRequest::run`] for a guard that you already have, from a ticket, `try_lock` or `take_over`.
+    /// This is [`LockRequest::run`] for a guard that you already have, from a ticket or `try_lock`.
     ///
     /// # Cancel safety
     ///
@@ -313,10 +310,6 @@ impl LockGuard {
     /// # }
     /// ```
     pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> Result<T, LockError> {
-        if !self.is_held() {
-            // `run_under` lets work continue after a hand-over, but new work must not start after one.
-            return Err(LockError::LeaseLost(self.lost().await));
-        }
         run_under(self, work).await
     }
 }
@@ -324,22 +317,17 @@ impl LockGuard {
 async fn run_under<G: Guard, T>(guard: G, work: impl AsyncFnOnce(&G) -> T) -> Result<T, LockError> {
     let value = while_held(&guard, work(&guard)).await.map_err(LockError::LeaseLost)?;
     match guard.release().await {
-        Err(ReleaseError::Lost(why)) if why != LeaseLost::Released => {
-            Err(LockError::LeaseLost(why))
-        }
+        Err(ReleaseError::Lost(why)) => Err(LockError::LeaseLost(why)),
         _ => Ok(value),
     }
 }
 
-/// Runs `work` until `guard` is lost. Handing the lock over does not stop the work.
+/// Runs `work` until `guard` is lost.
 async fn while_held<T>(guard: &impl Guard, work: impl Future<Output = T>) -> Result<T, LeaseLost> {
     let mut work = pin!(work);
     tokio::select! {
         biased;
-        why = guard.lost() => match why {
-            LeaseLost::Released => Ok(work.await),
-            _ => Err(why),
-        },
+        why = guard.lost() => Err(why),
         value = &mut work => Ok(value),
     }
 }

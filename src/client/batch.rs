@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use crate::{
     client::window::Lane,
     error::NodeError,
-    message::{Answer, CallParams, Command, Enqueue, Release, Replies, Reply},
+    message::{Answer, CallParams, Command, Release, Replies, Reply},
     node::{Call, Node, Payload},
     quorum::NodeIndex,
     request::Outgoing,
@@ -84,7 +84,6 @@ pub(super) fn of(
 /// The kind of a command. Only commands of one kind can share a call.
 fn kind(outgoing: &Outgoing) -> (u8, Duration) {
     match outgoing.command {
-        Command::Enqueue(Enqueue { before: Some(_), .. }) => (4, Duration::ZERO),
         Command::Enqueue(_) => (0, outgoing.waiter_ttl),
         Command::Extend(_) => (1, Duration::ZERO),
         Command::Release(Release { is_final: true, .. }) => (2, Duration::ZERO),

@@ -11,7 +11,7 @@ use crate::{
     config::Config,
     error::{LockError, NoQuorum, NodeError, NodeFailure},
     event::Event,
-    holder::{ClientId, Handover, HolderId},
+    holder::{ClientId, HolderId},
     message::CallParams,
     node::Node,
     quorum::{NodeIndex, Quorum},
@@ -90,14 +90,6 @@ impl Nodes {
         let mut servers = Servers::new(self.quorum, config.grace(), config.cold_start_grace);
         self.refresh(&mut servers);
         servers
-    }
-
-    /// Adds the unknown run to a hand-over if this client cannot be sure which runs it is connected to.
-    pub(crate) fn allow_for_hidden_restarts(&self, mut handover: Handover) -> Handover {
-        if self.list.iter().any(|node| node.may_hide_restarts()) {
-            handover.runs.push(0);
-        }
-        handover
     }
 
     /// A node's display name.

@@ -68,7 +68,7 @@ impl Requests {
     }
 
     /// Inserts a request. If this client's earlier requests are waiting for room in the same line, the new one joins
-    /// the overflow so that it cannot overtake them. A takeover is exempt, because it needs no place in line.
+    /// the overflow so that it cannot overtake them.
     pub(super) fn add(&self, request: Request) -> (u64, Arc<Notifier>) {
         let notifier: Arc<Notifier> = Arc::default();
         self.with_rows(|state, effects| {
@@ -91,7 +91,7 @@ impl Requests {
             let start = |request: &mut Request, cx: Cx<'_>| {
                 if shut_down {
                     request.shut_down(cx.now);
-                } else if has_overflow && !request.takes_over() {
+                } else if has_overflow {
                     request.enter_no_room(cx.now);
                 }
             };

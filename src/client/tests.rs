@@ -222,17 +222,6 @@ async fn l4_to_leave_and_to_release_cost_nothing_beside_a_hung_node() {
     assert!(took < millis(10), "{took:?}");
 }
 
-#[tokio::test(start_paused = true)]
-async fn s9_a_taker_can_hand_over_beside_a_node_that_is_too_slow() {
-    let cluster = MemoryCluster::new(3);
-    cluster.node(2).set_latency(millis(600));
-    let redlock = FifoRedlock::builder().memory(&cluster).retry_delay(millis(10));
-    let redlock = redlock.connect().await.unwrap();
-    let text = redlock.lock("r", TTL).await.unwrap().hand_over(TTL).await.unwrap();
-    let guard = redlock.take_over(&text, TTL).await.unwrap().unwrap();
-    tokio::time::timeout(2 * QUIET, guard.hand_over(TTL)).await.unwrap().unwrap();
-}
-
 /// A node that is down. Each call stalls the ticker, and records the start of a counter.
 #[derive(Debug, Default)]
 struct Stalling(std::sync::Mutex<Vec<u64>>);

@@ -126,9 +126,6 @@ pub enum ArgumentError {
     /// A `max_hold` of zero: the lease would be lost at once.
     #[error("max_hold is zero")]
     ZeroMaxHold,
-    /// The text passed to `take_over` did not come from [`LockGuard::hand_over`](crate::LockGuard::hand_over).
-    #[error("the text was not produced by `hand_over`")]
-    NotHandedOver,
     /// A semaphore without permits.
     #[error("a semaphore needs at least one permit")]
     NoPermits,
@@ -252,7 +249,7 @@ pub enum LeaseLost {
     /// The lease was still held when [`drain`](crate::FifoRedlock::drain) reached its limit.
     #[error("it was still held when drain ran out of time")]
     Drained,
-    /// The guard was released or dropped, or handed the lock over.
+    /// The guard was released or dropped.
     #[error("its guard was released")]
     Released,
 }

@@ -6,7 +6,6 @@
 //! and stays lost. The ticker also runs manual extensions and checks; the future that waits for them has its own timer
 //! (S3).
 
-mod hand_over;
 mod multi;
 mod permit;
 
@@ -207,7 +206,7 @@ impl LockGuard {
     ///
     /// The future owns what it needs: it can be moved into a child task, or kept in a struct beside the guard. It uses
     /// a timer of the runtime that polls it, so it completes in time even if the client's own runtime is blocked or has
-    /// ended. If the guard is released, dropped or handed over while it has its lease, the future completes with
+    /// ended. If the guard is released or dropped while it has its lease, the future completes with
     /// [`LeaseLost::Released`]. So the child tasks of a cancelled handler stop, too.
     ///
     /// # Cancel safety

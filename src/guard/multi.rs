@@ -9,7 +9,7 @@ use futures::{
 };
 
 use crate::{
-    error::{ExtendError, LeaseLost, ReleaseError},
+    error::{ExtendError, ReleaseError},
     guard::{LockGuard, Lost},
 };
 
@@ -61,12 +61,12 @@ impl MultiGuard {
         Some(guard.fencing_token())
     }
 
-    /// How much longer all leases can be trusted if nothing extends them; zero once one is lost or handed over.
+    /// How much longer all leases can be trusted if nothing extends them; zero once one is lost.
     pub fn validity(&self) -> Duration {
         self.guards.iter().map(LockGuard::validity).min().unwrap_or(Duration::MAX)
     }
 
-    /// Whether all leases can still be trusted; false once one is lost or handed over. Read from the clock, without the
+    /// Whether all leases can still be trusted; false once one is lost. Read from the clock, without the
     /// network; see [`LockGuard::is_held`].
     pub fn is_held(&self) -> bool {
         self.guards.iter().all(LockGuard::is_held)
@@ -85,8 +85,7 @@ impl MultiGuard {
         join_all(self.guards.iter().map(|guard| guard.extend(ttl))).await.into_iter().collect()
     }
 
-    /// Completes with the reason when any of the locks is lost; see [`LockGuard::lost`]. A lock that was [handed
-    /// over](LockGuard::hand_over) is not lost.
+    /// Completes with the reason when any of the locks is lost; see [`LockGuard::lost`].
     ///
     /// # Cancel safety
     ///
@@ -94,16 +93,11 @@ impl MultiGuard {
     pub fn lost(&self) -> Lost {
         let all: Vec<Lost> = self.guards.iter().map(LockGuard::lost).collect();
         Lost::new(async {
-            if all.is_empty() {
-                return pending().await;
-            }
             let mut all: FuturesUnordered<_> = all.into_iter().collect();
-            while let Some(why) = all.next().await {
-                if why != LeaseLost::Released {
-                    return why;
-                }
+            match all.next().await {
+                Some(why) => why,
+                None => pending().await,
             }
-            LeaseLost::Released
         })
     }
 
@@ -116,17 +110,11 @@ impl MultiGuard {
     /// # Errors
     ///
     /// Those of [`LockGuard::release`]: [`ReleaseError::Lost`] if one of the leases had already ended. If no lease was
-    /// lost, the error is that of a lock whose release failed. If one was handed over and all others are released, it
-    /// is [`LeaseLost::Released`].
+    /// lost, the error is that of a lock whose release failed.
     pub async fn release(self) -> Result<(), ReleaseError> {
         let released = join_all(self.guards.into_iter().map(LockGuard::release)).await;
         let failed = released.into_iter().filter_map(Result::err);
-        // Report a lost lease first, and a hand-over last.
-        let weight = |error: &ReleaseError| match error {
-            ReleaseError::Lost(LeaseLost::Released) => 2,
-            ReleaseError::Lost(_) => 0,
-            _ => 1,
-        };
-        failed.min_by_key(weight).map_or(Ok(()), Err)
+        // Report a lost lease first.
+        failed.min_by_key(|error| !matches!(error, ReleaseError::Lost(_))).map_or(Ok(()), Err)
     }
 }

@@ -6,14 +6,10 @@
 //! gets version 4 instead, so that it does not treat the unsubscribed client as dead. The name and time are only for
 //! human readers.
 
-mod handover;
-
 use std::{fmt, ops::Range, sync::Arc};
 
 use smallvec::SmallVec;
 use uuid::Uuid;
-
-pub(crate) use handover::Handover;
 
 /// The parts that all holder ids of one client share.
 #[derive(Clone, Debug)]

@@ -145,8 +145,6 @@ pub(crate) struct Enqueue {
     pub(crate) room: Option<u64>,
     /// Whether to give back the request's vote first. A request without a number also gives back its place.
     pub(crate) gives_back: bool,
-    /// The holder whose vote to take over. If set, the request takes no other vote and no place in line.
-    pub(crate) before: Option<Arc<str>>,
 }
 
 /// A node's reply to an enqueue.
@@ -199,12 +197,12 @@ impl Enqueued {
     pub(crate) fn contradicts(&self, asked: &Enqueue, waiter_ttl: Duration) -> bool {
         match self {
             Self::Voted { .. } | Self::Waiting { .. }
-                if asked.gives_back && asked.number.is_none() && asked.before.is_none() =>
+                if asked.gives_back && asked.number.is_none() =>
             {
                 true
             }
             Self::Voted { outranked, left, .. } => {
-                let is_long = asked.before.is_none() && millis_up(*left) > millis_up(waiter_ttl);
+                let is_long = millis_up(*left) > millis_up(waiter_ttl);
                 *outranked && asked.number.is_none() || asked.gives_back && (*outranked || is_long)
             }
             Self::Waiting { number, .. } => asked.number.is_some_and(|asked| asked != *number),

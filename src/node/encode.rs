@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How many scripts there are.
-pub(super) const SCRIPTS: usize = 9;
+pub(super) const SCRIPTS: usize = 8;
 
 /// The scripts that a node must know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,6 @@ pub(super) enum Script {
     Handshake,
     Resources,
     TakeAway,
-    TakeOver,
     Permits,
 }
 
@@ -39,7 +38,6 @@ impl Script {
         Self::Handshake,
         Self::Resources,
         Self::TakeAway,
-        Self::TakeOver,
         Self::Permits,
     ];
 
@@ -80,7 +78,6 @@ impl Script {
             Self::Handshake => files!("handshake"),
             Self::Resources => files!("resources"),
             Self::TakeAway => files!("votes", "take_away"),
-            Self::TakeOver => files!("basics", "votes", "settle", "take_over"),
             Self::Permits => files!("permits"),
         }
     }
@@ -155,7 +152,6 @@ impl Encoded<Replies> {
             Some(Command::Release(_)) => {
                 (Script::Release, |_, answers, _| reply::released(answers))
             }
-            Some(Command::Enqueue(ask)) if ask.before.is_some() => (Script::TakeOver, enqueued),
             _ => (Script::Enqueue, enqueued),
         };
         let has_deadline = first.is_some_and(|command| !command.is_final_release());
@@ -200,15 +196,9 @@ fn add_short(cmd: &mut Cmd, header: Header, command: &Command) -> bool {
     match command {
         // Only the general forms can start a counter from the node's own clock.
         _ if start == 0 => return false,
-        Command::Enqueue(Enqueue {
-            id,
-            ttl,
-            room,
-            number: None,
-            gives_back: false,
-            before: None,
-            ..
-        }) if !is_shared(id.text()) => {
+        Command::Enqueue(Enqueue { id, ttl, room, number: None, gives_back: false, .. })
+            if !is_shared(id.text()) =>
+        {
             cmd.arg(&**id.text()).arg(millis_up(*ttl)).arg(deadline).arg(floor);
             add_joined(cmd, [start, keep, unheard, waiter_ttl].into_iter().chain(*room));
         }
@@ -234,9 +224,6 @@ fn add_joined(cmd: &mut Cmd, numbers: impl IntoIterator<Item = u64>) {
 /// The arguments of one command.
 fn add(cmd: &mut Cmd, command: &Command) {
     match command {
-        Command::Enqueue(Enqueue { before: Some(before), id, ttl, .. }) => {
-            cmd.arg(&**id.text()).arg(millis_up(*ttl)).arg(&**before);
-        }
         Command::Enqueue(ask) => {
             cmd.arg(&**ask.id.text());
             optional(cmd, ask.number);

@@ -93,11 +93,6 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// How many commands one call may carry.
     fn batch_limit(&self) -> usize;
-
-    /// Whether the connection may be replaced unnoticed, so that the known run of the server may be over.
-    fn may_hide_restarts(&self) -> bool {
-        false
-    }
 }
 
 /// How many commands one call carries: enough to make batches pay, few enough for the server to serve others in

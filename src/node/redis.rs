@@ -164,10 +164,6 @@ impl Node for RedisNode {
         // A user's connection may lead to a cluster, where resources are in different slots.
         if self.is_handed { 1 } else { BATCH }
     }
-
-    fn may_hide_restarts(&self) -> bool {
-        self.is_handed
-    }
 }
 
 impl fmt::Debug for RedisNode {

@@ -239,7 +239,7 @@ impl Session {
     }
 }
 
-/// Hashes a run id to a non-zero number, with FNV-1a. All clients must agree, since a hand-over lists these.
+/// Hashes a run id to a non-zero number, with FNV-1a.
 fn number_of(run_id: &str) -> u64 {
     let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     run_id.bytes().fold(0xcbf2_9ce4_8422_2325, step) | 1

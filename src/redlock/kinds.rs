@@ -1,4 +1,4 @@
-//! Several locks at once, semaphores, handing over, and leading.
+//! Several locks at once, semaphores, and leading.
 
 use std::time::Duration;
 
@@ -73,38 +73,10 @@ impl FifoRedlock {
         Semaphore::new(self.client.clone(), name.into(), permits)
     }
 
-    /// Takes over a lock that another process handed over. `handover` is the text from [`LockGuard::hand_over`], and
-    /// `ttl` is as for [`lock`](Self::lock). The guard has the builder's `auto_extend` and `max_hold`.
-    ///
-    /// Returns `None` if the hand-over has expired, or if somebody else has taken the lock over. If several clients try
-    /// at the same moment, at most one succeeds. If none does, the next in line gets the lock.
-    ///
-    /// The text is parsed strictly, but not authenticated. Anyone with a holder's id can forge a text for its lock.
-    ///
-    /// # Cancel safety
-    ///
-    /// If this future is dropped, the lock is either released at once or free when the hand-over expires.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::Argument`] if `handover` is not a text from `hand_over`, or `ttl` is not valid;
-    /// [`LockError::NoQuorum`] if too few nodes answered, after which the next in line may have the lock;
-    /// [`LockError::TimedOut`] if the client's runtime stays blocked for as long as its settings let a request wait;
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::LeaseLost`] if another copy of this process is
-    /// running ([`Copied`](crate::LeaseLost::Copied)).
-    pub async fn take_over(
-        &self,
-        handover: &str,
-        ttl: Duration,
-    ) -> Result<Option<LockGuard>, LockError> {
-        acquire::take_over(&self.client, handover, ttl).await
-    }
-
     /// Leader election: runs `work` in one process at a time. If that process fails, another one takes over.
     ///
     /// Waits until this client leads, however long that takes, and runs `work`. If the lease is lost, `work` is dropped
-    /// at its next await, and this client stands for election again. So `work` may run several times. Work that
-    /// hands its lease over is not stopped, although another process may lead by then. When `work`
+    /// at its next await, and this client stands for election again. So `work` may run several times. When `work`
     /// returns, this call returns its value, and the next candidate leads. To resign, drop this future. Do so before
     /// [`drain`](Self::drain), which would otherwise wait for `work` to return.
     ///

@@ -6,7 +6,6 @@
 
 use crate::{
     error::{LeaseLost, NodeError},
-    holder::Handover,
     message::Released,
     quorum::{NodeIndex, Quorum},
     request::{
@@ -129,31 +128,14 @@ impl Request {
         self.news.wake = true;
     }
 
-    /// Ends the request but leaves its votes for another process to take over. Places where it is queued for a repair
-    /// are released; otherwise they could win a vote after the lease has ended.
-    pub(crate) fn hand_over(&mut self, now: Time) -> Handover {
-        let votes = self.nodes.iter().filter_map(NodeState::vote).filter(|vote| vote.until > now);
-        let runs = votes.map(|vote| vote.run).collect();
-        self.end_without_release(End::Done, now);
-        Handover {
-            resource: self.resource.name().to_owned(),
-            holder_id: self.id.text().clone(),
-            runs,
-        }
-    }
-
     /// Ends a lease whose work may still be running. A release would cut short the validity its guard reported (S3).
     pub(crate) fn let_expire(&mut self, now: Time) {
         self.detect_loss(now);
         if self.lease().is_some() {
-            self.end_without_release(End::Lost(LeaseLost::Drained), now);
+            self.end(End::Lost(LeaseLost::Drained), now);
+            let lease = self.nodes.iter_mut().filter(|node| !node.is_gone());
+            lease.for_each(|node| *node = NodeState::new());
         }
-    }
-
-    fn end_without_release(&mut self, end: End, now: Time) {
-        self.end(end, now);
-        let lease = self.nodes.iter_mut().filter(|node| !node.is_gone());
-        lease.for_each(|node| *node = NodeState::new());
     }
 
     /// Ends the request unless it has a guard.

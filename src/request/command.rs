@@ -6,10 +6,7 @@ use crate::{
     holder::HolderId,
     message::{Command, Enqueue, Extend, Release},
     quorum::NodeIndex,
-    request::{
-        Cx, Lease, Phase, Request,
-        node_state::{Belief, NodeState},
-    },
+    request::{Cx, Lease, Phase, Request, node_state::NodeState},
     time::Time,
 };
 
@@ -54,9 +51,6 @@ impl Request {
                 let extend = Extend { resource, id, ttl: self.ttl, token: *token, repair: false };
                 (Command::Extend(extend), self.extend_timeout(self.ttl, now))
             }
-            Phase::Held(_) if self.has_yet_to_take_over(node) => {
-                (Command::Enqueue(self.enqueue(id, false)), config.timeout(self.ttl))
-            }
             Phase::Held(lease) => {
                 let ttl = self.ttl_to_ask(lease, node, now);
                 let extend = Extend {
@@ -72,21 +66,14 @@ impl Request {
         })
     }
 
-    /// Whether the holder that handed the lease over may still have this node's vote.
-    pub(super) fn has_yet_to_take_over(&self, node: &NodeState) -> bool {
-        self.takes_over() && matches!(node.has, Belief::Nothing)
-    }
-
     fn enqueue(&self, id: HolderId, gives_back: bool) -> Enqueue {
         Enqueue {
             resource: self.resource.clone(),
             id,
-            // A takeover has no place in line.
-            number: self.number.filter(|_| !self.takes_over()),
+            number: self.number,
             ttl: self.ttl,
             room: self.room,
             gives_back,
-            before: self.before.as_ref().map(|before| before.holder_id.clone()),
         }
     }
 
@@ -144,8 +131,7 @@ impl Request {
         let here = self.nodes.get(index).is_some_and(|node| node.stands(now));
         let standing = |node: &&NodeState| node.stands(now) || self.counts_forgotten(node, now);
         let standing = self.nodes.iter().filter(standing);
-        let repairs = self.lease().is_some_and(|lease| lease.repairs_from <= now);
-        repairs && !here && standing.count() >= self.quorum.size()
+        !here && standing.count() >= self.quorum.size()
     }
 }
 

@@ -60,10 +60,6 @@ impl Request {
             Phase::Fencing { done: false, .. } => None,
             // Refresh the votes, so that the caller can take the grant at any point in its turn (C4).
             Phase::Granted { .. } | Phase::Fencing { done: true, .. } => self.fresh_due(node),
-            // A takeover that is retried can take a vote too, so it pauses with the repairs.
-            Phase::Held(lease) if now < lease.repairs_from && self.has_yet_to_take_over(node) => {
-                Some(lease.repairs_from)
-            }
             Phase::Held(lease) => self
                 .holder_due(lease, index, node, now)
                 .into_iter()

@@ -1,16 +1,13 @@
-//! The lease of a holder: for how long it can be trusted, how it is renewed, and how it is lost.
-
-mod extension;
+//! The lease of a holder: for how long it can be trusted, how it is renewed, extended and checked, and how it is lost.
 
 use std::time::Duration;
-
-pub(crate) use extension::Extension;
 
 use crate::{
     error::LeaseLost,
     event::{EventKind, Fault},
     quorum::{Majority, NodeIndex},
     request::{End, Phase, Request, is_later, node_state::NodeState},
+    resource::Ttl,
     time::Time,
 };
 
@@ -22,8 +19,6 @@ pub(crate) struct Lease {
     pub(super) since: Time,
     /// Whether the lease has no guard yet; see [`reserve`](Request::reserve).
     pub(super) reserved: bool,
-    /// No repair is sent before this; see [`pause_repairs`](Request::pause_repairs).
-    pub(super) repairs_from: Time,
     pub(super) renewal: Renewal,
     /// The minimum ttl for renewals, which is the ttl they started with.
     least_ttl: Duration,
@@ -82,7 +77,6 @@ impl Lease {
             token,
             since: now,
             reserved: false,
-            repairs_from: Time::ORIGIN,
             renewal: Renewal::EveryThird,
             least_ttl: ttl,
             ends: None,
@@ -331,5 +325,91 @@ impl Request {
             None => node.is_gone().then_some((index, None)),
         };
         self.nodes.iter().enumerate().filter_map(fault).collect()
+    }
+
+    /// Asks all nodes to keep the lease for `ttl` from now. Returns the serial to pass to `verdict`. A renewed lease
+    /// keeps at least its initial ttl, because a ttl of only a few round trips could lose the lease (L6).
+    pub(crate) fn ask_to_extend(&mut self, ttl: Ttl, now: Time) -> u32 {
+        let renewed = self.lease().filter(|lease| lease.renews());
+        let least = renewed.map_or(Duration::ZERO, |lease| lease.least_ttl);
+        let (ttl, last_serial) = (ttl.get().max(least), self.last_serial);
+        self.ttl = ttl;
+        self.longest = self.longest.max(ttl);
+        if let Some(lease) = self.lease_mut() {
+            lease.wanted_until = lease.wanted_until.max(now.plus(ttl));
+            lease.extend_asked = Some(last_serial);
+        }
+        last_serial
+    }
+
+    /// Raises the ttl of a lease that was acquired with a shorter one.
+    pub(crate) fn lengthen(&mut self, ttl: Ttl, now: Time) {
+        if let Some(lease) = self.lease_mut() {
+            lease.least_ttl = ttl.get();
+        }
+        self.ask_to_extend(ttl, now);
+    }
+
+    /// Whether a quorum has applied the latest extension.
+    pub(super) fn is_extended(&self, now: Time) -> bool {
+        let asked = self.lease().and_then(|lease| lease.extend_asked);
+        asked.is_some_and(|asked| self.verdict(asked, true, now) == Some(Verdict::Stands))
+    }
+
+    /// Asks all nodes to confirm their votes. Returns the serial to pass to `verdict`.
+    pub(crate) fn ask_to_check(&mut self) -> u32 {
+        let last_serial = self.last_serial;
+        if let Some(lease) = self.lease_mut() {
+            lease.check_asked = Some(last_serial);
+        }
+        last_serial
+    }
+
+    /// Starts renewing the lease to `ttl` at the given interval.
+    pub(crate) fn start_renewing(&mut self, every: Duration, ttl: Ttl, now: Time) {
+        self.set_renewal(Renewal::Every(every));
+        if let Some(lease) = self.lease_mut() {
+            lease.least_ttl = ttl.get();
+        }
+        self.ask_to_extend(ttl, now);
+    }
+
+    pub(crate) fn stop_renewing(&mut self) {
+        self.set_renewal(Renewal::Off);
+    }
+
+    fn set_renewal(&mut self, renewal: Renewal) {
+        if let Some(lease) = self.lease_mut() {
+            lease.renewal = renewal;
+            lease.renewed_until = None;
+        }
+    }
+
+    /// The outcome of the commands after serial `asked`, once it is certain. If `extended` is set, checks do not count.
+    pub(crate) fn verdict(&self, asked: u32, extended: bool, now: Time) -> Option<Verdict> {
+        let (mut stand, mut gone, mut open) = (0, 0, false);
+        for node in &self.nodes {
+            let answered = if extended { node.extended_serial } else { node.checked_serial };
+            let is_on_probation = node.probation_due().is_some();
+            if self.counts_forgotten(node, now) || is_on_probation {
+                // The node is asked again, and that answer counts.
+                open = true;
+            } else if is_later(answered, asked) {
+                let stands = node.vote().is_some();
+                stand += usize::from(stands);
+                gone += usize::from(!stands);
+            } else {
+                let failed = node.failure.is_some() && is_later(node.ended_serial, asked);
+                open |= !failed;
+            }
+        }
+        let quorum = self.quorum;
+        if stand >= quorum.size() {
+            Some(Verdict::Stands)
+        } else if !quorum.possible_without(gone) {
+            Some(Verdict::Gone)
+        } else {
+            (!open).then_some(Verdict::Unknown)
+        }
     }
 }

@@ -360,8 +360,7 @@ impl Request {
 
     /// Withdraws a failed first round, so that its votes and places do not block others until the retry (L1).
     pub(crate) fn end_round(&mut self) {
-        // A takeover keeps its votes: once released, they would pass to the next waiter for good.
-        if self.first_round_failed() && !self.takes_over() {
+        if self.first_round_failed() {
             self.park();
         }
     }

@@ -30,7 +30,7 @@ use std::{mem::Discriminant, sync::Arc, time::Duration};
 use crate::{
     config::Config,
     event::{Event, EventKind, Interest, Subject},
-    holder::{Handover, HolderId, is_shared},
+    holder::{HolderId, is_shared},
     quorum::{Majority, Quorum},
     resource::{Resource, Ttl},
     time::Time,
@@ -53,7 +53,7 @@ pub(crate) mod servers;
 
 pub(crate) use cleanup::Tally;
 pub(crate) use grant::Taken;
-pub(crate) use lease::{Extension, HoldOptions, Lease, Renewal, Verdict};
+pub(crate) use lease::{HoldOptions, Lease, Renewal, Verdict};
 use node_state::NodeState;
 pub(crate) use phase::{Cx, End, News, Outgoing, Phase, Urgency};
 
@@ -97,8 +97,6 @@ pub(crate) struct Request {
     wasted: (u8, u64),
     /// The last command's serial, which matches answers to commands. It is small because thousands may be waiting.
     last_serial: u32,
-    /// The lease that this request takes over.
-    before: Option<Arc<Handover>>,
     /// When the request stands aside unless its caller is polled again; see [`reserve`](Self::reserve).
     asks_by: Option<Time>,
     /// The number of alternatives if the caller wants any one of several locks; zero otherwise.
@@ -147,7 +145,6 @@ impl Request {
             latest_vote: 0,
             wasted: (0, 0),
             last_serial: 0,
-            before: None,
             asks_by: None,
             one_of: 0,
             at_gate: false,
@@ -156,11 +153,6 @@ impl Request {
             interest: Interest::default(),
             news: News::default(),
         }
-    }
-
-    /// Makes the request take over a lease that was handed over.
-    pub(crate) fn taking_over(self, before: Handover) -> Self {
-        Self { before: Some(Arc::new(before)), ..self }
     }
 
     /// Makes the request a reader. The nodes recognise readers by their ids.
@@ -175,10 +167,6 @@ impl Request {
     /// Marks the lock as a semaphore's gate.
     pub(crate) fn at_gate(self) -> Self {
         Self { at_gate: true, ..self }
-    }
-
-    pub(crate) fn takes_over(&self) -> bool {
-        self.before.is_some()
     }
 
     pub(crate) fn resource(&self) -> &Arc<Resource> {

@@ -197,8 +197,6 @@ impl NodeState {
             Enqueued::Voted { seq, left, outranked } => {
                 let until = answer.sent.plus(config.validity(left));
                 self.number = asked.number.or(self.number).or(Some(seq));
-                // During a takeover, this answer also serves as a check of the lease.
-                self.checked_serial = self.ended_serial;
                 self.has = Belief::Vote(NodeVote {
                     full_ttl: left >= ttl,
                     outranked,

@@ -23,18 +23,13 @@ use crate::{
 const PROBATION: Duration = Duration::from_secs(2);
 
 impl Request {
-    /// Whether the node's vote can start a lease: its restart grace is over (S5), and a vote that was taken over is one
-    /// of those that were handed over (S9).
+    /// Whether the node's vote can start a lease, because its restart grace is over (S5).
     pub(super) fn may_vote(&self, node: &NodeState, cx: Cx<'_>) -> bool {
-        let taken = self.before.as_ref().zip(node.vote());
         self.grace_left(node, cx).is_zero()
-            && taken.is_none_or(|(before, vote)| before.covers(vote.run))
     }
 
     pub(super) fn grace_left(&self, node: &NodeState, cx: Cx<'_>) -> Duration {
-        // A takeover cannot outwait the grace. It would prolong a vote from a snapshot, which may be spent (S9).
-        let at = if self.takes_over() { self.made_at } else { cx.now };
-        cx.servers.grace_left(node.up_since, at)
+        cx.servers.grace_left(node.up_since, cx.now)
     }
 
     /// When a server that has just answered ends its probation; `None` if its vote may back a lease already.

@@ -1,4 +1,4 @@
--- Code shared by `enqueue`, `extend`, `release` and `take_over`. The client prepends it to each of them.
+-- Code shared by `enqueue`, `extend` and `release`. The client prepends it to each of them.
 --
 -- Every call starts with the same values:
 --   ARGV[1] deadline  ms of this node's clock after which nothing is done; 0: none   (S4)

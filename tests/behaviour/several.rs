@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt, future::join_all};
-use redlock_fifo::{ArgumentError, FifoRedlock, LeaseLost, LockError, LockGuard, Permit};
+use redlock_fifo::{ArgumentError, FifoRedlock, LeaseLost, LockError, Permit};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, now, run, until};
@@ -269,99 +269,5 @@ fn whoever_leads_steps_down_when_the_lease_is_lost_and_leads_again() {
         let lead =
             async move { other.lead("leader", TTL, async |term| term.fencing_token()).await };
         assert!(tokio::spawn(lead).await.unwrap().unwrap() > terms[2]);
-    });
-}
-
-#[test]
-fn s9_a_lock_passes_to_one_other_client_and_to_nobody_in_between() {
-    run(3, async |cluster| {
-        let (client, other) = (patient(cluster).await, patient(cluster).await);
-        let guard = client.lock("r", TTL).await.unwrap();
-        let before = guard.fencing_token();
-        let mut waiter = other.enqueue("r", TTL).await.unwrap();
-        let handover = guard.hand_over(TTL).await.unwrap();
-        let takers = (0..3).map(|_| other.take_over(&handover, TTL));
-        let taken: Vec<_> = join_all(takers).await.into_iter().filter_map(Result::unwrap).collect();
-        // On nodes that answer one after the other, the first has them all.
-        assert!(taken.len() <= 1);
-        for guard in taken {
-            assert!(guard.fencing_token() > before && guard.is_held());
-            assert!(waiter.acquire().now_or_never().is_none(), "it waits");
-            guard.release().await.unwrap();
-        }
-        let next = waiter.acquire().await.unwrap();
-        assert!(next.fencing_token() > before);
-        next.release().await.unwrap();
-        assert!(client.take_over(&handover, TTL).await.unwrap().is_none(), "it was taken over");
-    });
-}
-
-#[test]
-fn s9_a_lock_that_nobody_takes_over_in_time_is_free() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let handed = client.lock("r", SOON).await.unwrap();
-        let handover = handed.hand_over(SOON).await.unwrap();
-        let taken = client.take_over(&handover, TTL).await.unwrap().expect("in time");
-        sleep(2 * SOON).await;
-        assert!(taken.is_held() && taken.is_valid().await.unwrap(), "it is extended");
-        let handover = taken.hand_over(SOON).await.unwrap();
-        // The ttl that it had may be longer.
-        drop(client.lock("r", TTL).wait_forever().await.unwrap());
-        assert!(client.take_over(&handover, TTL).await.unwrap().is_none());
-        for text in ["", "r", "redlock-fifo/2/1/2/ab"] {
-            let refused = client.take_over(text, TTL).await.unwrap_err();
-            assert_eq!(refused, LockError::Argument(ArgumentError::NotHandedOver));
-        }
-    });
-}
-
-#[test]
-fn s9_a_text_with_an_overlong_holder_id_is_refused() {
-    run(3, async |cluster| {
-        let longest = "x".repeat(128);
-        let client = cluster.client_with(|builder| builder.client_name(&longest)).await;
-        let text = client.lock("r", TTL).shared().await.unwrap().hand_over(TTL).await.unwrap();
-        drop(client.take_over(&text, TTL).await.unwrap().expect("in time"));
-
-        let id = format!("0199b0a4-7e5c-8f00-9c1d-2b7f6c1d2e3f:{longest}{longest}:1");
-        let refused =
-            client.take_over(&format!("redlock-fifo/2/0./{}/{id}r;", id.len()), TTL).await;
-        assert_eq!(refused.unwrap_err(), LockError::Argument(ArgumentError::NotHandedOver));
-    });
-}
-
-/// Work that hands its lock over has lost nothing, so it is not stopped.
-#[test]
-fn s9_work_that_hands_its_own_lock_over_goes_on() {
-    run(3, async |cluster| {
-        let (client, other) = (cluster.client().await, cluster.client().await);
-        let hand_over = async |guard: &LockGuard| {
-            let text = guard.hand_over(TTL).await.unwrap();
-            sleep(Duration::from_millis(20)).await;
-            text
-        };
-        let run = client.lock("run", TTL).run(hand_over).await.unwrap();
-        let led = client.clone().lead("lead", TTL, hand_over).await.unwrap();
-        for text in [run, led] {
-            other.take_over(&text, TTL).await.unwrap().expect("in time").release().await.unwrap();
-        }
-    });
-}
-
-/// A lock that is handed over is not lost, but the others still can be.
-#[test]
-fn s3_work_under_several_locks_stops_when_one_is_lost_after_another_was_handed_over() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let both = client.lock_all(["a", "b"], TTL).max_hold(SOON);
-        let text = Mutex::new(String::new());
-        let work = both.run(async |guard| {
-            *text.lock().unwrap() = guard.guards()[0].hand_over(TTL).await.unwrap();
-            sleep(TTL).await;
-        });
-        assert_eq!(work.await, Err(LockError::LeaseLost(LeaseLost::MaxHold)));
-        let text = text.into_inner().unwrap();
-        client.take_over(&text, TTL).await.unwrap().expect("in time").release().await.unwrap();
     });
 }

@@ -63,24 +63,6 @@ fn s6_several_names_can_be_shared() {
 }
 
 #[test]
-fn s9_a_shared_lease_is_handed_over_past_a_waiting_writer() {
-    run(3, async |cluster| {
-        let (client, worker) = (cluster.client().await, cluster.client().await);
-        let beside = client.lock("r", TTL).shared().await.unwrap();
-        let guard = client.lock("r", TTL).shared().await.unwrap();
-        let mut writer = client.enqueue("r", TTL).await.unwrap();
-        let handover = guard.hand_over(TTL).await.unwrap();
-        let taken = worker.take_over(&handover, TTL).await.unwrap().expect("in time");
-        assert!(taken.is_shared() && taken.fencing_token() > guard.fencing_token());
-        assert!(worker.take_over(&handover, TTL).await.unwrap().is_none());
-        beside.release().await.unwrap();
-        assert!(!writer.is_ready());
-        drop(taken);
-        drop(writer.acquire().await.unwrap());
-    });
-}
-
-#[test]
 fn a_lease_is_taken_away_from_one_reader_only() {
     run(3, async |cluster| {
         let client = cluster.client().await;

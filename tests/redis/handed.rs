@@ -83,18 +83,3 @@ fn port(server: &Server) -> String {
     let (_, port) = url.rsplit_once(':').expect("a port");
     port.to_owned()
 }
-
-/// A supplied connection may have hidden a restart, so its client can have the wrong run id.
-#[tokio::test]
-async fn s9_a_hand_over_does_not_rely_on_the_run_behind_a_supplied_connection() {
-    let server = Server::start();
-    let client = redis::Client::open(server.url()).expect("a url");
-    let supplied = over(client.get_connection_manager().await.expect("connected")).await;
-    let own = patient().node(server.url()).connect().await.expect("connected");
-    for (giver, taker) in [(&supplied, &own), (&own, &supplied)] {
-        let text = giver.lock("r", TTL).await.expect("free").hand_over(TTL).await.expect("held");
-        let (_, after_the_run) = text.split_once('.').expect("a list of runs");
-        let taken = taker.take_over(&format!("redlock-fifo/2/1.{after_the_run}"), TTL).await;
-        taken.expect("answered").expect("taken").release().await.expect("held");
-    }
-}

@@ -94,8 +94,8 @@ async fn work(order: &str, mut orders: tokio::sync::mpsc::UnboundedReceiver<Vec<
                 chaos::contend(&redlock, seed, &mut toil);
             }
             // The same with every kind of lease.
-            ["mix", board, seed] => {
-                chaos::mix(&redlock, board, seed.parse().expect("a seed"), &mut toil).await;
+            ["mix", seed] => {
+                chaos::mix(&redlock, seed.parse().expect("a seed"), &mut toil).await;
             }
             // Adds to shared sets as `lost_updates` has it.
             ["add", store, lease] => {

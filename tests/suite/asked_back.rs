@@ -105,25 +105,3 @@ async fn l5_a_holder_takes_a_dead_requests_vote_as_soon_as_it_expires() {
         assert_eq!(cluster.node(0).get("r"), cluster.node(1).get("r"), "{left} ms");
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn l5_a_hand_over_that_is_no_longer_polled_does_not_stop_repairs() {
-    for polled_for in (100..1000).step_by(50) {
-        let cluster = MemoryCluster::new(3);
-        let redlock = client(&cluster).await;
-        cluster.node(0).pause();
-        let guard = redlock.lock("r", TTL).shared().await.unwrap();
-        sleep(millis(400)).await;
-        let mut hand_over = Box::pin(guard.hand_over(TTL));
-        if tokio::time::timeout(millis(polled_for), &mut hand_over).await.is_ok() {
-            continue;
-        }
-        cluster.node(0).resume();
-        for node in cluster.nodes() {
-            sleep(TTL).await;
-            node.delete("r");
-        }
-        assert!(guard.is_valid().await.unwrap(), "polled for {polled_for} ms");
-        hand_over.await.unwrap();
-    }
-}

@@ -239,23 +239,6 @@ async fn lead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hand_over_and_take_over() {
-    let act = async |scene: &Scene, guard: &mut LockGuard| {
-        let handover = guard.hand_over(TTL).await.ok()?;
-        scene.next.take_over(&handover, TTL).await.ok()?
-    };
-    let expired = async |scene: &Scene, guard: LockGuard, outcome, case: &str| {
-        let handed = !guard.is_held();
-        dropped(scene, guard, outcome, case).await;
-        // A lease that was handed over stays on the nodes where nobody takes it over.
-        if handed {
-            sleep(TTL).await;
-        }
-    };
-    sweep(hold, act, expired).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn try_lock() {
     let act = async |scene: &Scene, (): &mut ()| scene.client.try_lock("r", TTL).await;
     sweep(async |_| (), act, dropped).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, future::try_join_all};
-use redlock_fifo::{ArgumentError, LeaseLost, LockError};
+use redlock_fifo::ArgumentError;
 use tokio::time::sleep;
 
 use crate::rig::{client, millis, nodes, patient};
@@ -22,14 +22,6 @@ async fn positions_come_at_every_change() {
         ticket.acquire().await.unwrap().run(async |_| sleep(millis(300)).await).await.unwrap();
     }
     assert_eq!(positions.await.unwrap(), [4, 3, 2, 1, 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn s9_no_work_begins_under_a_guard_that_was_handed_over() {
-    let guard = client(&nodes(&[1, 1, 1])).await.lock("r", TTL).await.unwrap();
-    guard.hand_over(TTL).await.unwrap();
-    let ran = guard.run(async |_| ()).await;
-    assert!(matches!(ran, Err(LockError::LeaseLost(LeaseLost::Released))), "{ran:?}");
 }
 
 /// Requests with different ttls travel in different calls.

@@ -52,20 +52,6 @@ async fn l1_leases_that_are_lost_before_there_is_a_guard_end_with_the_patience()
     }
 }
 
-/// Node 2 has somebody else's key at first, as after votes that were split.
-#[tokio::test(start_paused = true)]
-async fn s9_a_lock_that_is_handed_over_stands_on_all_nodes() {
-    let cluster = nodes(&[1; 3]);
-    let redlock = client(&cluster).await;
-    assert!(cluster.node(2).set_nx("r", "x", millis(100)));
-    let guard = redlock.lock("r", TTL).await.unwrap();
-    let text = guard.hand_over(3 * TTL).await.unwrap();
-    let holders: Vec<_> = cluster.nodes().map(|node| node.get("r")).collect();
-    assert!(holders.iter().all(|holder| *holder == holders[0]), "{holders:?}");
-    assert!(cluster.nodes().all(|node| node.ttl("r") > Some(2 * TTL)));
-    drop(redlock.take_over(&text, TTL).await.unwrap().expect("in time"));
-}
-
 /// As in a `select!` loop whose other arm takes 7 s.
 #[tokio::test(start_paused = true)]
 async fn f6_c4_a_caller_that_is_seldom_polled_keeps_its_place() {
@@ -100,22 +86,6 @@ async fn c4_each_poll_keeps_what_is_reserved() {
     }
     held.release().await.unwrap();
     all.await.unwrap().release().await.unwrap();
-}
-
-/// Node 2 has somebody else's key when the lock is handed over, and gives the old holder a place in line.
-#[tokio::test(start_paused = true)]
-async fn l1_who_has_handed_its_lock_over_gets_no_vote_later() {
-    let cluster = nodes(&[1; 3]);
-    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
-    assert!(cluster.node(2).set_nx("r", "x", millis(1000)));
-    let guard = redlock.lock("r", TTL).await.unwrap();
-    sleep(millis(50)).await;
-    let text = guard.hand_over(3 * TTL).await.unwrap();
-    let taken = other.take_over(&text, TTL).await.unwrap().expect("in time");
-    sleep(millis(2000)).await;
-    taken.release().await.unwrap();
-    sleep(millis(1000)).await;
-    assert_eq!(cluster.node(2).get("r"), None);
 }
 
 /// The round trip takes longer than a third of a waiter ttl.
@@ -157,21 +127,6 @@ async fn nothing_is_sent_if_one_of_many_names_cannot_be_had() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l2_a_hand_over_that_fails_leaves_the_ttl_as_it_was() {
-    let cluster = MemoryCluster::new(3);
-    let redlock = patient(&cluster).connect().await.unwrap();
-    let guard = redlock.lock("r", TTL).await.unwrap();
-    sleep(millis(100)).await;
-    cluster.nodes().for_each(|node| node.pause());
-    assert!(guard.hand_over(6 * TTL).await.is_err());
-    sleep(millis(1500)).await;
-    cluster.nodes().for_each(|node| node.resume());
-    sleep(TTL).await;
-    assert!(guard.is_held());
-    assert!(cluster.node(0).ttl("r").unwrap() <= TTL);
-}
-
-#[tokio::test(start_paused = true)]
 async fn c2_a_wait_for_a_permit_that_is_cancelled_all_the_time_comes_to_its_end() {
     let cluster = nodes(&[20, 20, 20]);
     let semaphore = with_defaults(&cluster).await.semaphore("s", 1);
@@ -186,26 +141,6 @@ async fn c2_a_wait_for_a_permit_that_is_cancelled_all_the_time_comes_to_its_end(
     };
     let _held = acquire().await.unwrap();
     assert!(matches!(acquire().await, Err(LockError::TimedOut { position: 0, .. })));
-}
-
-#[tokio::test(start_paused = true)]
-async fn s9_no_command_of_a_reader_gets_a_vote_after_its_hand_over() {
-    let cluster = MemoryCluster::new(3);
-    let redlock = with_defaults(&cluster).await;
-    for pause in [0, 100, 300, 600] {
-        let (name, ttl) = (format!("r{pause}"), Duration::from_secs(10));
-        cluster.node(2).pause();
-        let guard = redlock.lock(&name, ttl).shared().await.unwrap();
-        sleep(Duration::from_millis(pause)).await;
-        tokio::select! {
-            biased;
-            _ = guard.lost() => panic!("the guard ended before there was a text"),
-            text = guard.hand_over(ttl) => text.unwrap(),
-        };
-        sleep(Duration::from_millis(2)).await;
-        cluster.node(2).resume();
-        assert_eq!(redlock.inspect(&name).await.unwrap().nodes()[2].readers(), []);
-    }
 }
 
 #[tokio::test(start_paused = true)]

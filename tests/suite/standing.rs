@@ -5,9 +5,7 @@ use std::time::Duration;
 use redlock_fifo::{LockGuard, MemoryCluster};
 use tokio::time::sleep;
 
-use crate::rig::{client, let_node_1_run_ahead, millis, nodes, orders, with_defaults};
-
-const TTL: Duration = Duration::from_secs(10);
+use crate::rig::{client, millis, nodes, orders};
 
 /// A handoff of `r` from one client to another.
 async fn handed_over(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
@@ -138,20 +136,4 @@ async fn l5_a_restart_between_an_answer_and_the_verdict_is_noticed() {
         assert!(cluster.node(0).get("r").is_some(), "auto_extend {auto_extend}");
         guard.release().await.unwrap();
     }
-}
-
-/// A taker whose token had to be written first asks a node that comes back as any holder does.
-#[tokio::test(start_paused = true)]
-async fn l5_a_lease_that_was_taken_over_is_made_whole() {
-    let cluster = nodes(&[1; 3]);
-    let (redlock, asker) = (client(&cluster).await, with_defaults(&cluster).await);
-    let guard = redlock.lock("r", TTL).await.unwrap();
-    let_node_1_run_ahead(&cluster, &asker).await;
-    let handover = guard.hand_over(TTL).await.unwrap();
-    cluster.node(2).stop();
-    let guard = redlock.take_over(&handover, TTL).await.unwrap().expect("in time");
-    cluster.node(2).restart();
-    sleep(TTL / 2).await;
-    assert!(cluster.nodes().all(|node| node.get("r").is_some()), "it stands on a bare quorum");
-    guard.release().await.unwrap();
 }

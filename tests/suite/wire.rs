@@ -8,7 +8,7 @@ macro_rules! scripts {
     };
 }
 
-fn scripts() -> [(&'static str, &'static str); 17] {
+fn scripts() -> [(&'static str, &'static str); 16] {
     scripts![
         "basics",
         "votes",
@@ -23,7 +23,6 @@ fn scripts() -> [(&'static str, &'static str); 17] {
         "inspect",
         "resources",
         "take_away",
-        "take_over",
         "permits",
         "handshake",
         "damage"

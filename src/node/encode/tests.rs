@@ -19,7 +19,7 @@ pub(in crate::node) const HEADER: Header = Header {
 };
 
 pub(in crate::node) fn scripts() -> Scripts {
-    Scripts::new(["en", "ex", "re", "in", "ha", "us", "ta", "to", "p"].map(Into::into))
+    Scripts::new(["en", "ex", "re", "in", "ha", "us", "ta", "p"].map(Into::into))
 }
 
 pub(in crate::node) fn words(cmd: &Cmd) -> Vec<String> {
@@ -38,7 +38,6 @@ pub(in crate::node) fn enqueue(name: &str, number: Option<u64>, room: Option<u64
         ttl: Duration::from_micros(1500),
         room,
         gives_back: number.is_some(),
-        before: None,
     }
 }
 

@@ -12,7 +12,7 @@ use super::{
     votes::Votes,
 };
 use crate::{
-    holder::{is_shared, sibling},
+    holder::is_shared,
     message::{
         Enqueue, Enqueued, Extend, Extended, MAX_REPORTED, Released, Report, Waiting, millis_up,
     },
@@ -54,9 +54,6 @@ impl Slot {
     ) -> Enqueued {
         let id = ask.id.text();
         let ttl = millis_up(ask.ttl);
-        if let Some(before) = &ask.before {
-            return self.take_over(header, id, ttl, before);
-        }
         let own = ttl.min(header.waiter_ttl);
         if ask.gives_back {
             self.votes.remove(id);
@@ -113,25 +110,6 @@ impl Slot {
             holder_ttl: self.blocked_for(header.now(), id),
             seq,
         }
-    }
-
-    fn take_over(&mut self, header: Header, id: &Arc<str>, ttl: u64, before: &str) -> Enqueued {
-        let (left, least) = match self.votes.prolong(id, header.now(), ttl) {
-            Some(left) => (left, Some(0)),
-            None => {
-                let mut ids: Vec<_> = sibling(before).into_iter().chain([before.into()]).collect();
-                ids.sort();
-                if is_shared(id) != is_shared(before) || !ids.iter().any(|id| self.votes.remove(id))
-                {
-                    let holder_ttl = self.holder_ttl(header.now());
-                    return Enqueued::Full { waiting: 0, holder_ttl };
-                }
-                self.forget(id);
-                self.votes.give(id, header.now() + ttl);
-                (ttl, None)
-            }
-        };
-        Enqueued::Voted { seq: self.count(header, least), left: millis(left), outranked: false }
     }
 
     pub(super) fn extend(

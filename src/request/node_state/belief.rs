@@ -133,11 +133,6 @@ impl NodeState {
         }
     }
 
-    /// The last moment at which a command that was not answered can still take the vote.
-    pub(crate) fn takes_until(&self) -> Time {
-        self.pending.takes_until()
-    }
-
     /// Whether the node reports that the holder does not have its vote.
     pub(crate) fn is_gone(&self) -> bool {
         matches!(self.has, Belief::Gone { .. })

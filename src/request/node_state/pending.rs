@@ -102,10 +102,6 @@ impl Pending {
         self.takes_until = self.takes_until.min(self.stray_until);
     }
 
-    pub(super) fn takes_until(&self) -> Time {
-        self.takes_until
-    }
-
     pub(super) fn is_awaited(&self) -> bool {
         self.awaited.is_some()
     }

@@ -19,7 +19,6 @@ fn l6_an_answer_from_before_a_vote_does_not_undo_the_push_that_told_of_it() {
         ttl: waiter_ttl,
         room: None,
         gives_back: false,
-        before: None,
     };
     // All answers fall within one millisecond, so they have the same `waiter_end`.
     let waits = |node: &mut NodeState, seq| {

@@ -174,30 +174,6 @@ fn s1_votes_do_not_coincide_during_a_grace() {
     assert!(request.votes_coincide(cx, |_| true));
 }
 
-#[test]
-fn s9_a_hand_over_waits_until_no_repair_can_run() {
-    let mut servers = graced(false);
-    let mut request = holder(&servers, Renewal::EveryThird);
-    servers.refresh(0, Some(Incarnation::test(1, 2)));
-    request.on_reconnect(0);
-    let cx = Cx { now: at(100_100), servers: &servers };
-    assert!(round(&mut request, cx, |_| None).iter().any(|asked| asked.command.can_grant()));
-    assert!(request.pause_repairs(cx.now) > Some(cx.now));
-}
-
-/// The server may have restored a lease that has been taken over since.
-#[test]
-fn s9_a_vote_taken_over_during_a_grace_never_counts() {
-    let mut servers = graced(false);
-    servers.refresh(1, Some(started(2, 2, 71_000)));
-    let unknown_runs = Handover { resource: "r".into(), holder_id: "before".into(), runs: vec![0] };
-    let mut request = request(3).taking_over(unknown_runs);
-    request.count_from(at(100_000));
-    let cx = |millis| Cx { now: at(millis), servers: &servers };
-    round(&mut request, cx(100_000), |asked| (asked.node < 2).then_some(granted(false)));
-    assert_eq!(request.majority(cx(102_000)), None);
-}
-
 /// Another request may have held the lock before a stray command won the vote again.
 #[test]
 fn s2_a_vote_that_ended_while_its_extend_was_in_flight_has_the_new_counter() {

@@ -84,7 +84,6 @@ struct One {
     ttl: Duration,
     room: Option<u64>,
     gives_back: bool,
-    before: Option<HolderId>,
     repair: bool,
 }
 
@@ -112,7 +111,6 @@ impl Act {
             ttl: seconds_and_more(1 + chance.below(9)),
             room: chance.pick(&[None, None, None, Some(0), Some(1), Some(2)]),
             gives_back: chance.below(6) == 0,
-            before: None,
             repair: chance.below(2) == 0,
         };
         let more =
@@ -120,13 +118,7 @@ impl Act {
         // Only a single command can take a short form.
         let batch = chance.pick(&[1, 1, 1, 2, 3, 4]);
         match chance.below(20) {
-            0 | 1 => {
-                let taking =
-                    |chance: &mut Chance| One { before: Some(chance.pick(ids)), ..one(chance) };
-                let all = (0..batch).map(|_| taking(chance)).collect();
-                Self::Enqueue(all, seconds_and_more(3), more)
-            }
-            2..=9 => {
+            0..=9 => {
                 let all = (0..batch).map(|_| one(chance)).collect();
                 Self::Enqueue(all, seconds_and_more(1 + chance.below(5)), more)
             }
@@ -208,7 +200,6 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                     ttl: one.ttl,
                     room: one.room,
                     gives_back: one.gives_back,
-                    before: one.before.as_ref().map(|before| before.text().clone()),
                 })
                 .collect();
             let answers =

@@ -34,7 +34,7 @@ async fn a_forgotten_script_costs_one_round_trip() {
         *count.expect("some were loaded")
     };
     // All are learned at once, with the call that follows.
-    assert_eq!(loads(&after) - loads(&before), 9);
+    assert_eq!(loads(&after) - loads(&before), 8);
     assert_eq!(after["evalsha"] - before["evalsha"], 4);
     assert_eq!(rig.node.incarnation().expect("up").epoch, 1);
 }

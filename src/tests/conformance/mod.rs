@@ -16,4 +16,3 @@ mod rig;
 mod shared;
 mod subject;
 mod take_away;
-mod take_over;

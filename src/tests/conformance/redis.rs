@@ -198,7 +198,6 @@ async fn s2_both_forms_keep_a_counter_until_the_clock_has_passed_it() {
             ttl: TTL,
             room: None,
             gives_back: false,
-            before: None,
         };
         rig.node.enqueue(&[ask], CallParams { start, ..rig.params() }).await.expect("answered");
         assert!(server.number(&["TTL", key]) > 3600);

@@ -122,7 +122,6 @@ impl Rig {
             ttl: TTL,
             room: Some(64),
             gives_back: false,
-            before: None,
         }
     }
 

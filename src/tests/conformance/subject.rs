@@ -147,7 +147,6 @@ impl Subject {
             ttl: TTL,
             room: None,
             gives_back: false,
-            before: None,
         }
     }
 

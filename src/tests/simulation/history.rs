@@ -137,9 +137,6 @@ pub(super) struct Call {
     pub(super) shared: bool,
     /// It is one of several locks that are asked for at once.
     pub(super) several: bool,
-    /// Its guard has handed the lease over, and the call whose lease it takes over.
-    pub(super) handed: bool,
-    pub(super) before: Option<u16>,
 }
 
 impl Call {
@@ -166,8 +163,6 @@ impl Call {
             idle: false,
             shared: false,
             several: false,
-            handed: false,
-            before: None,
         }
     }
 

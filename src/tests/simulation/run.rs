@@ -424,7 +424,7 @@ impl Stage {
                     let it = world.history.call(*call);
                     let Settings { nodes, quorum, .. } = world.history.settings_of(*call);
                     let waited_for = *reached || nodes - *on < *quorum;
-                    it.client == client && !held.contains(call) && !it.handed && waited_for
+                    it.client == client && !held.contains(call) && waited_for
                 });
                 let left = left.into_keys().collect();
                 world.note(What::ShutDown { client, left });
@@ -468,7 +468,7 @@ async fn shuts_down(redlock: FifoRedlock, mut chance: Chance, within: Ms) {
 pub(super) fn is_checked(promise: &str, outcome: &Outcome) -> bool {
     // The promises of the other kinds of lock are void where those are that they rest on.
     let rests_on: &[&str] = match promise {
-        "S6" | "S9" => &["S1"],
+        "S6" => &["S1"],
         "S7" => &["S2"],
         "S8" => &["S1", "S2"],
         "F5" => &["F1"],

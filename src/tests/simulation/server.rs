@@ -268,7 +268,6 @@ impl World {
                         let standing = reply.enqueued().expect("the reply to an enqueue");
                         if let (None, false, Some(past), Enqueued::Voted { .. }) =
                             (one.number, in_line, past, standing)
-                            && one.before.is_none()
                         {
                             self.note(What::Barged { call: who, node, past });
                         }
@@ -382,7 +381,6 @@ impl World {
         let up_since = server.started;
         let mut notes = Vec::new();
         let stands = |call: u16| new.votes.contains_key(&call) || new.line.contains_key(&call);
-        let handed = |call: u16| self.history.calls[usize::from(call)].handed;
         let mut gone = |server: &mut Server, call: u16, until: u64, vote: bool| {
             let why = match by {
                 None => {
@@ -391,7 +389,7 @@ impl World {
                     }
                     Some(Out::Forgot)
                 }
-                Some(by) if by == call || handed(call) => Some(Out::Own),
+                Some(by) if by == call => Some(Out::Own),
                 _ if until <= millis => {
                     Some(Out::Expired { vote, ago: millis - until, healthy: 0 })
                 }

@@ -122,19 +122,9 @@ impl World {
             let entered = now - self.entered[call.client];
             let hears = |node| self.healthy_for(call.client, node) >= SETTLED.min(entered);
             let all = (0..self.servers.len()).all(hears);
-            call.idle || call.handed || self.lives[call.client].is_dead() || !all
+            call.idle || self.lives[call.client].is_dead() || !all
         });
-        // A lease that was handed over and not taken runs out on each node by itself.
-        let waits = self.history.settings.poll + self.history.settings.few();
-        let handed = self.history.numbered().any(|(_, call)| {
-            call.handed
-                && call.resource == resource
-                && now < call.changed + call.longest + 2 * waits
-        });
-        !left_over
-            && !handed
-            && well(client)
-            && others.all(|other| self.lives[other].is_dead() || well(other))
+        !left_over && well(client) && others.all(|other| self.lives[other].is_dead() || well(other))
     }
 
     /// Whether every lease should stand on all nodes, and none is about to begin.
@@ -182,10 +172,6 @@ impl World {
         let (now, asked) = (self.now(), call.asked);
         let patient = now - asked > settings.round_trip();
         if !patient || !settings.answers_in_time(call.ttl) || !settings.waits_in_time(call.first) {
-            return;
-        }
-        // Only nodes that have the lease can pass it on, and they may be in their grace.
-        if call.before.is_some() {
             return;
         }
         let could = |node: &usize| {

@@ -420,9 +420,6 @@ impl Worker {
         let Some(guard) = Arc::into_inner(guard) else {
             return;
         };
-        if self.chance.is(8) {
-            return Box::pin(self.hands_over(call, guard)).await;
-        }
         match self.chance.below(4) {
             0 => drop(guard),
             1 => {
@@ -437,37 +434,6 @@ impl Worker {
                 if released.is_some_and(|released| released.is_ok()) {
                     self.sim.note(What::Confirmed(call));
                 }
-            }
-        }
-    }
-
-    /// Hands the lock over, and takes it over after a while, or does not.
-    async fn hands_over(&mut self, call: u16, guard: LockGuard) {
-        let within = self.chance.pick(&self.ttls);
-        self.sim.changes(call, |it| {
-            it.handed = true;
-            it.longest = it.longest.max(within);
-        });
-        let polls = self.chance.pick(&[1, u64::MAX, u64::MAX, u64::MAX]);
-        let handed = guard.hand_over(Duration::from_millis(within));
-        let Some(Ok(handover)) = made(&self.sim, HAND_OVER, call, polls, handed).await else {
-            return;
-        };
-        let pause = self.chance.millis(within);
-        sleep(pause).await;
-        let Call { resource, shared, .. } = self.sim.with(|world| world.history.call(call).clone());
-        for _ in 0..self.chance.between(0, 2) {
-            let ttl = self.chance.pick(&self.ttls);
-            let next = Call { shared, ..Call::new(self.client, resource, Kind::TryLock, ttl) };
-            let next = self.sim.with(|world| world.call(Call { before: Some(call), ..next }));
-            let (redlock, handover) = (self.redlock.clone(), handover.clone());
-            let ttl = Duration::from_millis(ttl);
-            let asked = async move { redlock.take_over(&handover, ttl).await };
-            match self.asks(TAKE_OVER, next, asked).await {
-                Some(Ok(Some(guard))) => return self.hold(next, guard, None).await,
-                Some(Ok(None)) => self.sim.note(What::Given(next)),
-                Some(Err(error)) => self.fails(next, &error),
-                None => {}
             }
         }
     }
@@ -582,7 +548,6 @@ pub(super) const MADE: &[[&str; 4]] = &[
     made_of!("extend"),
     made_of!("is_valid"),
     made_of!("lock_all"),
-    made_of!("take_over"),
 ];
 
 /// The same of those that nobody keeps.
@@ -593,7 +558,6 @@ pub(super) const ALSO_MADE: &[[&str; 4]] = &[
     made_of!("positions"),
     made_of!("inspect"),
     made_of!("lost"),
-    made_of!("hand_over"),
     made_of!("permit"),
 ];
 
@@ -604,15 +568,13 @@ const ACQUIRE: usize = 3;
 const EXTEND: usize = 4;
 const IS_VALID: usize = 5;
 const LOCK_ALL: usize = 6;
-const TAKE_OVER: usize = 7;
-const WITH_LOCK: usize = 8;
-const LEAVE: usize = 9;
-const RELEASE: usize = 10;
-const POSITIONS: usize = 11;
-const INSPECT: usize = 12;
-const LOST: usize = 13;
-const HAND_OVER: usize = 14;
-const PERMIT: usize = 15;
+const WITH_LOCK: usize = 7;
+const LEAVE: usize = 8;
+const RELEASE: usize = 9;
+const POSITIONS: usize = 10;
+const INSPECT: usize = 11;
+const LOST: usize = 12;
+const PERMIT: usize = 13;
 
 /// Carries out a public call, polling it so many times at most.
 fn made<F: Future>(

@@ -31,9 +31,6 @@ pub(crate) struct Request {
     pub(crate) shared: bool,
     /// Which method made the request, in runs that mix the kinds.
     pub(crate) call: String,
-    /// The texts by which the lease was taken over and handed over.
-    pub(crate) took: Option<String>,
-    pub(crate) gave: Option<String>,
     pub(crate) asked: Duration,
     /// When `enqueue` returned.
     pub(crate) recorded: Option<Duration>,
@@ -85,8 +82,6 @@ impl History {
             }
             ["shared", id] => self.of(life, id).shared = true,
             ["called", id, call] => self.of(life, id).call = call.to_owned(),
-            ["took", id, text] => self.of(life, id).took = Some(text.to_owned()),
-            ["gave", id, text] => self.of(life, id).gave = Some(text.to_owned()),
             ["recorded", id, at] => self.of(life, id).recorded = Some(time(at)),
             ["acquired", id, at, token] => {
                 let request = self.of(life, id);

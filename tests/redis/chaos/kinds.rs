@@ -1,6 +1,6 @@
-//! The validators for runs that mix readers, writers, permits and hand-overs.
+//! The validators for runs that mix readers, writers and permits.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::{PERMITS, history::Request, promises::Trial};
 
@@ -62,34 +62,6 @@ impl Trial<'_> {
                 self.broken("S8: too many permits", &holders, next);
             }
             holders.push(next);
-        }
-        self
-    }
-
-    /// A hand-over has at most one taker, of the same kind and with a higher token, and no rival holds in between.
-    pub(crate) fn s9(mut self) -> Self {
-        let mut takers = BTreeMap::new();
-        for taker in &self.history.requests {
-            if let Some(other) = taker.took.as_ref().and_then(|text| takers.insert(text, taker)) {
-                self.broken("S9: taken over twice", other, taker);
-            }
-        }
-        for acquisitions in self.history.acquisitions() {
-            for (place, giver) in acquisitions.iter().enumerate() {
-                let Some(taker) = giver.gave.as_ref().and_then(|text| takers.get(text)) else {
-                    continue;
-                };
-                if taker.token <= giver.token || taker.shared != giver.shared {
-                    self.broken("S9: taken over with the wrong token or kind", giver, taker);
-                }
-                // A taker that was stopped may report a lease that has already ended.
-                let began = taker.held().map(|(from, _)| from);
-                let later = acquisitions[place + 1..].iter();
-                let mut between = later.take_while(|other| other.acquired < began);
-                if let Some(rival) = between.find(|other| other.excludes(giver)) {
-                    self.broken("S9: a rival held in between", &(giver, taker), rival);
-                }
-            }
         }
         self
     }

@@ -1,15 +1,12 @@
 //! A process that asks for every kind of lease, all on the same few names.
 //!
 //! A request is reported only once it has a guard, with one entry per name. The slot of a permit counts as a name.
-//! Hand-overs are published on a separate server, the board, and every process tries to take each of them.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
-use futures::StreamExt;
-use redis::aio::MultiplexedConnection;
 use redlock_fifo::{FifoRedlock, Guard, LockError, LockGuard, LockRequest};
 use tokio::time::{sleep, timeout};
 
@@ -23,45 +20,22 @@ use crate::{
     worker::{Toil, report},
 };
 
-const CHANNEL: &str = "hand-overs";
-
 /// Starts the tasks of this process. They run until it is told to stop.
-pub(crate) async fn mix(redlock: &FifoRedlock, board: &str, seed: u64, toil: &mut Toil) {
-    let board = redis::Client::open(board).expect("a URL");
-    let mut offers = board.get_async_pubsub().await.expect("connected");
-    offers.subscribe(CHANNEL).await.expect("subscribed");
-    // This process may be stopped at any moment, so nothing may time out.
-    let patient =
-        redis::AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    let board = board.get_multiplexed_async_connection_with_config(&patient).await;
-    let board = board.expect("connected");
-    let mixer = |task| Mixer {
-        redlock: redlock.clone(),
-        board: board.clone(),
-        chance: Chance::new(seed, task),
-    };
+pub(crate) async fn mix(redlock: &FifoRedlock, seed: u64, toil: &mut Toil) {
     for task in 0..TASKS {
-        let (mut mixer, stopped) = (mixer(task), toil.stopped());
+        let mut mixer = Mixer { redlock: redlock.clone(), chance: Chance::new(seed, task) };
+        let stopped = toil.stopped();
         toil.start(async move {
             while !*stopped.borrow() {
                 mixer.request().await.unwrap_or_else(failed);
             }
         });
     }
-    let (mut taker, mut stopped) = (mixer(TASKS), toil.stopped());
-    toil.start(async move {
-        let mut offers = offers.into_on_message().take_until(Box::pin(stopped.changed()));
-        while let Some(offer) = offers.next().await {
-            let text: String = offer.get_payload().expect("a text");
-            taker.take_over(&text).await.unwrap_or_else(failed);
-        }
-    });
     tokio::spawn(pulse());
 }
 
 struct Mixer {
     redlock: FifoRedlock,
-    board: MultiplexedConnection,
     chance: Chance,
 }
 
@@ -90,7 +64,8 @@ impl Mixer {
             if let Some(at) = recorded {
                 report(&format!("recorded {id} {}", at.as_nanos()));
             }
-            self.hold(id, guard).await;
+            self.work(&[id], || guard.validity()).await;
+            self.release(guard).await;
         }
         Ok(())
     }
@@ -127,20 +102,6 @@ impl Mixer {
         Ok(())
     }
 
-    async fn take_over(&mut self, text: &str) -> Result<(), LockError> {
-        // Some takers race each other, and others come when the winner holds the lock or has released it.
-        if self.chance.once_in(2) {
-            sleep(self.chance.millis(0, 60)).await;
-        }
-        let (ttl, asked) = (self.ttl(), now());
-        if let Some(guard) = self.redlock.take_over(text, ttl).await? {
-            let id = locked("take_over", asked, &guard);
-            report(&format!("took {id} {text}"));
-            self.hold(id, guard).await;
-        }
-        Ok(())
-    }
-
     /// Most requests wait without a limit, so a deadlock keeps the process from stopping (L7).
     async fn acquire<G: Guard>(&mut self, request: LockRequest<G>) -> Result<Option<G>, LockError> {
         let request = request.auto_extend(!self.chance.once_in(4));
@@ -151,24 +112,6 @@ impl Mixer {
             2 => request.wait_timeout(patience).await.map(Some),
             _ => request.wait_forever().await.map(Some),
         }
-    }
-
-    /// Works under a lock, and then hands it over or releases it.
-    async fn hold(&mut self, id: u64, guard: LockGuard) {
-        self.work(&[id], || guard.validity()).await;
-        if self.chance.once_in(4)
-            && let Ok(text) = guard.hand_over(self.ttl()).await
-        {
-            assert!(!guard.is_held(), "S9: the guard outlives its hand-over");
-            report(&format!("gave {id} {text}"));
-            if self.chance.once_in(40) {
-                // The takers come too late.
-                sleep(LONGEST_TTL).await;
-            }
-            let publish = redis::Cmd::publish(CHANNEL, text);
-            publish.exec_async(&mut self.board).await.expect("published");
-        }
-        self.release(guard).await;
     }
 
     /// Reports for how long a guard is valid, until the work is done or the lease is lost.

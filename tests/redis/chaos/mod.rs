@@ -71,11 +71,11 @@ fn s2_c1_c3_l1_hold_while_live_nodes_forget() {
 }
 
 #[test]
-fn s6_s7_s8_s9_f5_l7_hold_while_all_kinds_meet_and_everything_fails() {
-    Run::mixed(6).go(&[Kind::Kill, Kind::Eclipse], |trial| trial.s6().s7().s8().s9().f1());
+fn s6_s7_s8_f5_l7_hold_while_all_kinds_meet_and_everything_fails() {
+    Run::mixed(6).go(&[Kind::Kill, Kind::Eclipse], |trial| trial.s6().s7().s8().f1());
 }
 
-/// A node that is wiped while it runs voids S6, S8 and S9, as it voids S1.
+/// A node that is wiped while it runs voids S6 and S8, as it voids S1.
 #[test]
 fn s7_l7_c5_hold_while_all_kinds_meet_and_live_nodes_forget() {
     Run::mixed(5).go(&[Kind::Forget], |trial| trial.s7_of_overlapping_leases());
@@ -167,8 +167,8 @@ impl Run {
 /// Waits until every kind of request has been served several times since the last fault (L7). So even a run on a busy
 /// machine has seen them all.
 fn every_kind_is_served(rig: &Rig) {
-    // Permits, and `lock`, `lock_all` and `take_over` both exclusive and shared.
-    const KINDS: usize = 7;
+    // Permits, and `lock` and `lock_all` both exclusive and shared.
+    const KINDS: usize = 5;
     let since = now();
     loop {
         let served = lock(&rig.history).served(since);

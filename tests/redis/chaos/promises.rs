@@ -191,7 +191,7 @@ impl<'a> Trial<'a> {
                     let over = [ticket.acquired, ticket.gone, killed(ticket)];
                     over.into_iter().flatten().all(|over| over > at)
                 });
-                for ticket in open.iter().filter(|it| it.excludes(next) && next.took.is_none()) {
+                for ticket in open.iter().filter(|it| it.excludes(next)) {
                     if ticket.recorded >= Some(next.asked) || ticket.failed {
                         continue;
                     }

@@ -28,8 +28,8 @@ pub(crate) struct Rig {
     /// By process and node.
     pub(crate) links: Vec<Vec<Link>>,
     pub(crate) history: Arc<Mutex<History>>,
-    /// Carries hand-overs between the processes, if they mix all kinds. No fault touches it.
-    board: Option<Server>,
+    /// Whether the processes ask for all kinds of lease.
+    mixed: bool,
     faults: Mutex<Vec<Fault>>,
     /// The nodes that a fault has hold of.
     taken: Mutex<BTreeSet<usize>>,
@@ -56,7 +56,7 @@ impl Rig {
             links: links.collect(),
             servers,
             history: Arc::default(),
-            board: mixed.then(Server::start),
+            mixed,
             faults: Mutex::default(),
             taken: Mutex::default(),
             given_back: Condvar::new(),
@@ -97,14 +97,9 @@ impl Rig {
     }
 
     /// What of that was left by processes that came to an end in order, but for those that were cut off from that
-    /// very node at the time. A lease that was handed over may stay until it runs out.
+    /// very node at the time.
     pub(crate) fn forgotten(&self, cut_off: &[(usize, usize)]) -> Vec<String> {
-        let History { lives, requests, .. } = &*lock(&self.history);
-        let is_handed_over = |left: &str| {
-            // The first two groups of a holder id are the same on all nodes.
-            let id = left.split_once(' ').and_then(|(_, id)| id.get(..13)).expect("a holder id");
-            requests.iter().flat_map(|request| &request.gave).any(|text| text.contains(id))
-        };
+        let History { lives, .. } = &*lock(&self.history);
         let excused =
             |node, life: usize| lives[life].killed.is_some() || cut_off.contains(&(life, node));
         let forgotten = |(node, server): (usize, &Server)| {
@@ -113,7 +108,7 @@ impl Rig {
             let mut left = residue(server);
             left.retain(|left| !excused.iter().any(|name| left.contains(name)));
             // The marker names no process. Its readers are listed separately.
-            left.retain(|left| !left.ends_with(" redlock-fifo:shared") && !is_handed_over(left));
+            left.retain(|left| !left.ends_with(" redlock-fifo:shared"));
             left
         };
         self.servers.iter().enumerate().flat_map(forgotten).collect()
@@ -161,10 +156,8 @@ impl Contestant {
         let name = name(life);
         let settings = format!("name={name},lease={lease},grace={grace},timeout={timeout}");
         let mut worker = Worker::start_at(&urls, &settings);
-        worker.order(&match &rig.board {
-            Some(board) => format!("mix {} {seed}", board.url()),
-            None => format!("contend {seed}"),
-        });
+        let order = if rig.mixed { "mix" } else { "contend" };
+        worker.order(&format!("{order} {seed}"));
         let (reports, log) = (worker.take_reports(), history.clone());
         let reader = thread::spawn(move || {
             for words in reports {

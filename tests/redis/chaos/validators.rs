@@ -37,7 +37,6 @@ const S3: Validator = |trial| trial.s3();
 const S6: Validator = |trial| trial.s6();
 const S7: Validator = |trial| trial.s7();
 const S8: Validator = |trial| trial.s8();
-const S9: Validator = |trial| trial.s9();
 const F1: Validator = |trial| trial.f1();
 const L1: Validator = |trial| trial.l1();
 
@@ -175,14 +174,4 @@ fn s8_sees_one_permit_too_many() {
     let permit = |at| (at, 1, &["called # semaphore"][..]);
     assert_eq!(broken(S8, &[0, 5, 9].map(permit)), ["S8"]);
     assert_eq!(broken(S8, &[0, 5, 10].map(permit)), [""; 0]);
-}
-
-#[test]
-fn s9_sees_a_second_taker_an_old_token_and_a_rival_in_between() {
-    let giver = (0, 1, &["shared #", "gave # text"][..]);
-    let taker = |at, token| (at, token, &["shared #", "took # text"][..]);
-    assert_eq!(broken(S9, &[giver, taker(20, 2), taker(40, 3)]), ["S9"]);
-    assert_eq!(broken(S9, &[giver, taker(20, 1)]), ["S9"]);
-    assert_eq!(broken(S9, &[giver, (20, 2, WRITER), taker(40, 3)]), ["S9"]);
-    assert_eq!(broken(S9, &[giver, (20, 2, READER), taker(40, 3)]), [""; 0]);
 }

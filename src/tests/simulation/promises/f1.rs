@@ -61,7 +61,6 @@ fn passed(history: &History, promise: &'static str, readers: usize) -> Vec<Viola
         for (later, served) in &had {
             let passed = history.call(*later).resource == resource
                 && history.readers([*first, *later]) == readers
-                && history.call(*later).before.is_none()
                 && asked.get(later).is_some_and(|asked| asked > recorded)
                 && *served < end
                 && had.get(first).is_none_or(|own| served < own);

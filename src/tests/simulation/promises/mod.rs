@@ -11,7 +11,6 @@ mod s3;
 mod s4;
 mod s5;
 mod s8;
-mod s9;
 mod whole;
 
 use super::history::{History, Ms, Violation};
@@ -29,7 +28,6 @@ pub(super) const VALIDATORS: &[(&str, Validator)] = &[
     ("S6", s1::s6),
     ("S7", s2::s7),
     ("S8", s8::validate),
-    ("S9", s9::validate),
     ("F1", f1::validate),
     ("F2", f2::validate),
     ("F3", liveness::f3),

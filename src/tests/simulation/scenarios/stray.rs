@@ -1,19 +1,16 @@
-//! Scenarios in which a vote comes back after another request has held the lock: a stranded command or a forgotten place
-//! wins it, or a snapshot restores it. Also commands that are stranded around a long pause.
+//! Scenarios in which a stranded command wins a vote back after another request has held the lock. Also commands that
+//! are stranded around a long pause.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use futures::future::join;
 use tokio::time::{sleep, timeout};
 
 use super::{NEVER, Scenario};
-use crate::{
-    holder::Handover,
-    tests::simulation::{
-        chaos,
-        history::{Call, Kind, Ms, Settings, What},
-        work::{Cut, Several},
-    },
+use crate::tests::simulation::{
+    chaos,
+    history::{Call, Kind, Ms, Settings, What},
+    work::{Cut, Several},
 };
 
 const TTL: Ms = 4000;
@@ -23,63 +20,6 @@ const WAITER_TTL: Ms = 1500;
 const SHARED: usize = 0;
 
 impl Scenario<'_> {
-    /// S9: a repair restores the vote of a holder whose lease has been taken over since.
-    pub(super) async fn repair_after_hand_over(&mut self) {
-        let (holder, [first, second]) = (self.enter_patiently(), self.enter_on_two_quorums());
-        let strand = async {
-            self.detain(holder, true).await;
-            self.detain(holder, false).await;
-        };
-        let Some(handed) = self.hands_over(holder, TTL, strand).await else { return };
-        self.takes_over(first, &handed, TTL).await;
-        self.stage.sim.with(|world| world.deliver_detained(holder, SHARED));
-        self.takes_over(second, &handed, TTL).await;
-    }
-
-    /// S9: a snapshot restores a lease that has been taken over since. The second taker asks as the grace ends.
-    pub(super) async fn hand_over_in_a_snapshot(&mut self) {
-        let (holder, [first, second]) = (self.enter_patiently(), self.enter_on_two_quorums());
-        let grace = self.stage.settings().grace;
-        let Some(handed) = self.hands_over(holder, grace, async {}).await else { return };
-        // A list of the server runs would rule the restarted one out, but some servers report none.
-        let unlisted = Handover { runs: vec![0], ..handed.1.parse().expect("a hand-over") };
-        let handed = (handed.0, unlisted.to_string());
-        let snapshot = self.stage.sim.with(|world| world.servers[SHARED].table.clone());
-        self.takes_over(first, &handed, grace).await;
-        let on = format!("node {SHARED}, as it was before the takeover");
-        self.stage.sim.with(|world| chaos::restart_with(world, SHARED, snapshot, on));
-        sleep(Duration::from_millis(grace - self.chance.below(500))).await;
-        self.takes_over(second, &handed, grace).await;
-    }
-
-    /// S9: the old holder has a place on nodes that it cannot reach. That place becomes a vote after a failed takeover
-    /// has let a waiter in.
-    pub(super) async fn place_left_at_a_hand_over(&mut self) {
-        let Settings { nodes, quorum, .. } = *self.stage.settings();
-        let lasting =
-            Settings { ephemeral: TTL, node_timeout: 1000, ..self.stage.settings().clone() };
-        let (holder, waiter, failing) = (self.enter(), self.enter_with(lasting), self.enter());
-        self.cut(holder, quorum..nodes, true);
-        self.cut(failing, SHARED + 1..nodes, true);
-        let (mut between, taker) = (None, self.enter());
-        let leave_a_place = async {
-            between = Some(self.waits(waiter, TTL));
-            sleep(Duration::from_millis(500)).await;
-            self.cut(waiter, quorum..nodes, true);
-            self.cut(holder, quorum..nodes, false);
-            sleep(Duration::from_millis(700)).await;
-            self.cut(holder, quorum..nodes, true);
-        };
-        let Some(handed) = self.hands_over(holder, 3 * TTL, leave_a_place).await else { return };
-        self.takes_over(failing, &handed, TTL).await;
-        self.cut(waiter, quorum..nodes, false);
-        let (call, waits) = between.expect("a waiter");
-        if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
-            self.releases(call, guard).await;
-        }
-        self.takes_over(taker, &handed, TTL).await;
-    }
-
     /// S2: a client stalls for minutes between reading its clock and writing a command. The answers then say little
     /// about the clocks of the nodes.
     pub(super) async fn stalls_before_writing(&mut self) {
@@ -201,34 +141,6 @@ impl Scenario<'_> {
             world.reset(party, SHARED);
             world.connect(party, SHARED);
         });
-        sleep(Duration::from_millis(self.round_trips(1))).await;
-    }
-
-    /// Locks, waits for `meanwhile`, and hands the lease over.
-    async fn hands_over(
-        &self,
-        party: usize,
-        ttl: Ms,
-        meanwhile: impl Future<Output = ()>,
-    ) -> Option<(u16, String)> {
-        let (call, guard) = self.lock(party, ttl).await;
-        self.in_line().await;
-        meanwhile.await;
-        self.stage.sim.look_at_guards();
-        self.note(What::Releases(call));
-        self.stage.sim.changes(call, |call| call.handed = true);
-        let guard = Arc::into_inner(guard)?;
-        Some((call, guard.hand_over(Duration::from_millis(ttl)).await.ok()?))
-    }
-
-    /// Tries to take a lease over, and releases it at once.
-    async fn takes_over(&self, party: usize, (before, handover): &(u16, String), ttl: Ms) {
-        let call = self.call(party, Kind::TryLock, ttl);
-        self.stage.sim.changes(call, |call| call.before = Some(*before));
-        self.note(What::Asks(call));
-        let asked = self.parties[party].redlock.take_over(handover, Duration::from_millis(ttl));
-        let guard = Cut::new(asked, u64::MAX, call).await.and_then(Result::ok).flatten();
-        self.stage.sim.gives_up(call, guard);
         sleep(Duration::from_millis(self.round_trips(1))).await;
     }
 }
