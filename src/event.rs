@@ -43,18 +43,14 @@ pub(crate) enum EventKind {
     LostUnnoticed { token: u64 },
     /// A renewal reached a quorum with `margin` left on the lease. `usual` is the margin when the first try succeeds.
     Renewed { token: u64, margin: Duration, usual: Duration, ttl: Duration },
-    /// The lock has been held for longer than `long_hold`.
-    HeldLong { token: u64, held: Duration },
     /// The request gave its votes back so that the earliest waiter can collect them.
     Split,
     /// The grant was passed on because the caller's future was not polled.
     Unpolled { granted: Duration },
-    /// The same task has repeatedly left this resource's line.
-    KeepsLeaving { times: u32 },
     /// There is no quorum because these nodes restarted. Each entry is a node's index and its remaining grace.
     InGrace { nodes: Vec<(usize, Duration)> },
-    /// Another program has written to `key` on this node.
-    NotALock { node: usize, key: String },
+    /// Another program has written to a key of this lock on this node.
+    NotALock { node: usize },
     /// The nodes do not answer within the reduced timeout that a short ttl allows.
     TooSlow { waited: Duration, waiter_ttl: Duration },
 }

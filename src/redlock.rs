@@ -148,8 +148,7 @@ impl FifoRedlock {
     ///
     /// [`LockError::NoQuorum`] if too few nodes answered, or if nodes have restarted too recently to vote;
     /// [`LockError::TimedOut`] if the client's runtime stays blocked for as long as its settings let a request wait;
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::LeaseLost`] if another copy of this process is
-    /// running ([`Copied`](crate::LeaseLost::Copied)); [`LockError::Argument`].
+    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`].
     ///
     /// # Examples
     ///
@@ -187,8 +186,7 @@ impl FifoRedlock {
     ///
     /// [`LockError::QueueFull`] at once if there is no room; [`LockError::NoQuorum`] if too few nodes answered;
     /// [`LockError::TimedOut`] if the client's runtime stays blocked for as long as its settings let a request wait;
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::LeaseLost`] if another copy of this process is
-    /// running ([`Copied`](crate::LeaseLost::Copied)); [`LockError::Argument`].
+    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`].
     ///
     /// # Examples
     ///

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     acquire::{LockRequest, while_held},
     client::Client,
-    error::{LeaseLost, LockError},
+    error::LockError,
     guard::LockGuard,
 };
 
@@ -18,17 +18,14 @@ pub(crate) async fn lead<T>(
 ) -> Result<T, LockError> {
     loop {
         let request = LockRequest::<LockGuard>::new(client.clone(), resource.clone(), ttl);
-        // A leader may hold the lock for weeks, so turn off the long-hold warning.
-        match request.wait_forever().auto_extend(true).long_hold(None).await {
-            Ok(guard) => match while_held(&guard, work(&guard)).await {
-                Ok(value) => {
+        match request.wait_forever().auto_extend(true).await {
+            Ok(guard) => {
+                if let Ok(value) = while_held(&guard, work(&guard)).await {
                     // The work is done even if the release fails.
                     let _ = guard.release().await;
                     return Ok(value);
                 }
-                Err(why @ LeaseLost::Copied) => return Err(LockError::LeaseLost(why)),
-                Err(_) => {}
-            },
+            }
             Err(LockError::NoQuorum(_)) => client.pause(None).await,
             Err(error) => return Err(error),
         }

@@ -56,8 +56,7 @@ use crate::{
 ///
 /// [`LockError::TimedOut`] when the time to wait is over; [`LockError::QueueFull`] if the line was full for all that
 /// time; [`LockError::NoQuorum`] if too few nodes answered; [`LockError::ShutDown`]; [`LockError::Stopped`] if the
-/// client's runtime has ended; [`LockError::LeaseLost`] if another copy of this process is running
-/// ([`Copied`](crate::LeaseLost::Copied)); [`LockError::Argument`] before anything is sent.
+/// client's runtime has ended; [`LockError::Argument`] before anything is sent.
 ///
 /// # Examples
 ///
@@ -188,11 +187,6 @@ impl<G: Guard> LockRequest<G> {
         run_under(self.await?, work).await
     }
 
-    /// Overrides the builder's `long_hold`, the hold time after which a warning is logged.
-    fn long_hold(self, long_hold: Option<Duration>) -> Self {
-        self.set(|options| options.hold.long_hold = long_hold)
-    }
-
     fn set(mut self, set: impl FnOnce(&mut LockOptions<G::Wanted>)) -> Self {
         if let Some(options) = &mut self.options {
             set(options);
@@ -259,8 +253,7 @@ impl<G: Queued> LockRequest<G> {
     /// [`LockError::QueueFull`] at once if there is no room, or if others ask for the last place at the same moment;
     /// [`LockError::NoQuorum`] if too few nodes answered; [`LockError::TimedOut`] if the client's runtime is blocked
     /// for 12 s (`fifo_retry_count`); [`LockError::TicketSpent`] if the request was polled before;
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::LeaseLost`] if another copy of this process is
-    /// running ([`Copied`](crate::LeaseLost::Copied)); [`LockError::Argument`].
+    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`].
     ///
     /// # Examples
     ///

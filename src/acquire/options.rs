@@ -48,7 +48,7 @@ impl<W> LockOptions<W> {
 
     /// Builds a request for a user-supplied name. Rejects the names reserved for a semaphore's gate and slots.
     pub(super) fn named(&self, name: &str, room: Option<u64>) -> Result<Request, LockError> {
-        if name.ends_with(":redlock-fifo:gate") || name.contains(":redlock-fifo:permit") {
+        if name.ends_with(":redlock-fifo:gate") || name.contains(":redlock-fifo:permit:") {
             return Err(ArgumentError::ResourceReserved.into());
         }
         self.request(self.ttl, name, room)

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     acquire::policy::WaitPolicy,
-    client::{Client, entry::Entry, notifier::WaitStep, requeue::CallerTask},
+    client::{Client, entry::Entry, notifier::WaitStep},
     error::{LockError, ReleaseError},
     guard::LockGuard,
     request::{Cx, End, HoldOptions, Phase, Request, Taken},
@@ -26,7 +26,6 @@ pub struct PendingLock {
     resource: Arc<Resource>,
     /// `None` once a guard owns the request.
     entry: Option<Entry>,
-    task: CallerTask,
 }
 
 impl PendingLock {
@@ -36,19 +35,14 @@ impl PendingLock {
         request: Request,
         patience: WaitPolicy,
     ) -> Result<Self, LockError> {
-        let task = client.requeues.on_lock(request.resource().name(), client.nodes.clock.now());
         let pending = Self {
             client: client.clone(),
             resource: request.resource().clone(),
             entry: Some(Entry::new(&client.requests, request)),
-            task,
         };
-        if let Some(times) = task.keeps_leaving() {
-            pending.change(|request, _| request.warn_of_requeuing(times));
-        }
         pending.first_rounds(patience).await?;
         let refused = |request: &Request, cx: Cx<'_>| match request.phase() {
-            Phase::Ended(end @ (End::ShutDown | End::Lost(_))) => Some(ended(*end)),
+            Phase::Ended(End::ShutDown) => Some(LockError::ShutDown),
             _ => request.first_round_failed().then(|| client.nodes.no_quorum_error(request, cx)),
         };
         match pending.look(refused) {
@@ -359,18 +353,6 @@ fn taken(request: &mut Request, cx: Cx<'_>, hold: HoldOptions) -> Option<Taken> 
     match request.take(cx, hold) {
         Taken::NotYet => None,
         taken => Some(taken),
-    }
-}
-
-impl Drop for PendingLock {
-    fn drop(&mut self) {
-        let Some(entry) = &self.entry else {
-            return;
-        };
-        if entry.look(|request, _| request.is_in_line()) {
-            let now = self.client.nodes.clock.now();
-            self.client.requeues.on_leave(self.task, self.resource.name(), now);
-        }
     }
 }
 

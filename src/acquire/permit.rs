@@ -125,7 +125,6 @@ impl Queued for Permit {
         wanted.check()?;
         client.nodes.warn_of_ttl(Ttl::new(options.ttl)?);
         let request = options.request(options.short_ttl(), &wanted.gate(), options.room())?;
-        client.compare_permits(&wanted.name, wanted.permits);
         PendingLock::enter(client, request.at_gate(), patience).await
     }
 

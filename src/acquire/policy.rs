@@ -37,8 +37,7 @@ impl WaitPolicy {
 
 impl HoldOptions {
     pub(crate) fn of_settings(config: &Config) -> Self {
-        let Config { max_hold, long_hold, .. } = *config;
-        Self { max_hold, long_hold, ..Self::default() }.auto_extend(config.auto_extend)
+        Self { max_hold: config.max_hold, ..Self::default() }.auto_extend(config.auto_extend)
     }
 
     /// Whether the lease is renewed until its guard is dropped.

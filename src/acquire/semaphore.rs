@@ -20,8 +20,8 @@ const AT_ONCE: u32 = 64;
 /// Permits are given in the order in which they were asked for. If a process dies, its permits are free again when
 /// their ttl has run out.
 ///
-/// All clients must use the same number of permits; a mismatch logs a warning. The largest number is then the limit,
-/// but a client with a smaller one may block the waiters behind it although permits are free.
+/// All clients must use the same number of permits; nothing checks this. If they differ, the largest number is the
+/// limit, and a client with a smaller one may block the waiters behind it although permits are free.
 ///
 /// If a permit is lost, `run` stops your work. A request that the work has already sent elsewhere may still be in
 /// flight when the next holder begins.

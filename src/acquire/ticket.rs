@@ -88,9 +88,9 @@ impl<G: Queued> Ticket<G> {
     /// # Errors
     ///
     /// [`LockError::TimedOut`] when the time to wait is over, [`LockError::NoQuorum`] if too few nodes can be reached
-    /// by then, [`LockError::ShutDown`] when the client is shut down, [`LockError::LeaseLost`] if a copy of this
-    /// process runs ([`Copied`](crate::LeaseLost::Copied)), and [`LockError::TicketSpent`] if the ticket has already
-    /// returned a guard or an error. Every call returns [`LockError::Stopped`] once the client's runtime has ended.
+    /// by then, [`LockError::ShutDown`] when the client is shut down, and [`LockError::TicketSpent`] if the ticket has
+    /// already returned a guard or an error. Every call returns [`LockError::Stopped`] once the client's runtime has
+    /// ended.
     pub async fn acquire(&mut self) -> Result<G, LockError> {
         let (pending, options, progress) = self.waiting.as_mut().ok_or(LockError::TicketSpent)?;
         let turn = G::wait(options, pending, progress, self.patience);

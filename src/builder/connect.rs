@@ -13,7 +13,7 @@ use crate::{
     error::{BuildError, NoQuorum, NodeError, NodeFailure},
     holder::ClientId,
     node::{
-        Context, Copies, EventSender, Node, SETTLED, address::Address, memory::MemoryCluster,
+        Context, EventSender, Node, SETTLED, address::Address, memory::MemoryCluster,
         redis::RedisNode, roster::Roster,
     },
     quorum::Quorum,
@@ -237,7 +237,6 @@ struct Shared {
     clock: Clock,
     id: ClientId,
     channel: Arc<str>,
-    copies: Arc<Copies>,
     sender: mpsc::Sender<(usize, crate::node::NodeEvent)>,
     receiver: mpsc::Receiver<(usize, crate::node::NodeEvent)>,
 }
@@ -247,8 +246,8 @@ impl Shared {
         let (sender, receiver) = mpsc::channel(EVENTS);
         let name = config.client_name.clone().unwrap_or_else(default_name);
         let id = ClientId::new(Rng.uuid(), &name);
-        let (channel, copies) = (id.channel().into(), Arc::default());
-        Self { config: Arc::new(config), clock, channel, copies, id, sender, receiver }
+        let channel = id.channel().into();
+        Self { config: Arc::new(config), clock, channel, id, sender, receiver }
     }
 
     fn context(&self, index: usize) -> Context {
@@ -257,7 +256,6 @@ impl Shared {
             config: self.config.clone(),
             channel: self.channel.clone(),
             events: EventSender::new(index, self.sender.clone()),
-            copies: self.copies.clone(),
         }
     }
 

@@ -256,16 +256,6 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// How long a guard may be held before the client logs a warning, once per guard; `None` means never.
-    ///
-    /// Defaults to 10 minutes, because most locks are held for far less, and a longer one is often a forgotten
-    /// guard or work that hangs. Set `None` if guards are meant to live long. [`lead`](FifoRedlock::lead) turns the
-    /// warning off by itself.
-    pub fn long_hold(mut self, long_hold: impl Into<Option<Duration>>) -> Self {
-        self.config.long_hold = long_hold.into();
-        self
-    }
-
     /// Sets a callback that returns the current user name and password, for passwords that rotate. An empty name
     /// selects the user in the URL. The callback runs for each new connection and must not block or panic: keep the
     /// password in memory, and refresh it elsewhere.

@@ -8,9 +8,7 @@ pub(crate) mod entry;
 pub(crate) mod nodes;
 pub(crate) mod notifier;
 mod operate;
-mod permits;
 pub(crate) mod requests;
-pub(crate) mod requeue;
 pub(crate) mod rows;
 pub(crate) mod send_queues;
 pub(crate) mod ticker;
@@ -21,10 +19,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
 use crate::{
-    client::{
-        entry::Entry, nodes::Nodes, notifier::WaitStep, requests::Requests,
-        requeue::RequeueDetector,
-    },
+    client::{entry::Entry, nodes::Nodes, notifier::WaitStep, requests::Requests},
     error::{LockError, ReleaseError},
     request::{Cx, End, Request, Tally},
     resource::{Resource, Ttl},
@@ -41,8 +36,6 @@ const LEAST_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) requests: Arc<Requests>,
-    pub(crate) requeues: RequeueDetector,
-    compared: permits::Compared,
 }
 
 impl Client {
@@ -51,12 +44,7 @@ impl Client {
         telemetry::meter::describe();
         let requests = Arc::new(Requests::new(nodes.clone()));
         task::spawn(ticker::run(requests.clone(), events));
-        Self {
-            requests,
-            nodes,
-            requeues: RequeueDetector::default(),
-            compared: permits::Compared::default(),
-        }
+        Self { requests, nodes }
     }
 
     /// Creates a request without sending anything.

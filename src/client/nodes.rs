@@ -120,7 +120,7 @@ impl Nodes {
                 open -= 1;
             }
         }
-        LockError::NoQuorum(self.no_quorum(failures, open))
+        LockError::NoQuorum(self.no_quorum(failures, open).about(request.resource().name()))
     }
 
     pub(crate) fn emit(&self, event: Event) {

@@ -11,7 +11,7 @@ use futures::future::join_all;
 
 use super::{Client, apart};
 use crate::{
-    error::{ClientStopped, LockError, NodeError},
+    error::{ClientStopped, LockError, NoQuorum, NodeError},
     holder,
     message::{Report, Used},
     node::{Call, Node, punctual},
@@ -29,14 +29,14 @@ type Answers<T> = Vec<Result<T, NodeError>>;
 
 impl Client {
     /// Returns each node's report on a resource. Fails if fewer than a quorum answer.
-    pub(crate) async fn inspect(&self, resource: &str) -> Result<Answers<Report>, LockError> {
-        let resource = self.resource(resource)?;
+    pub(crate) async fn inspect(&self, name: &str) -> Result<Answers<Report>, LockError> {
+        let resource = self.resource(name)?;
         let inspect = move |node: Asked| {
             let resource = resource.clone();
             async move { node.ask(|node, deadline| node.inspect(&resource, deadline)).await }
         };
         let reports = self.ask_all(inspect).await?;
-        self.need_quorum(reports)
+        self.need_quorum(reports).map_err(|failed| LockError::NoQuorum(failed.about(name)))
     }
 
     /// Returns the names in use, and whether the list is complete. Fails if fewer than a quorum answer.
@@ -49,7 +49,8 @@ impl Client {
             async move { node.resources(&prefix, &caller).await }
         };
         let found = self.ask_all(look).await?;
-        let found: Vec<_> = self.need_quorum(found)?.into_iter().flatten().collect();
+        let found = self.need_quorum(found).map_err(LockError::NoQuorum)?;
+        let found: Vec<_> = found.into_iter().flatten().collect();
         let complete = found.iter().all(|(_, complete)| *complete);
         Ok((found.into_iter().flat_map(|(names, _)| names).collect(), complete))
     }
@@ -98,7 +99,7 @@ impl Client {
         answers.ok_or(LockError::Stopped(ClientStopped::RuntimeEnded))
     }
 
-    fn need_quorum<T>(&self, answers: Answers<T>) -> Result<Answers<T>, LockError> {
+    fn need_quorum<T>(&self, answers: Answers<T>) -> Result<Answers<T>, NoQuorum> {
         let failure = |(index, answer): (usize, &Result<T, NodeError>)| {
             Some((index, answer.as_ref().err()?.clone()))
         };
@@ -106,7 +107,7 @@ impl Client {
         if self.nodes.quorum.possible_without(failures.len()) {
             return Ok(answers);
         }
-        Err(LockError::NoQuorum(self.nodes.no_quorum(failures, 0)))
+        Err(self.nodes.no_quorum(failures, 0))
     }
 }
 

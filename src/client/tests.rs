@@ -249,10 +249,6 @@ impl Node for Stalling {
         unreachable!()
     }
 
-    fn note_permits(&self, _: &Arc<Resource>, _: u32, _: Time) -> Call<u64> {
-        unreachable!()
-    }
-
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
         Ok(Incarnation::test(1, 1))
     }

@@ -35,7 +35,6 @@ use crate::{
     quorum::{NodeIndex, PerNode},
     request::servers::are_stale,
     resource::Resource,
-    telemetry,
     time::Time,
 };
 
@@ -115,8 +114,6 @@ struct Ticker {
     given: Duration,
     /// The last connection epoch of each node that was reported to the requests.
     epochs: Vec<u64>,
-    /// The nodes that have reported another copy of this process.
-    copied_on: BTreeSet<NodeIndex>,
     /// The nodes whose queued commands were failed, and that have not answered since.
     silent: BTreeSet<NodeIndex>,
 }
@@ -137,7 +134,6 @@ impl Ticker {
             payload: Payload::default(),
             answered: Vec::new(),
             unheard: BTreeSet::new(),
-            copied_on: BTreeSet::new(),
             silent: BTreeSet::new(),
         }
     }
@@ -287,19 +283,6 @@ impl Ticker {
         }
     }
 
-    /// Records that a node reported another copy of this process. A minority may be faulty, so the client abandons its
-    /// requests only when the remaining nodes cannot form a quorum, and only once.
-    fn note_copy(&mut self, node: NodeIndex) {
-        let quorum = self.nodes.quorum;
-        let was_alone = quorum.possible_without(self.copied_on.len());
-        self.copied_on.insert(node);
-        if was_alone && !quorum.possible_without(self.copied_on.len()) {
-            telemetry::copied();
-            let all = self.requests.all();
-            self.requests.each(all, |request, cx, ()| request.leave_to_copy(cx.now));
-        }
-    }
-
     fn on_event(&mut self, node: NodeIndex, event: NodeEvent) {
         let requests = &self.requests;
         match event {
@@ -316,7 +299,6 @@ impl Ticker {
                     });
                 }
             }
-            NodeEvent::Copied => self.note_copy(node),
             // `note_reconnects` notifies the requests.
             NodeEvent::Up => requests.refresh_servers(),
         }

@@ -42,8 +42,6 @@ pub(crate) struct Config {
     pub(crate) refuse_other_nodes: bool,
     pub(crate) auto_extend: bool,
     pub(crate) max_hold: Option<Duration>,
-    /// Holding a guard for longer logs a warning. `None` disables the warning.
-    pub(crate) long_hold: Option<Duration>,
     /// `None`: host name and process id.
     pub(crate) client_name: Option<String>,
     /// Overrides the user name and password in the URLs.
@@ -91,7 +89,6 @@ impl Default for Config {
             refuse_other_nodes: false,
             auto_extend: true,
             max_hold: None,
-            long_hold: Some(Duration::from_secs(600)),
             client_name: None,
             credentials: None,
             #[cfg(feature = "tls")]
@@ -124,9 +121,6 @@ impl Config {
         }
         if self.max_hold == Some(Duration::ZERO) {
             return refuse("max_hold", "must not be zero");
-        }
-        if self.long_hold == Some(Duration::ZERO) {
-            return refuse("long_hold", "must not be zero");
         }
         let spans = [
             ("retry_delay", self.retry_delay),
@@ -252,7 +246,7 @@ mod tests {
 
     #[test]
     fn zero_and_contradictory_settings_are_refused_by_name() {
-        let cases: [(&str, Spoil); 12] = [
+        let cases: [(&str, Spoil); 11] = [
             ("retry_count", |c| c.retry_count = 0),
             ("fifo_retry_count", |c| c.fifo_retry_count = Some(0)),
             ("fifo_queue_length", |c| c.fifo_queue_length = Some(0)),
@@ -261,7 +255,6 @@ mod tests {
             ("clock_drift_factor", |c| c.clock_drift_factor = f64::NAN),
             ("clock_drift_factor", |c| c.clock_drift_factor = -0.1),
             ("max_hold", |c| c.max_hold = Some(Duration::ZERO)),
-            ("long_hold", |c| c.long_hold = Some(Duration::ZERO)),
             ("client_name", |c| c.client_name = Some(String::new())),
             ("restart_grace", |c| c.restart_grace = Duration::MAX),
             ("fifo_retry_count", |c| {

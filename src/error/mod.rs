@@ -163,8 +163,7 @@ pub enum LockError {
     /// Too few nodes answered to decide the outcome.
     #[error("no quorum: {0}")]
     NoQuorum(NoQuorum),
-    /// The lease ended while the work was running, or another copy of this process is running
-    /// ([`Copied`](LeaseLost::Copied)).
+    /// The lease ended while the work was running.
     #[error("the lease was lost: {0}")]
     LeaseLost(LeaseLost),
     /// The ticket has already returned a guard, timed out or left the line, or the request was already polled.
@@ -243,9 +242,6 @@ pub enum LeaseLost {
     /// The lease was held for `max_hold`.
     #[error("it reached the max_hold limit")]
     MaxHold,
-    /// Another copy of this process has the same lease, for example because a virtual machine snapshot was restored.
-    #[error("another copy of this process also holds it")]
-    Copied,
     /// The lease was still held when [`drain`](crate::FifoRedlock::drain) reached its limit.
     #[error("it was still held when drain ran out of time")]
     Drained,

@@ -79,21 +79,12 @@ pub enum NodeError {
     /// The server answered with an error.
     #[error("the server rejected the command with {0}")]
     Refused(String),
-    /// A key with this name has no expiry or the wrong type, so it belongs to another application. Use
-    /// [`key_prefix`](crate::FifoRedlockBuilder::key_prefix) to keep the names apart.
+    /// The lock's key, or a key that the crate keeps beside it, has no expiry or the wrong type. So it belongs to
+    /// another application. Use [`key_prefix`](crate::FifoRedlockBuilder::key_prefix) to keep the names apart.
     #[error(
         "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another application (set key_prefix)"
     )]
     NotALock,
-    /// A key that the crate keeps beside the lock, for its line or its counter, holds something that the crate cannot
-    /// use. A new request does not overwrite it, but a holder or waiter replaces a counter that is not a number.
-    #[error(
-        "the key `{key}` is damaged (delete it, or set key_prefix if it belongs to another application)"
-    )]
-    DamagedKey {
-        /// Its full name on the server.
-        key: String,
-    },
     /// The answer is not one that the crate's scripts give.
     #[error("the answer was not understood")]
     Garbled,
@@ -129,6 +120,8 @@ impl NodeError {
 /// Fewer than a quorum of the nodes answered. Holds the nodes that had failed by then, each with its cause.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NoQuorum {
+    /// The resource that the nodes were asked about, for the message.
+    resource: Option<Box<str>>,
     needed: usize,
     answered: usize,
     failures: Vec<NodeFailure>,
@@ -136,7 +129,12 @@ pub struct NoQuorum {
 
 impl NoQuorum {
     pub(crate) fn new(needed: usize, answered: usize, failures: Vec<NodeFailure>) -> Self {
-        Self { needed, answered, failures }
+        Self { resource: None, needed, answered, failures }
+    }
+
+    /// Names the resource in the message, because a node's error does not say which key it is about.
+    pub(crate) fn about(self, resource: &str) -> Self {
+        Self { resource: Some(resource.into()), ..self }
     }
 
     /// How many nodes make a quorum.
@@ -159,6 +157,9 @@ impl NoQuorum {
 impl fmt::Display for NoQuorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} answers needed, {} so far", self.needed, self.answered)?;
+        if let Some(resource) = &self.resource {
+            write!(f, ", for `{resource}`")?;
+        }
         for failure in &self.failures {
             write!(f, "; {}: {}", failure.node, failure.error)?;
         }

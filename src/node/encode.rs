@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How many scripts there are.
-pub(super) const SCRIPTS: usize = 8;
+pub(super) const SCRIPTS: usize = 7;
 
 /// The scripts that a node must know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,6 @@ pub(super) enum Script {
     Handshake,
     Resources,
     TakeAway,
-    Permits,
 }
 
 impl Script {
@@ -38,7 +37,6 @@ impl Script {
         Self::Handshake,
         Self::Resources,
         Self::TakeAway,
-        Self::Permits,
     ];
 
     /// The command that loads the script, without its comments. It has to stay below 16 KiB: a server that wants a
@@ -78,7 +76,6 @@ impl Script {
             Self::Handshake => files!("handshake"),
             Self::Resources => files!("resources"),
             Self::TakeAway => files!("votes", "take_away"),
-            Self::Permits => files!("permits"),
         }
     }
 }
@@ -265,7 +262,7 @@ impl Encoded<bool> {
     pub(super) fn take_away(
         scripts: &Scripts,
         resource: &Resource,
-        id: &[u8],
+        id: &str,
         at_once: bool,
     ) -> Self {
         let [lock, _, waiters, _] = resource.keys();
@@ -275,16 +272,7 @@ impl Encoded<bool> {
     }
 }
 
-impl Encoded<u64> {
-    pub(super) fn permits(scripts: &Scripts, resource: &Resource, permits: u32) -> Self {
-        let [.., counter] = resource.keys();
-        let mut cmd = scripts.run(Script::Permits, &[counter]);
-        cmd.arg(permits);
-        Self::by_itself(Script::Permits, cmd, Some(1), |_, answers, _| {
-            reply::number(answers.first()?)
-        })
-    }
-}
+impl Encoded<u64> {}
 
 impl<T> Encoded<T> {
     /// A command that is not part of a batch and has no deadline on the node.

@@ -107,7 +107,7 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
     Ok(Identity::of(server, replication, false)?.run_id)
 }
 
-/// Runs `handshake.lua`, which tries every command that the scripts use, and greets the client on its channel.
+/// Runs `handshake.lua`, which tries every command that the scripts use.
 pub(super) async fn probe(
     connection: &Connection,
     context: &Context,
@@ -116,7 +116,7 @@ pub(super) async fn probe(
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.config.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
     let mut run = scripts.run(Script::Handshake, &keys.each_ref().map(String::as_str));
-    run.arg(&*context.channel).arg(context.copies.greeting());
+    run.arg(&*context.channel);
     let mut reply = connection.request(&run).await;
     if matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {
         // The scripts may have been flushed. Pipeline the load and the call, so that no flush comes between them.

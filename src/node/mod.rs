@@ -7,12 +7,9 @@
 pub(crate) mod address;
 mod checks;
 mod connection;
-mod copies;
-mod damage;
 mod dial;
 mod encode;
 mod fault;
-mod foreign;
 mod handshake;
 pub(crate) mod health;
 mod link;
@@ -29,7 +26,6 @@ pub(crate) mod table;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 
-pub(crate) use copies::Copies;
 pub(crate) use neighbours::SETTLED;
 #[cfg(test)]
 pub(crate) use node_clock::{NodeClock, READ_EVERY};
@@ -85,9 +81,6 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
         deadline: Time,
     ) -> Call<bool>;
 
-    /// Notes how many permits a semaphore has, and returns the number noted before; see `scripts/permits.lua`.
-    fn note_permits(&self, resource: &Arc<Resource>, permits: u32, deadline: Time) -> Call<u64>;
-
     /// Returns the current connection, or the reason why there is none.
     fn incarnation(&self) -> Result<Incarnation, NodeError>;
 
@@ -104,8 +97,6 @@ pub(crate) const BATCH: usize = 128;
 pub(crate) enum NodeEvent {
     /// The node has a new connection. Events can be lost, so this only wakes the client, which then checks the node.
     Up,
-    /// Another copy of this process uses the same holder ids.
-    Copied,
     /// A vote was given to one of our requests.
     Voted {
         /// The holder id as the node stores it.
@@ -144,7 +135,6 @@ pub(crate) struct Context {
     /// The channel on which the client is notified of votes.
     pub(crate) channel: Arc<str>,
     pub(crate) events: EventSender,
-    pub(crate) copies: Arc<Copies>,
 }
 
 /// Awaits `call`, and times out if it is still pending when polled after `deadline`. The first poll never times out: if

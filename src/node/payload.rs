@@ -122,7 +122,7 @@ mod tests {
     fn any_other_difference_gets_an_encoding_of_its_own() {
         let [one, other] = ["a", "b"].map(|name| Command::Enqueue(enqueue(name, None, None)));
         // This server gives `enqueue` the name that the others have for `release`.
-        let renamed = Scripts::new(["re", "ex", "en", "in", "ha", "us", "ta", "p"].map(Into::into));
+        let renamed = Scripts::new(["re", "ex", "en", "in", "ha", "us", "ta"].map(Into::into));
         let mut payload = Payload::default();
         for (command, scripts, header) in [
             (&one, &scripts(), HEADER),

@@ -13,7 +13,7 @@ use super::{
     address::Address,
     dial::Source,
     encode::{Encoded, Scripts},
-    fault, foreign,
+    fault,
     link::Link,
     roster::Roster,
     session::Session,
@@ -73,7 +73,6 @@ impl RedisNode {
     /// Sends a single command, without batching or a server-side deadline.
     fn ask<T: Send + 'static>(
         &self,
-        about: Option<Arc<Resource>>,
         deadline: Time,
         encode: impl FnOnce(&Scripts) -> Encoded<T>,
     ) -> Call<T> {
@@ -81,7 +80,7 @@ impl RedisNode {
             Err(error) => self.down(error),
             Ok(session) => {
                 let request = encode(session.scripts());
-                Box::pin(async move { session.call(&request, about.as_deref(), deadline).await })
+                Box::pin(async move { session.call(&request, deadline).await })
             }
         }
     }
@@ -113,14 +112,9 @@ impl Node for RedisNode {
         let batch = payload.commands();
         let waits = |it: &Command| matches!(it, Command::Enqueue(it) if it.number.is_some());
         let polls = batch.iter().any(waits);
-        // Look for a damaged key only after a single command fails. A failed batch is first resent one by one.
-        let about = match batch {
-            [Command::Enqueue(ask)] => Some(ask.resource.clone()),
-            _ => None,
-        };
         let deadline = params.deadline;
         Box::pin(async move {
-            let answer = session.call(&request, about.as_deref(), deadline).await?;
+            let answer = session.call(&request, deadline).await?;
             if polls {
                 note_votes(&session, &answer);
             }
@@ -129,11 +123,11 @@ impl Node for RedisNode {
     }
 
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report> {
-        self.ask(Some(resource.clone()), deadline, |scripts| Encoded::inspect(scripts, resource))
+        self.ask(deadline, |scripts| Encoded::inspect(scripts, resource))
     }
 
     fn resources(&self, prefix: &str, from: u64, deadline: Time) -> Call<Used> {
-        let found = self.ask(None, deadline, |scripts| Encoded::resources(scripts, prefix, from));
+        let found = self.ask(deadline, |scripts| Encoded::resources(scripts, prefix, from));
         let allowed = |answer: Answer<Option<Used>>| match answer {
             Answer { value: None, .. } => Err(fault::lacking("scan")),
             answer => answer.read(|value| value),
@@ -148,12 +142,7 @@ impl Node for RedisNode {
         at_once: bool,
         deadline: Time,
     ) -> Call<bool> {
-        let id = foreign::stored(id);
-        self.ask(None, deadline, |scripts| Encoded::take_away(scripts, resource, &id, at_once))
-    }
-
-    fn note_permits(&self, resource: &Arc<Resource>, permits: u32, deadline: Time) -> Call<u64> {
-        self.ask(None, deadline, |scripts| Encoded::permits(scripts, resource, permits))
+        self.ask(deadline, |scripts| Encoded::take_away(scripts, resource, id, at_once))
     }
 
     fn incarnation(&self) -> Result<Incarnation, NodeError> {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::foreign;
 use crate::{
     holder::SHARED,
     message::{
@@ -77,14 +76,14 @@ pub(super) fn report(clock: u64, rest: &[Value]) -> Option<Report> {
     }
     let waiter = |[id, number_, waiter_end]: &[Value; 3]| {
         Some(Waiting {
-            id: foreign::shown(id)?,
+            id: shown(id)?,
             number: number(number_).unwrap_or_default(),
             waiter_end: number(waiter_end).unwrap_or_default(),
         })
     };
     let (id, readers) = match array(holder) {
         Some(listed) => (SHARED.to_owned(), readers(listed)?),
-        None => (foreign::shown(holder)?, Vec::new()),
+        None => (shown(holder)?, Vec::new()),
     };
     Some(Report {
         clock,
@@ -96,6 +95,14 @@ pub(super) fn report(clock: u64, rest: &[Value]) -> Option<Report> {
     })
 }
 
+/// A holder id as text. Other Redlock clients may write values that are not UTF-8.
+fn shown(value: &Value) -> Option<String> {
+    match value {
+        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
+        other => text(other).map(str::to_owned),
+    }
+}
+
 /// The readers of a report, each with what is left of its vote.
 fn readers(listed: &[Value]) -> Option<Vec<(String, Duration)>> {
     let (readers, []) = listed.as_chunks::<2>() else {
@@ -105,7 +112,7 @@ fn readers(listed: &[Value]) -> Option<Vec<(String, Duration)>> {
         return None;
     }
     let reader = |[id, left]: &[Value; 2]| {
-        Some((foreign::shown(id)?, Duration::from_millis(number(left).unwrap_or_default())))
+        Some((shown(id)?, Duration::from_millis(number(left).unwrap_or_default())))
     };
     readers.iter().map(reader).collect()
 }
@@ -333,11 +340,11 @@ mod tests {
         let binary = Value::BulkString(vec![0xff]);
         let held = [binary.clone(), number(1), number(0), number(0)];
         let listed = report(8, &held).expect("a report");
-        assert_eq!(listed.holder.map(|(id, _)| id), Some("\\xff".to_owned()));
+        assert_eq!(listed.holder.map(|(id, _)| id), Some("\u{fffd}".to_owned()));
         let strange = [binary, number(-3), bulk("inf")];
         let listed = report(8, &[head.as_slice(), &strange].concat()).expect("a report");
         let [waiting] = listed.line.as_slice() else { panic!("{listed:?}") };
-        assert_eq!((&*waiting.id, waiting.number), ("\\xff", 0));
+        assert_eq!((&*waiting.id, waiting.number), ("\u{fffd}", 0));
         let waiters = std::iter::repeat_n(waiter, MAX_REPORTED + 1).flatten();
         let endless: Vec<Value> = head.iter().cloned().chain(waiters).collect();
         assert_eq!(report(8, &endless), None);

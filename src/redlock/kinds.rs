@@ -92,9 +92,8 @@ impl FifoRedlock {
     ///
     /// # Errors
     ///
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`]; [`LockError::LeaseLost`] if another
-    /// copy of this process is running ([`Copied`](crate::LeaseLost::Copied)). While too few nodes answer, this call
-    /// keeps trying.
+    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`]. While too few nodes answer, this
+    /// call keeps trying.
     ///
     /// # Examples
     ///

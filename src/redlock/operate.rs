@@ -89,7 +89,7 @@ impl FifoRedlock {
     ///
     /// Each node compares the id first, so a newer lease is left alone. `how` decides when the next in line may have
     /// the lock. The holder sees [`LeaseLost::QuorumLost`](crate::LeaseLost::QuorumLost) at its next renewal. This
-    /// method cannot remove a waiter from the line.
+    /// method cannot remove a waiter from the line, or another Redlock client's value that is not UTF-8.
     ///
     /// # Cancel safety
     ///

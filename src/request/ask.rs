@@ -178,10 +178,7 @@ impl Request {
             Phase::Fencing { done: false, .. } if self.is_fencing_over(cx) => Some(now),
             // A command in flight may still be answered.
             Phase::Fencing { done: false, .. } => self.majority(cx).map(Majority::until),
-            Phase::Held(lease) => {
-                let ends = lease.warns.into_iter().chain([self.valid_until(now)]);
-                ends.min()
-            }
+            Phase::Held(_) => Some(self.valid_until(now)),
             Phase::Ended(_) => (!self.is_clean() && now < self.expires).then_some(self.expires),
         };
         let asks_by = self.asks_by.filter(|_| self.needs_polling());
@@ -212,10 +209,7 @@ impl Request {
             Phase::Parked if self.rests_until.is_some_and(|until| until <= now) => {
                 self.end_rest(cx);
             }
-            Phase::Held(_) => {
-                self.check_lease(now);
-                self.warn_of_long_hold(now);
-            }
+            Phase::Held(_) => self.check_lease(now),
             Phase::Waiting if self.waits_for_grace(cx) => {
                 self.progress = now;
                 if !std::mem::replace(&mut self.told_of_grace, true) {

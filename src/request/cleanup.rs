@@ -119,15 +119,6 @@ impl Request {
         self.nodes.iter_mut().for_each(|node| node.release_anew());
     }
 
-    /// Ends the request without releasing it. Another copy of this process uses the same id, and a release would remove
-    /// that copy's votes (S1).
-    pub(crate) fn leave_to_copy(&mut self, now: Time) {
-        self.end(End::Lost(LeaseLost::Copied), now);
-        self.nodes.fill_with(NodeState::new);
-        // A caller may be waiting for a release that will now never be sent.
-        self.news.wake = true;
-    }
-
     /// Ends a lease whose work may still be running. A release would cut short the validity its guard reported (S3).
     pub(crate) fn let_expire(&mut self, now: Time) {
         self.detect_loss(now);

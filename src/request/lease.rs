@@ -24,8 +24,6 @@ pub(crate) struct Lease {
     least_ttl: Duration,
     /// When `max_hold` ends the lease.
     ends: Option<Time>,
-    /// When to emit the `long_hold` warning.
-    pub(super) warns: Option<Time>,
     /// The end of the validity after the last renewal; `None` until a quorum has the full ttl.
     renewed_until: Option<Time>,
     /// The margin that the next renewal should have, by the ttl and interval at the last one.
@@ -41,9 +39,8 @@ pub(crate) struct Lease {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HoldOptions {
     pub(crate) renewal: Renewal,
-    /// This and `long_hold` count from when the guard is handed out.
+    /// Counts from when the guard is handed out.
     pub(crate) max_hold: Option<Duration>,
-    pub(crate) long_hold: Option<Duration>,
 }
 
 /// How a held lease is renewed.
@@ -80,7 +77,6 @@ impl Lease {
             renewal: Renewal::EveryThird,
             least_ttl: ttl,
             ends: None,
-            warns: None,
             renewed_until: None,
             usual_margin: Duration::ZERO,
             extend_asked: None,
@@ -145,7 +141,6 @@ impl Request {
         lease.reserved = false;
         lease.renewal = hold.renewal;
         lease.ends = hold.max_hold.map(|span| now.plus(span));
-        lease.warns = hold.long_hold.map(|span| now.plus(span));
         let token = lease.token;
         self.asks_by = None;
         let wait = now.since(self.made_at);
@@ -226,16 +221,6 @@ impl Request {
             self.stand_aside();
         } else {
             self.end(End::Lost(why), now);
-        }
-    }
-
-    pub(super) fn warn_of_long_hold(&mut self, now: Time) {
-        let Some(lease) = self.lease_mut() else {
-            return;
-        };
-        if lease.warns.take_if(|due| *due <= now).is_some() {
-            let (token, held) = (lease.token, now.since(lease.since));
-            self.emit(EventKind::HeldLong { token, held });
         }
     }
 

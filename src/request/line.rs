@@ -89,11 +89,6 @@ impl Request {
         self.phase = Phase::NoRoom;
     }
 
-    /// The same task has left this line `times` times in a row.
-    pub(crate) fn warn_of_requeuing(&mut self, times: u32) {
-        self.emit(EventKind::KeepsLeaving { times });
-    }
-
     /// Marks the position as watched, so that the request polls as often as the first waiter.
     pub(crate) fn follow(&mut self) {
         self.followed = true;

@@ -367,8 +367,8 @@ impl NodeState {
 
 /// Whether a command that failed with `error` may have run, or may still run.
 fn may_have_run(error: &NodeError) -> bool {
-    use NodeError::{Broken, DamagedKey, Garbled, TimedOut, TooLong};
-    matches!(error, TimedOut | Broken | Garbled | TooLong | DamagedKey { .. })
+    use NodeError::{Broken, Garbled, TimedOut, TooLong};
+    matches!(error, TimedOut | Broken | Garbled | TooLong)
 }
 
 #[cfg(test)]

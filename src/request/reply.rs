@@ -55,8 +55,7 @@ impl Request {
                 node.fail(NodeError::Garbled)
             }
             Ok(answer) if !cx.servers.is_plausible(answer.value.counter(), now) => {
-                let [.., counter] = self.resource.keys();
-                node.fail(NodeError::DamagedKey { key: counter.to_owned() });
+                node.fail(NodeError::NotALock);
             }
             Ok(answer) if answer.value.is_endless() => node.fail(NodeError::NotALock),
             Ok(answer) => {
@@ -94,12 +93,9 @@ impl Request {
 
     fn warn_if_not_a_lock(&mut self, index: NodeIndex) {
         let failure = self.nodes.get(index).and_then(|node| node.failure.as_deref());
-        let key = match failure {
-            Some(NodeError::NotALock) => self.resource.lock_key(),
-            Some(NodeError::DamagedKey { key }) => key,
-            _ => return,
-        };
-        self.emit(EventKind::NotALock { node: index, key: key.to_owned() });
+        if failure == Some(&NodeError::NotALock) {
+            self.emit(EventKind::NotALock { node: index });
+        }
     }
 
     fn trace_late_vote(&mut self) {

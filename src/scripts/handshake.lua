@@ -3,7 +3,6 @@
 --
 -- KEYS:    two probe keys of one slot
 -- ARGV[1]: the client's channel
--- ARGV[2]: a greeting to publish there; a client that receives one it did not send has been copied
 -- answer:  '', or the first command that the user may not run, followed by ' unknown' if the server lacks it
 
 local calls = {
@@ -11,7 +10,7 @@ local calls = {
   { 'DEL', KEYS[1] }, { 'INCR', KEYS[1] }, { 'DEL', KEYS[1] }, { 'ZADD', KEYS[2], 'XX', 0, '' }, { 'ZREM', KEYS[2], '' },
   { 'ZCARD', KEYS[2] }, { 'ZPOPMIN', KEYS[2] }, { 'ZRANGE', KEYS[2], 0, 0 }, { 'ZRANK', KEYS[2], '' },
   { 'ZRANGEBYSCORE', KEYS[2], 0, 0 }, { 'ZSCORE', KEYS[2], '' }, { 'ZREMRANGEBYSCORE', KEYS[2], 0, 0 }, { 'TIME' },
-  { 'MGET', KEYS[1] }, { 'PUBLISH', ARGV[1], ARGV[2] },
+  { 'MGET', KEYS[1] }, { 'PUBLISH', ARGV[1], '' },
 }
 for _, call in ipairs(calls) do
   local answer = redis.pcall(unpack(call))

@@ -92,7 +92,7 @@ mod facade {
         for name in [HANDOFFS, RENEWALS, SPLIT_VOTES, UNPOLLED, OTHER_NODES] {
             counter!(name).increment(0);
         }
-        for cause in ["expired", "quorum_lost", "max_hold", "copied", "drained"] {
+        for cause in ["expired", "quorum_lost", "max_hold", "drained"] {
             counter!(LOST, "cause" => cause).increment(0);
         }
         for reason in ["timed_out", "queue_full", "no_quorum", "shut_down", "stopped"] {

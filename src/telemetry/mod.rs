@@ -38,7 +38,6 @@ pub(crate) struct Limits {
     too_slow: Limit,
     not_a_lock: Limit,
     refused: Limit,
-    permits: Limit,
     /// Set once the warning about the restart grace has been logged, until the next lock is acquired.
     grace: AtomicBool,
     pub(crate) unanswered: Limit,
@@ -75,26 +74,11 @@ pub(crate) fn ttl_above_grace(ttl: Duration, grace: Duration) {
     );
 }
 
-/// Another client or handle uses a different number of permits for this semaphore.
-pub(crate) fn permits_differ(resource: &str, permits: u32, other: u64, limits: &Limits, now: Time) {
-    if let Some(suppressed) = limits.permits.pass_if(true, now) {
-        let help = "use the same number of permits on all clients; until then, the largest number is the limit";
-        warn!(target: TARGET, resource, permits, other, suppressed, help, "clients disagree on the number of permits");
-    }
-}
-
 /// The client's background task has ended with leases, waiters or releases outstanding.
 pub(crate) fn stopped(cause: ClientStopped) {
     let help = "this client no longer renews or releases locks: await shutdown() before its runtime ends; to \
                 continue, connect a new client on a long-lived runtime";
     error!(target: TARGET, %cause, help, "client stopped");
-}
-
-/// Another copy of this process is running, with the same leases and places.
-pub(crate) fn copied() {
-    let help = "a snapshot of this process was resumed while the original was still running: this client is giving \
-                up all its leases and places in line; restart the copy";
-    error!(target: TARGET, help, "client copied");
 }
 
 fn millis(span: Duration) -> u64 {

@@ -24,7 +24,7 @@ pub(crate) fn node_failed(node: &str, error: &NodeError) {
         NodeError::TimedOut => "timed_out",
         NodeError::Broken => "broken",
         NodeError::Refused(_) => "refused",
-        NodeError::NotALock | NodeError::DamagedKey { .. } => "not_a_lock",
+        NodeError::NotALock => "not_a_lock",
         NodeError::Garbled => "garbled",
         NodeError::TooLong => "too_long",
         NodeError::Late => "late",

@@ -72,23 +72,11 @@ pub(crate) fn emit<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &L
             ttl,
             limits.late.pass_if(margin < usual / 2, now),
         ),
-        EventKind::HeldLong { token, held } => {
-            let help = "the guard may have leaked, or the work may be stuck: set a limit with max_hold, or raise \
-                        long_hold if this duration is expected";
-            let (fencing_token, held_ms) = (token, millis(held));
-            tell!(warn, subject, fencing_token, held_ms, help, "lock held for a long time");
-        }
         EventKind::Split => {
             meter::count(meter::SPLIT_VOTES, None);
             tell!(debug, subject, "votes are split, giving mine back");
         }
         EventKind::Unpolled { granted } => unpolled(&subject, granted, limits.unpolled.pass(now)),
-        EventKind::KeepsLeaving { times } => {
-            let help = "the task goes to the back of the line each time: to keep its place across a `select!` loop or \
-                        a timeout, get a Ticket from `enqueue` before the loop and await `acquire` inside it, or poll \
-                        `&mut lock`";
-            tell!(warn, subject, times, help, "the same task keeps leaving the line");
-        }
         EventKind::InGrace { nodes } => {
             // Warn only once until the next lock is acquired.
             if limits.grace.swap(true, Ordering::Relaxed) {
@@ -101,13 +89,13 @@ pub(crate) fn emit<'a>(event: Event, name: impl Fn(usize) -> &'a str, limits: &L
                 warn!(target: TARGET, node, left_ms, help, "node started recently, its vote does not count yet");
             }
         }
-        EventKind::NotALock { node, key } => {
+        EventKind::NotALock { node } => {
             let Some(suppressed) = limits.not_a_lock.pass(now) else {
                 return;
             };
-            let help = "the lock cannot be acquired while this key exists: use another name, or set key_prefix on all clients";
+            let help = "another application uses a key of this lock: use another name, or set key_prefix on all clients";
             let node = name(node);
-            tell!(warn, subject, node, key, suppressed, help, "key is not a lock");
+            tell!(warn, subject, node, suppressed, help, "key is not a lock");
         }
         EventKind::TooSlow { waited, waiter_ttl } => {
             let Some(suppressed) = limits.too_slow.pass(now) else {
@@ -150,7 +138,6 @@ fn lost(
     let help = match why {
         LeaseLost::MaxHold => "the work is stuck, or max_hold is too short for it",
         LeaseLost::Drained => "the work is stuck, or the drain limit is too short for it",
-        LeaseLost::Copied => "a snapshot of this process was resumed: see `client copied`",
         LeaseLost::QuorumLost => {
             "keys were deleted or evicted, or servers lost their data: check their logs and maxmemory-policy"
         }
@@ -226,7 +213,6 @@ fn loss(why: LeaseLost) {
         LeaseLost::Expired => "expired",
         LeaseLost::QuorumLost => "quorum_lost",
         LeaseLost::MaxHold => "max_hold",
-        LeaseLost::Copied => "copied",
         LeaseLost::Drained => "drained",
         LeaseLost::Released => return,
     };

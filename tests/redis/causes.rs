@@ -108,7 +108,7 @@ async fn a_handoff_that_could_not_be_published_is_warned_of_at_once() {
 }
 
 #[tokio::test]
-async fn s1_a_damaged_key_is_named_and_makes_no_second_holder() {
+async fn s1_a_damaged_key_names_its_resource_and_makes_no_second_holder() {
     let (listener, _guard) = Listener::listen();
     let servers = servers(3);
     let redlock = on(&servers).key_prefix("app:").connect().await.unwrap();
@@ -129,13 +129,16 @@ async fn s1_a_damaged_key_is_named_and_makes_no_second_holder() {
             server.command(&words);
         }
         let error = redlock.enqueue(&name, TTL).await.unwrap_err().to_string();
-        assert!(error.contains(&key), "{words:?}: {error}");
+        assert!(error.contains(&format!("`{name}`")), "{words:?}: {error}");
         if let Err(error) = redlock.inspect(&name).await {
-            assert!(error.to_string().contains(&key), "inspect, {words:?}: {error}");
+            assert!(
+                error.to_string().contains(&format!("`{name}`")),
+                "inspect, {words:?}: {error}"
+            );
         }
     }
     let warned = told(&listener, "key is not a lock");
-    assert_eq!(warned[0].get("key"), "{app:r0}:redlock-fifo:queue");
+    assert_eq!(warned[0].get("resource"), "r0");
 }
 
 #[tokio::test]
@@ -159,5 +162,5 @@ async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
     let redlock = crate::clients::client(&servers).await;
     servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
     let error = redlock.lock("r", TTL).await.expect_err("damaged");
-    assert!(error.to_string().contains("{r}:redlock-fifo:seq"), "{error}");
+    assert!(error.to_string().contains("`r`"), "{error}");
 }

@@ -24,7 +24,6 @@ mod cancelled;
 mod causes;
 mod chaos;
 mod clocks;
-mod copies;
 mod counts;
 mod deaths;
 mod end_to_end;

@@ -89,5 +89,5 @@ async fn a_peer_whose_value_is_no_text_is_told_as_the_holder() {
     assert!(tried.is_none(), "{tried:?}");
     let inspection = redlock.inspect("r").await.expect("all answer");
     let holder = inspection.holder().expect("the peer");
-    assert_eq!((holder.id(), holder.client_name()), ("a\\xff\\x00", None));
+    assert_eq!((holder.id(), holder.client_name()), ("a\u{fffd}\0", None));
 }

@@ -245,6 +245,7 @@ async fn a_name_that_somebody_else_uses_is_told_at_once() {
         };
         let no_lock = |failure: &NodeFailure| *failure.error() == NodeError::NotALock;
         assert!(failed.failures().iter().filter(|it| no_lock(it)).count() >= 2, "{failed}");
+        assert!(failed.to_string().contains(&format!("`{name}`")), "{failed}");
         assert!(matches!(redlock.try_lock(name, ttl).await, Err(LockError::NoQuorum(_))));
         let seen = redlock.inspect(name).await;
         assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");

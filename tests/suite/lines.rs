@@ -44,7 +44,7 @@ async fn f5_a_writer_does_not_pass_readers_that_get_into_the_line_together() {
 #[tokio::test(start_paused = true)]
 async fn no_lock_stands_in_the_lines_of_a_semaphore() {
     let redlock = client(&nodes(&[1])).await;
-    for name in ["s:redlock-fifo:gate", "s:redlock-fifo:permit:0", "s:redlock-fifo:permits"] {
+    for name in ["s:redlock-fifo:gate", "s:redlock-fifo:permit:0"] {
         let refused = redlock.lock(name, TTL).await.unwrap_err();
         assert_eq!(refused, ArgumentError::ResourceReserved.into());
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use futures::{FutureExt, future::join_all};
+use futures::FutureExt;
 use redlock_fifo::{FifoRedlock, LeaseLost, LockError, MemoryCluster};
 use tokio::time::{advance, sleep};
 
@@ -255,61 +255,6 @@ async fn a_grant_that_nobody_polls_is_warned_of_once_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_is_held_for_long_is_warned_of_once() {
-    let cluster = MemoryCluster::new(3);
-    let redlock = client(&cluster).await;
-    let (listener, _guard) = Listener::listen();
-    let guard = redlock.lock("a", TTL).await.unwrap();
-    sleep(Duration::from_secs(599)).await;
-    assert!(!listener.names().contains(&"lock held for a long time".to_owned()));
-    sleep(Duration::from_secs(3000)).await;
-    assert_eq!(listener.only("lock held for a long time").number("held_ms"), 600_000);
-    drop(guard);
-
-    let builder = FifoRedlock::builder().memory(&cluster).long_hold(None);
-    let patient = builder.connect().await.unwrap();
-    let guard = patient.lock("a", TTL).await.unwrap();
-    sleep(Duration::from_secs(3000)).await;
-    listener.only("lock held for a long time");
-    drop(guard);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_task_that_keeps_leaving_the_line_is_told_what_to_do() {
-    let redlock = client(&MemoryCluster::new(3)).await;
-    let (listener, _guard) = Listener::listen();
-    let held = redlock.lock("a", TTL).await.unwrap();
-    let loops = async || {
-        for _ in 0..9 {
-            tokio::select! {
-                _ = redlock.lock("a", TTL) => unreachable!("it is held"),
-                () = sleep(Duration::from_millis(50)) => {}
-            }
-        }
-    };
-    loops().await;
-    let warned = listener.only("the same task keeps leaving the line");
-    assert_eq!((warned.level.as_str(), warned.number("times")), ("WARN", 5));
-    assert!(warned.get("help").contains("Ticket"), "{warned:?}");
-    // Callers that give up once each, such as requests of a service, do nothing wrong.
-    for _ in 0..20 {
-        let lock = redlock.lock("b", TTL);
-        let waits = async { tokio::time::timeout(Duration::from_millis(50), lock).await.is_err() };
-        tokio::spawn(waits.map(drop)).await.unwrap();
-    }
-    // Nor does one that carries requests one after the other, or waits for many at once.
-    for _ in 0..20 {
-        let lock = redlock.lock("a", TTL).wait_timeout(Duration::from_millis(50));
-        assert!(lock.await.is_err(), "it is held");
-        sleep(Duration::from_millis(20)).await;
-    }
-    let many = join_all((0..20).map(|_| redlock.lock("a", TTL)));
-    assert!(tokio::time::timeout(Duration::from_millis(50), many).await.is_err());
-    drop(held);
-    listener.only("the same task keeps leaving the line");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_call_without_a_guard_tells_its_error() {
     let redlock = client(&MemoryCluster::new(3)).await;
     let (listener, _guard) = Listener::listen();
@@ -389,16 +334,4 @@ fn a_client_that_has_released_everything_ends_without_a_word() {
         redlock.shutdown().await;
     }));
     assert!(stops_after(async |redlock| drop(redlock.lock("a", TTL).await.unwrap())));
-}
-
-#[tokio::test(start_paused = true)]
-async fn clients_that_disagree_on_the_number_of_permits_are_warned() {
-    let (listener, _guard) = Listener::listen();
-    let cluster = MemoryCluster::new(3);
-    for (name, permits) in [("s", 3), ("s", 3), ("other", 4), ("s", 500)] {
-        let semaphore = client(&cluster).await.semaphore(name, permits);
-        semaphore.acquire(TTL).await.unwrap().release().await.unwrap();
-    }
-    let told = listener.only("clients disagree on the number of permits");
-    assert_eq!((told.get("resource"), told.number("permits"), told.number("other")), ("s", 500, 3));
 }

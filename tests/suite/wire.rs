@@ -8,7 +8,7 @@ macro_rules! scripts {
     };
 }
 
-fn scripts() -> [(&'static str, &'static str); 16] {
+fn scripts() -> [(&'static str, &'static str); 14] {
     scripts![
         "basics",
         "votes",
@@ -23,9 +23,7 @@ fn scripts() -> [(&'static str, &'static str); 16] {
         "inspect",
         "resources",
         "take_away",
-        "permits",
-        "handshake",
-        "damage"
+        "handshake"
     ]
 }
 

@@ -6,7 +6,6 @@ use redis::{PushInfo, PushKind, aio::SendError};
 
 use crate::node::{
     Context, EventSender, NodeEvent,
-    copies::GREETING,
     health::Health,
     reply::{digits, text},
 };
@@ -43,11 +42,7 @@ pub(in crate::node) fn deliver(event: NodeEvent, health: &Health, events: &Event
 }
 
 fn event(context: &Context, push: &PushInfo) -> Option<NodeEvent> {
-    let payload = message(&context.channel, push)?;
-    if payload.starts_with(GREETING) {
-        return context.copies.is_from_copy(payload).then_some(NodeEvent::Copied);
-    }
-    vote(payload)
+    vote(message(&context.channel, push)?)
 }
 
 /// Parses a message about a vote.

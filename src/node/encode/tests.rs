@@ -19,7 +19,7 @@ pub(in crate::node) const HEADER: Header = Header {
 };
 
 pub(in crate::node) fn scripts() -> Scripts {
-    Scripts::new(["en", "ex", "re", "in", "ha", "us", "ta", "p"].map(Into::into))
+    Scripts::new(["en", "ex", "re", "in", "ha", "us", "ta"].map(Into::into))
 }
 
 pub(in crate::node) fn words(cmd: &Cmd) -> Vec<String> {

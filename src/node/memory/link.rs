@@ -111,13 +111,6 @@ impl Node for MemoryLink {
         })
     }
 
-    fn note_permits(&self, resource: &Arc<Resource>, permits: u32, deadline: Time) -> Call<u64> {
-        let resource = resource.clone();
-        self.ask(None, deadline, None, move |state, header| {
-            state.table.note_permits(header, resource.lock_key(), permits)
-        })
-    }
-
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
         let state = self.server.state();
         match state.condition {

@@ -13,13 +13,12 @@ use crate::{
     error::NodeError,
     message::{Answer, CallParams, Command, Release, Replies, millis_up},
     node::{
-        Payload, damage,
+        Payload,
         dial::push,
         encode::{Encoded, Header, Script},
         reply::{self, envelope},
         unless_overdue,
     },
-    resource::Resource,
     telemetry,
     time::Time,
 };
@@ -60,7 +59,6 @@ impl Session {
     pub(in crate::node) async fn call<T>(
         &self,
         request: &Encoded<T>,
-        about: Option<&Resource>,
         deadline: Time,
     ) -> Result<Answer<T>, NodeError> {
         let sent = self.clock.now();
@@ -74,29 +72,8 @@ impl Session {
         if error == NodeError::TimedOut {
             self.unanswered(sent);
         }
-        // Box this rare path, so that it does not enlarge the future of every call.
-        let error = Box::pin(self.explain(error, about, deadline)).await;
         telemetry::call_failed(&self.name, &error);
         Err(error)
-    }
-
-    /// Looks for a damaged key, if a call `about` one resource has failed.
-    async fn explain(
-        &self,
-        error: NodeError,
-        about: Option<&Resource>,
-        deadline: Time,
-    ) -> NodeError {
-        if let Some(resource) = about
-            && damage::may_explain(&error)
-            && self.health.cause().is_none()
-        {
-            let search = pin!(async { Ok(damage::find(&self.connection, resource).await) });
-            if let Ok(Some(key)) = unless_overdue(self.clock, deadline, search).await {
-                return NodeError::DamagedKey { key: key.to_owned() };
-            }
-        }
-        error
     }
 
     /// Sends the command. After `NOSCRIPT`, nothing has run, and the next call reloads all scripts.

@@ -107,10 +107,6 @@ impl Table {
         self.with(lock, header, |slot| slot.votes.take_away(id, at_once))
     }
 
-    pub(crate) fn note_permits(&mut self, header: Header, lock: &str, permits: u32) -> u64 {
-        self.with(lock, header, |slot| slot.note_permits(header.now(), permits))
-    }
-
     /// The bare command `SET key value NX PX ttl` of other Redlock clients; true if it was set.
     pub(crate) fn set_nx(&mut self, header: Header, lock: &str, value: &str, ttl: u64) -> bool {
         self.with(lock, header, |slot| {

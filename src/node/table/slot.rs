@@ -24,9 +24,6 @@ const LONGEST_VOTE: u64 = 3_600_000;
 /// The maximum number of waiters that one call drops, skips or cuts short.
 const DEAD_AT_ONCE: usize = 1000;
 
-/// How long a semaphore's permit count is stored, in milliseconds.
-const PERMITS_KEPT: u64 = 60_000;
-
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slot {
     pub(super) votes: Votes,
@@ -181,10 +178,6 @@ impl Slot {
             && is_notified
             && tell(&head, ends, self.count(header, None), publish) == Some(true);
         heard && self.forget(&head)
-    }
-
-    pub(super) fn note_permits(&mut self, now: u64, permits: u32) -> u64 {
-        self.seq.replace((permits.into(), now + PERMITS_KEPT)).map_or(0, |(before, _)| before)
     }
 
     pub(super) fn has_counter(&self) -> bool {

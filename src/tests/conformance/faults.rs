@@ -34,7 +34,7 @@ async fn a_forgotten_script_costs_one_round_trip() {
         *count.expect("some were loaded")
     };
     // All are learned at once, with the call that follows.
-    assert_eq!(loads(&after) - loads(&before), 8);
+    assert_eq!(loads(&after) - loads(&before), 7);
     assert_eq!(after["evalsha"] - before["evalsha"], 4);
     assert_eq!(rig.node.incarnation().expect("up").epoch, 1);
 }
@@ -143,7 +143,6 @@ async fn somebody_elses_key_is_refused_by_its_code() {
     assert_eq!(refused, Err(NodeError::NotALock));
     server.command(&["SET", "s", "x"]);
     server.command(&["SET", "{s}:redlock-fifo:seq", "99999999999999999"]);
-    let key = "{s}:redlock-fifo:seq".to_owned();
-    assert_eq!(rig.enqueue("s", &rig.id()).await, Err(NodeError::DamagedKey { key }));
+    assert_eq!(rig.enqueue("s", &rig.id()).await, Err(NodeError::Garbled));
     assert_eq!(rig.node.incarnation().expect("up").epoch, 1, "the connection is not to blame");
 }

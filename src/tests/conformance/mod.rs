@@ -8,7 +8,6 @@ mod handed;
 mod handshake;
 mod inspect;
 mod many_dead;
-mod permits;
 mod redis;
 mod release;
 mod resources;

@@ -70,7 +70,6 @@ impl Rig {
             config: Arc::new(config),
             channel: signature.channel().into(),
             events: EventSender::new(place, sender),
-            copies: Arc::default(),
         };
         let node = start(context.clone());
         Self { node, context, signature, events }

@@ -267,14 +267,6 @@ impl Subject {
         self.server().command(&["EVAL", fill, "0", &keys.to_string()]);
     }
 
-    /// Sets a key to what need not be a text; only on a server.
-    pub(super) fn set_bytes(&self, name: &str, value: &[u8]) {
-        let value: Vec<String> = value.iter().map(u8::to_string).collect();
-        let set =
-            format!("redis.call('SET', ARGV[1], string.char({}), 'PX', 10000)", value.join(","));
-        self.server().command(&["EVAL", &set, "0", name]);
-    }
-
     pub(super) fn server(&self) -> &Server {
         match &self.kind {
             Kind::Redis(server) => server,
@@ -306,7 +298,6 @@ fn context(clock: Clock, signature: &ClientId) -> (Context, mpsc::Receiver<(usiz
         config: Arc::new(Config::default()),
         channel: signature.channel().into(),
         events: EventSender::new(0, sender),
-        copies: Arc::default(),
     };
     (context, events)
 }

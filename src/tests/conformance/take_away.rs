@@ -52,13 +52,3 @@ async fn a_lock_is_taken_away_from_its_holder_on_a_server_without_memory() {
     assert!(s.take_away("r", holder.text(), false).await);
     assert_eq!(s.holder().await.as_deref(), Some("taken away"));
 }
-
-/// As rslock writes them.
-#[tokio::test]
-async fn a_value_that_is_no_text_is_taken_away_by_what_is_shown_of_it() {
-    let s = Subject::redis().await;
-    s.set_bytes("r", b"\xff\x00\\\"\n");
-    let shown = s.holder().await.expect("held");
-    assert!(s.take_away("r", &shown, true).await, "{shown}");
-    assert_eq!(s.holder().await, None);
-}

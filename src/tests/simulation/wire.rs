@@ -66,11 +66,6 @@ impl Node for Wire {
         unreachable!("no simulated run takes a lock away");
     }
 
-    fn note_permits(&self, _: &Arc<Resource>, _: u32, _: Time) -> Call<u64> {
-        // Only a warning depends on the answer.
-        Box::pin(std::future::ready(Err(NodeError::TimedOut)))
-    }
-
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
         let incarnation = self.sim.with(|world| world.ways[self.client][self.node].look());
         incarnation.ok_or_else(|| NodeError::Down("not connected".into()))

@@ -106,7 +106,7 @@ pub(crate) enum Back {
 
 impl World {
     pub(crate) fn new(clients: usize, nodes: usize, lie: Lie, left: Budget) -> Self {
-        let config = Arc::new(Config { long_hold: None, ..Config::default() });
+        let config = Arc::new(Config::default());
         let mut world = Self {
             quorum: Quorum::of(nodes),
             lie,
