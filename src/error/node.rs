@@ -88,10 +88,6 @@ pub enum NodeError {
     /// The answer is not one that the crate's scripts give.
     #[error("the answer was not understood")]
     Garbled,
-    /// The server's answer exceeded 1 MiB, which is more than any of our scripts returns. The client stopped reading
-    /// and closed the connection. The request may have run.
-    #[error("an answer was too long")]
-    TooLong,
     /// The request reached the node after its deadline and was not carried out.
     #[error("the request arrived too late")]
     Late,

@@ -190,25 +190,6 @@ impl Enqueued {
         };
         holder_ttl.is_none()
     }
-
-    /// Whether a correct node could never give this reply to `asked`. A request with a number keeps it, even if the
-    /// line is full. A request without a number goes last, and gets nothing from a give-back. After a give-back, only
-    /// the first waiter can get the vote again. Accepting any other reply would make the client retry in a busy loop.
-    pub(crate) fn contradicts(&self, asked: &Enqueue, waiter_ttl: Duration) -> bool {
-        match self {
-            Self::Voted { .. } | Self::Waiting { .. }
-                if asked.gives_back && asked.number.is_none() =>
-            {
-                true
-            }
-            Self::Voted { outranked, left, .. } => {
-                let is_long = millis_up(*left) > millis_up(waiter_ttl);
-                *outranked && asked.number.is_none() || asked.gives_back && (*outranked || is_long)
-            }
-            Self::Waiting { number, .. } => asked.number.is_some_and(|asked| asked != *number),
-            Self::Full { .. } => asked.number.is_some(),
-        }
-    }
 }
 
 /// A command that extends a lease.
@@ -233,21 +214,6 @@ pub(crate) enum Extended {
     InLine { taken_for: Option<Duration> },
     /// The vote is not here.
     Gone,
-}
-
-impl Extended {
-    /// The counter in the reply; 0 if there is none.
-    pub(crate) fn counter(self) -> u64 {
-        match self {
-            Self::Stands { seq } => seq,
-            Self::InLine { .. } | Self::Gone => 0,
-        }
-    }
-
-    /// Whether the counter has reached `token`. True if the reply has no counter.
-    pub(crate) fn is_at_least(self, token: u64) -> bool {
-        !matches!(self, Self::Stands { seq } if seq < token)
-    }
 }
 
 /// A command that removes a request's vote or ticket.

@@ -88,11 +88,11 @@ impl Checks<'_> {
     async fn trial(&self) -> Result<(bool, Option<SocketAddr>), NodeError> {
         // Use the session's protocol, because a server may accept one version and refuse the other.
         let dialled = self.source.dial(self.context, self.session.incarnation().pushes).await?;
-        let Dialled { connection, health, peer, .. } = dialled.ok_or(NodeError::Broken)?;
-        let found = run_id(&connection).await.map_err(|error| health.explain(error))?;
+        let Dialled { connection, peer, .. } = dialled.ok_or(NodeError::Broken)?;
+        let found = run_id(&connection).await?;
         let is_another = found.is_some_and(|found| self.is_another(&found));
         if is_another {
-            shake(&connection, self.context, false).await.map_err(|error| health.explain(error))?;
+            shake(&connection, self.context, false).await?;
         }
         Ok((is_another, peer))
     }

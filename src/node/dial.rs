@@ -1,9 +1,5 @@
 //! Opening a connection.
-//!
-//! The crate opens the socket itself, to limit how much data a server can make it buffer ([`bounded`]).
 
-mod bounded;
-mod frames;
 pub(super) mod push;
 mod socket;
 
@@ -17,12 +13,11 @@ use super::{
     connection::{Connection, Handed, Own},
     encode::SCRIPTS,
     fault,
-    health::{FULL, Health},
+    health::Health,
     node_clock::VAGUE,
 };
 use crate::error::NodeError;
 
-use bounded::Bounded;
 use push::listener;
 
 /// More than the driver's 50 slots: concurrent calls that wait for a slot lose their order.
@@ -116,12 +111,11 @@ impl Source {
                 }
                 Err(error) => error,
             };
-            let refused = health.explain(fault::no_connection(&error));
+            let refused = fault::no_connection(&error);
             match refused {
-                _ if !listens || health.cause() == Some(FULL) => return Err(refused),
+                _ if !listens => return Err(refused),
                 // A proxy may answer `HELLO` with `NOAUTH` even if the password is right.
                 NodeError::WrongServer(_) if error.code() != Some("NOAUTH") => return Err(refused),
-                NodeError::TooLong => return Err(refused),
                 // Some servers answer `HELLO` by closing the connection. So does a server that shuts down, so this is
                 // tried twice.
                 NodeError::Broken | NodeError::Down(_) if !closed => closed = true,
@@ -159,7 +153,6 @@ async fn open(
         config
     };
     let (stream, peer) = socket::open(address).await?;
-    let stream = Bounded::new(stream, health.clone());
     let opened = MultiplexedConnection::new_with_config(&settings, stream, config).await;
     Ok(opened.map(|(connection, driver)| (Own::start(connection, driver), peer)))
 }

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::{error::NodeError, time::Time};
+use crate::time::Time;
 
 /// After this many timeouts in a row, the connection counts as dead. One timeout may be a fluke, but waiting longer
 /// piles up commands that a hung server would run later.
@@ -19,12 +19,6 @@ const MAX_TIMEOUTS: u32 = 3;
 /// A call starts a little after its deadline was set, so even a full timeout may fall short by this much.
 const SETUP: Duration = Duration::from_millis(2);
 
-/// The cause recorded when an answer exceeds the size limit.
-pub(crate) const TOO_LONG: &str = "an answer was too long";
-
-/// The cause recorded when a full server rejects the connection.
-pub(crate) const FULL: &str = "the server has too many clients (see maxclients)";
-
 /// Tracks a session's liveness and why it ended. Shared with the push handler.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
@@ -32,8 +26,6 @@ pub(crate) struct Health {
     notify: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
-    /// The earliest send time among the calls that have timed out since data last arrived.
-    overdue_since: Mutex<Option<Time>>,
     /// Whether the client knows of the session.
     open: AtomicBool,
     /// Set when the server pushes a vote, and cleared when a waiter finds its vote by polling.
@@ -86,17 +78,6 @@ impl Health {
         self.lost.get().copied()
     }
 
-    /// Replaces `failure` with the real cause, if known. The driver only sees a broken connection.
-    pub(crate) fn explain(&self, failure: NodeError) -> NodeError {
-        match failure {
-            NodeError::Broken | NodeError::Down(_) if self.cause() == Some(TOO_LONG) => {
-                NodeError::TooLong
-            }
-            _ if self.cause() == Some(FULL) => NodeError::Down(FULL.to_owned()),
-            other => other,
-        }
-    }
-
     /// Waits until the session ends. Only one task, the supervisor, may wait.
     pub(crate) async fn lost(&self) -> &'static str {
         loop {
@@ -112,11 +93,6 @@ impl Health {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that data has arrived, perhaps the answer to a call that has already timed out.
-    pub(crate) fn received(&self) {
-        *self.overdue_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
-    }
-
     /// Notes a sign of life.
     pub(crate) fn heard(&self, now: Time) {
         self.timeouts.store(0, Ordering::Relaxed);
@@ -127,19 +103,14 @@ impl Health {
     /// Records a timeout of a call sent at `sent`. If the server has answered other calls since, it is merely slow.
     /// Reconnecting would then put all leases in doubt, and slow the server further.
     ///
-    /// A command for a short lease may time out in less than a round trip, so the session ends only once some answer
-    /// has been missing for the full `node_timeout` (L6).
+    /// A command for a short lease may time out in less than a round trip, so only a call that has waited for the full
+    /// `node_timeout` ends the session (L6). If no command waits that long, the next heartbeat does.
     pub(crate) fn unanswered(&self, sent: Time, waited: Duration, node_timeout: Duration) {
         if self.last() > sent || waited < node_timeout / 2 {
             return;
         }
         let earlier = self.timeouts.fetch_add(1, Ordering::Relaxed);
-        let mut overdue = self.overdue_since.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = overdue.map_or(sent, |first| first.min(sent));
-        *overdue = Some(first);
-        drop(overdue);
-        let missing = sent.since(first) + waited;
-        if earlier >= MAX_TIMEOUTS - 1 && missing + SETUP >= node_timeout {
+        if earlier >= MAX_TIMEOUTS - 1 && waited + SETUP >= node_timeout {
             self.lose("no answer in time");
         }
     }
@@ -165,22 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn l6_short_timeouts_end_a_session_once_an_answer_is_a_full_timeout_overdue() {
-        for answers_come_late in [false, true] {
-            let health = Health::default();
-            for call in 0..5 {
-                assert_eq!(health.cause(), None);
-                if answers_come_late {
-                    health.received();
-                }
-                health.unanswered(
-                    Time::ORIGIN.plus(FULL_WAIT * call / 8),
-                    FULL_WAIT / 2,
-                    FULL_WAIT,
-                );
-            }
-            assert_eq!(health.cause().is_none(), answers_come_late);
+    fn l6_short_timeouts_end_a_session_only_together_with_a_full_one() {
+        let (health, sent) = (Health::default(), Time::default());
+        for _ in 0..10 {
+            health.unanswered(sent, FULL_WAIT / 2, FULL_WAIT);
         }
+        assert_eq!(health.cause(), None);
+        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        assert_eq!(health.cause(), Some("no answer in time"));
     }
 
     #[test]

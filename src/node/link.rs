@@ -204,8 +204,7 @@ impl Supervisor {
         let Some(dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
         };
-        let found = shake(&dialled.connection, &self.context, dialled.listens).await;
-        let mut found = found.map_err(|error| dialled.health.explain(error))?;
+        let mut found = shake(&dialled.connection, &self.context, dialled.listens).await?;
         if dialled.listens && !found.listens {
             let broken = dialled.health.cause().is_some();
             return if broken { Err(NodeError::Broken) } else { Ok(None) };

@@ -211,7 +211,6 @@ impl Session {
             self.health.heard(self.clock.now());
         }
         let failure = fault::failure(error, self.connection.is_handed());
-        let failure = self.health.explain(failure);
         match &failure {
             NodeError::Broken => self.health.lose("the connection broke"),
             NodeError::Garbled => self.health.lose("an answer was not understood"),
@@ -227,10 +226,6 @@ impl Session {
     }
 
     fn unanswered(&self, started: Time) {
-        if self.is_handed() {
-            // A user-supplied connection hides late answers, so assume that they come.
-            self.health.received();
-        }
         // A timeout that fires late means that this process was busy, so the connection's task may not have run either.
         let waited = self.clock.now().since(started);
         if waited <= self.node_timeout + LATE {

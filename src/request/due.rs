@@ -67,6 +67,11 @@ impl Request {
                 .min(),
         }?;
         let run = cx.servers.incarnation(index).map_or(0, |connection| connection.run);
+        // The holder's own calls cannot loop by themselves, so they need no pause.
+        let is_asked_for =
+            |lease: &Lease| lease.is_extension_open(node) || lease.is_check_open(node);
+        let due =
+            if self.lease().is_some_and(is_asked_for) { due } else { due.max(node.pause_ends()) };
         Some(due.max(node.may_be_asked_from(run)))
     }
 

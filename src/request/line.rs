@@ -170,12 +170,12 @@ impl Request {
     }
 
     /// Handles a node's prompt to poll: a waiter ahead may be dead, or a holder may want its vote back.
-    pub(super) fn ask_again(&mut self, index: NodeIndex, now: Time) {
+    pub(super) fn ask_again(&mut self, index: NodeIndex) {
         let over = !self.is_asking();
-        let node = self.nodes.get_mut(index);
-        if !node.is_some_and(|node| node.told_to_ask(now)) {
+        let Some(node) = self.nodes.get_mut(index) else {
             return;
-        }
+        };
+        node.urgent = true;
         match self.phase {
             // The vote is given back once a quorum has answered.
             Phase::NoRoom => self.mark_all_due(),

@@ -25,9 +25,12 @@ use pending::Pending;
 pub(crate) use release::Outcome;
 use release::Releasing;
 
-/// The rate limit for polls that a node prompts: the sustained interval and the burst size.
-const ASK_EVERY: Duration = Duration::from_millis(10);
-const ASKS_AT_ONCE: u32 = 3;
+/// The least pause between a request's commands to one node, which keeps any sequence of answers from causing a busy
+/// loop.
+const LEAST_PAUSE: Duration = Duration::from_millis(1);
+
+/// How many commands may skip the pause in a row. An ordinary exchange needs only a few, so it is never delayed.
+const BURST: u32 = 16;
 
 /// One request on one node.
 #[derive(Clone, Debug, Default)]
@@ -54,8 +57,8 @@ pub(crate) struct NodeState {
     early: Option<Box<Push>>,
     /// Why the last command failed.
     pub(crate) failure: Option<Box<NodeError>>,
-    /// The state of the rate limiter in `told_to_ask`.
-    next_ask: Time,
+    /// When the pauses of the commands sent so far would end, if none had been skipped.
+    paused_until: Time,
     /// How many keep-alives in a row were not answered, and when the first of them was sent.
     pub(crate) misses: u8,
     pub(crate) missed_since: Time,
@@ -96,7 +99,14 @@ impl NodeState {
         now: Time,
     ) {
         self.urgent = false;
+        self.paused_until =
+            self.paused_until.clamp(now, now.plus(LEAST_PAUSE * BURST)).plus(LEAST_PAUSE);
         self.pending.send(serial, takes_until, connection, now);
+    }
+
+    /// The earliest time for the next command, which is at most [`LEAST_PAUSE`] after the last one.
+    pub(crate) fn pause_ends(&self) -> Time {
+        self.paused_until.minus(LEAST_PAUSE * BURST)
     }
 
     /// The request's id on this node. Until the first command is sent, it depends on whether the node `pushes`.
@@ -313,19 +323,6 @@ impl NodeState {
         }
     }
 
-    /// Handles a node's prompt to poll, and returns whether it was accepted. After a short burst, only one prompt per
-    /// [`ASK_EVERY`] is accepted, so that a faulty node cannot cause a busy loop. The next regular poll makes up for an
-    /// ignored prompt.
-    pub(crate) fn told_to_ask(&mut self, now: Time) -> bool {
-        let next = self.next_ask.max(now).plus(ASK_EVERY);
-        let may = next.since(now) <= ASK_EVERY * ASKS_AT_ONCE;
-        if may {
-            self.next_ask = next;
-            self.urgent = true;
-        }
-        may
-    }
-
     /// Records that the command that just ended has failed.
     pub(crate) fn fail(&mut self, error: NodeError) {
         self.pending.unanswered(may_have_run(&error));
@@ -367,8 +364,8 @@ impl NodeState {
 
 /// Whether a command that failed with `error` may have run, or may still run.
 fn may_have_run(error: &NodeError) -> bool {
-    use NodeError::{Broken, Garbled, TimedOut, TooLong};
-    matches!(error, TimedOut | Broken | Garbled | TooLong)
+    use NodeError::{Broken, Garbled, TimedOut};
+    matches!(error, TimedOut | Broken | Garbled)
 }
 
 #[cfg(test)]

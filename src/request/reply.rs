@@ -51,12 +51,6 @@ impl Request {
             return;
         };
         match outcome {
-            Ok(answer) if answer.value.contradicts(enqueue, outgoing.waiter_ttl) => {
-                node.fail(NodeError::Garbled)
-            }
-            Ok(answer) if !cx.servers.is_plausible(answer.value.counter(), now) => {
-                node.fail(NodeError::NotALock);
-            }
             Ok(answer) if answer.value.is_endless() => node.fail(NodeError::NotALock),
             Ok(answer) => {
                 let had_vote = node.vote().is_some();
@@ -127,15 +121,6 @@ impl Request {
         };
         let had_vote = node.vote().is_some();
         match outcome {
-            // A correct node never refuses a repair, or reports a counter below the token just written. Accepting such
-            // an answer would make the client retry in a busy loop.
-            Ok(answer)
-                if extend.repair && answer.value == Extended::Gone
-                    || !answer.value.is_at_least(extend.token)
-                    || !cx.servers.is_plausible(answer.value.counter(), now) =>
-            {
-                node.fail(NodeError::Garbled);
-            }
             Ok(answer) => {
                 let grace = self.config.validity(self.config.restart_grace);
                 let earliest_grace_end = cx.servers.earliest_grace_end(&answer.incarnation, grace);
@@ -221,20 +206,17 @@ impl Request {
         }
         self.detect_loss(now);
         if waiter_end == 0 {
-            self.ask_again(node, now);
+            self.ask_again(node);
             return;
         }
         let Some(node) = self.nodes.get_mut(node) else {
             return;
         };
-        let plausible = cx.servers.is_plausible(seq, now);
-        if plausible {
-            self.latest_vote = self.latest_vote.max(seq);
-        }
-        if !plausible || !node.on_push(waiter_end, seq, &self.config, now) {
+        self.latest_vote = self.latest_vote.max(seq);
+        if !node.on_push(waiter_end, seq, &self.config, now) {
             // The push names a place that this client does not know. Only the node can tell whether the vote still
             // stands.
-            node.told_to_ask(now);
+            node.urgent = true;
             self.trace("a push matches no known waiter ttl");
             return;
         }

@@ -396,3 +396,23 @@ fn l1_enqueue_has_a_verdict_where_votes_always_end_before_they_are_heard_of() {
     assert!(request.rests_until.is_some());
     assert!(request.secure_place(cx));
 }
+
+/// The node never stores the request's number, so every answer makes it due again.
+#[test]
+fn no_sequence_of_answers_causes_a_busy_loop() {
+    let (mut request, servers) = (request(1), servers(1, 1));
+    let mut number = 6;
+    let mut commands_at = |millis| {
+        let cx = Cx { now: at(millis), servers: &servers };
+        let mut is_asked = || {
+            number += 1;
+            let holder_ttl = Some(Duration::from_secs(9));
+            let place =
+                Enqueued::Waiting { number, ahead: 0, waiter_end: 9000, holder_ttl, seq: 7 };
+            request.on_push(0, &request.id.text().clone(), 0, 0, cx);
+            !round(&mut request, cx, |_| Some(place)).is_empty()
+        };
+        (0..1000).take_while(|_| is_asked()).count()
+    };
+    assert_eq!([1000, 1001, 1002, 2000].map(&mut commands_at), [17, 1, 1, 17]);
+}

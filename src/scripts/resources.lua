@@ -1,7 +1,7 @@
 -- Lists one page of the names that have a holder or waiters. Changes nothing.
 --
 -- Names are found by their counters, so a lock is listed only if a client of this crate requested it recently. One call
--- scans about a thousand keys, and its answer stays far below the client's 1 MiB limit.
+-- scans about a thousand keys.
 --
 -- ARGV[1] the cursor: 0 at first, then the one from the last answer
 -- ARGV[2] the prefix of the lock keys

@@ -26,7 +26,6 @@ pub(crate) fn node_failed(node: &str, error: &NodeError) {
         NodeError::Refused(_) => "refused",
         NodeError::NotALock => "not_a_lock",
         NodeError::Garbled => "garbled",
-        NodeError::TooLong => "too_long",
         NodeError::Late => "late",
         NodeError::RestartGrace { .. } => "restart_grace",
         NodeError::WrongServer(_) => "wrong_server",

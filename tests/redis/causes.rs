@@ -1,6 +1,6 @@
 //! Errors and warnings name the real cause.
 
-use std::{slice, time::Duration};
+use std::time::Duration;
 
 use futures::FutureExt;
 use redlock_fifo::{FifoRedlockBuilder, LockError};
@@ -19,20 +19,6 @@ const TTL: Duration = Duration::from_secs(30);
 
 fn on(servers: &[Server]) -> FifoRedlockBuilder {
     urls(servers).iter().fold(unhurried(), FifoRedlockBuilder::node)
-}
-
-#[tokio::test]
-async fn a_server_that_has_too_many_clients_says_so() {
-    let server = Server::start_tcp(&[]);
-    let _only = on(slice::from_ref(&server)).connect().await.unwrap();
-    server.command(&["CONFIG", "SET", "maxclients", "1"]);
-    for url in [server.url(), server.socket_url()] {
-        // The server closes the connection before or after the client has written to it.
-        for options in ["", "?protocol=resp2"].repeat(10) {
-            let refused = unhurried().node(format!("{url}{options}")).connect().await.unwrap_err();
-            assert!(refused.to_string().contains("maxclients"), "{url}{options}: {refused}");
-        }
-    }
 }
 
 #[tokio::test]

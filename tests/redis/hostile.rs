@@ -1,4 +1,5 @@
-//! Servers that are hostile or sick, beside real ones: they get nobody the lock, and cost nobody anything.
+//! Servers that hang, refuse, or give answers that cannot be parsed, beside real ones: they get nobody the lock, cause
+//! no panic, and cost nobody anything.
 
 use std::{
     panic,
@@ -219,54 +220,6 @@ async fn a_hung_node_does_not_pile_up_requests() {
         until("the tasks are gone", || tasks(&hung) <= idle + 2).await;
     }
     assert_eq!(left(&honest), [""; 0]);
-}
-
-/// Whoever contradicts itself must not be asked as fast as it answers.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lies_without_end_is_not_asked_without_end() {
-    let honest = servers(2);
-    for (name, manner) in misbehaviour::restless() {
-        let [hostile] = fakes(&manner).await;
-        let redlock = beside(&honest, std::slice::from_ref(&hostile)).connect().await.unwrap();
-        let guard = redlock.lock("r", TTL).await.unwrap();
-        let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
-        let before = hostile.requests();
-        assert!(timeout(2 * TTL, ticket.acquire()).await.is_err(), "{name}");
-        let asked = hostile.requests() - before;
-        println!("{name}: asked {asked} times in {:?}", 2 * TTL);
-        assert!(asked < 300, "{name}: asked {asked} times in {:?}", 2 * TTL);
-        assert!(guard.is_held(), "{name}");
-        drop(guard);
-        drop(ticket.acquire().await.unwrap());
-        redlock.shutdown().await;
-    }
-    assert_eq!(left(&honest), [""; 0]);
-}
-
-/// A number just below 2^53 that is taken for a ticket would be written to the counters of all nodes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ticket_near_the_end_of_the_numbers_does_not_use_up_the_counters() {
-    let honest = servers(2);
-    let manner = misbehaviour::lines(|call| {
-        let number = misbehaviour::asked_number(call).max((1 << 53) - 1);
-        let ends = crate::fake::now_millis() + 5000;
-        let place = format!("*6\r\n:2\r\n:{number}\r\n:0\r\n:{ends}\r\n:9000\r\n:4\r\n");
-        vec![Act::Send(call.envelope(&place))]
-    });
-    let hostile: [Fake; 1] = fakes(&manner).await;
-    let redlock = beside(&honest, &hostile).connect().await.unwrap();
-    let other = builder(&honest).connect().await.unwrap();
-    let guard = other.lock("r", TTL).auto_extend(false).await.unwrap();
-    // A slow one, so that the hostile one is among the first two that answer.
-    honest[1].pause();
-    let refused = redlock.enqueue("r", TTL).await;
-    honest[1].resume();
-    assert!(matches!(refused, Err(LockError::NoQuorum(_))), "{refused:?}");
-    drop(guard);
-    redlock.shutdown().await;
-    let next = other.lock("r", TTL).wait_timeout(3 * TTL).await;
-    let token = next.expect("its turn").fencing_token();
-    assert!(token < 1 << 52, "{token}");
 }
 
 /// Somebody uses the name, or the key of its counter, for something else.

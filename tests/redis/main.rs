@@ -27,7 +27,6 @@ mod clocks;
 mod counts;
 mod deaths;
 mod end_to_end;
-mod endless;
 mod fake;
 mod handed;
 mod handoff;

@@ -12,8 +12,7 @@ use crate::{
     time::Time,
 };
 
-/// A counter value in the year 2041. Like `CENTURY`, it is in microseconds.
-const SURELY_PLAUSIBLE: u64 = 1 << 51;
+/// A century in microseconds. A clock that is further ahead of another is ignored.
 const CENTURY: u64 = 100 * 366 * 86_400 * 1_000_000;
 
 /// The maximum spread of clocks that count as agreeing, in microseconds.
@@ -132,15 +131,6 @@ impl Servers {
     pub(crate) fn pushes(&self) -> bool {
         let telling = self.incarnations.iter().flatten().filter(|incarnation| incarnation.pushes);
         telling.count() >= self.quorum.size()
-    }
-
-    /// Whether a correct node could report this counter, which must be at most a century ahead of the reference clock.
-    /// A value near the maximum would exhaust all counters, because the highest is written to every node.
-    pub(crate) fn is_plausible(&self, counter: u64, now: Time) -> bool {
-        if counter < SURELY_PLAUSIBLE {
-            return true;
-        }
-        counter <= self.clock(now).saturating_add(CENTURY)
     }
 
     /// The reference clock for counters at `now`, in microseconds; 0 if unknown. If no node is connected, the last

@@ -111,5 +111,6 @@ async fn s2_a_repair_raises_the_counter_like_any_new_vote(s: Subject) {
     let other = s.id();
     let token = s.join(&other).await;
     s.enqueue(&Enqueue { gives_back: true, ..s.ask(&other) }).await;
-    assert!(s.extend(&s.id(), TTL, 0, true).await.counter() > token);
+    let repaired = s.extend(&s.id(), TTL, 0, true).await;
+    assert!(matches!(repaired, Extended::Stands { seq } if seq > token), "{repaired:?}");
 }

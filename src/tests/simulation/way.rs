@@ -449,7 +449,6 @@ impl World {
             return self
                 .after(wait, move |world| world.answer(client, node, epoch, number, outcome));
         }
-        link.health.received();
         if let Some(sender) = link.waiting.remove(&number) {
             link.health.heard(now);
             // Whoever asked may be gone.
