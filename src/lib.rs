@@ -59,7 +59,7 @@
 //!
 //! - `cli` (off by default) builds `redlock-fifo`, a [tool for operators](docs::operating).
 //! - `metrics` (off by default) reports [metrics](docs::observability) through the `metrics` facade.
-//! - `tls` (off by default) enables [`rediss://` URLs](docs::tuning#tls), using rustls with ring.
+//! - `tls` (off by default) enables [`rediss://` URLs](docs::tuning#tls), using rustls.
 //!
 //! # Runtimes
 //!

@@ -6,7 +6,7 @@ use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::{sync::mpsc, time::sleep};
 
 #[cfg(feature = "tls")]
-use crate::node::tls::Tls;
+use crate::node::tls;
 use crate::{
     client::{Client, nodes::Nodes},
     config::Config,
@@ -27,6 +27,13 @@ const EVENTS: usize = 16 * 1024;
 pub(crate) enum Source {
     Address(Box<Address>),
     Connection(Open),
+}
+
+#[cfg(feature = "tls")]
+impl Source {
+    fn is_encrypted(&self) -> bool {
+        matches!(self, Self::Address(address) if address.is_encrypted())
+    }
 }
 
 /// The node list that a server belongs to.
@@ -109,7 +116,7 @@ pub(crate) fn to_memory(clusters: &[MemoryCluster], config: Config) -> Client {
 async fn on_servers(sources: Vec<(List, Source)>, config: Config) -> Result<Client, BuildError> {
     let (sources, quorum) = unite(sources)?;
     #[cfg(feature = "tls")]
-    let sources = encrypt(sources, &config)?;
+    tls::validate(&config.tls, sources.iter().any(Source::is_encrypted))?;
     let shared = Shared::new(config, Clock::Boot);
     let roster = Arc::new(Roster::new(quorum, &shared.config.key_prefix));
     let open = |(index, source): (usize, Source)| {
@@ -128,19 +135,6 @@ async fn on_servers(sources: Vec<(List, Source)>, config: Config) -> Result<Clie
     }
     let list = nodes.into_iter().map(|node| node as Arc<dyn Node>).collect();
     Ok(shared.finish(list, quorum))
-}
-
-/// Gives the addresses with TLS URLs their TLS configuration.
-#[cfg(feature = "tls")]
-fn encrypt(mut sources: Vec<Source>, config: &Config) -> Result<Vec<Source>, BuildError> {
-    let encrypted = sources.iter_mut().filter_map(|source| match source {
-        Source::Address(address) if address.is_encrypted() => Some(address),
-        _ => None,
-    });
-    let encrypted: Vec<_> = encrypted.collect();
-    let tls = Tls::prepare(&config.tls, encrypted.len())?;
-    encrypted.into_iter().for_each(|address| address.set_tls(tls.clone()));
-    Ok(sources)
 }
 
 /// Merges both lists and computes the quorum. Rejects an address that appears twice in one list, because that server

@@ -39,7 +39,7 @@ pub enum WrongServer {
     /// The password is missing or wrong.
     #[error("authentication failed or is required")]
     NeedsAuthentication,
-    /// The TLS handshake failed: the server refused it, or its certificate is untrusted, expired or for another host.
+    /// The TLS handshake failed, for example because the server's certificate is untrusted, expired or for another host.
     /// This occurs only with the feature `tls`.
     #[error("the TLS handshake failed: {reason}")]
     Tls {

@@ -1,27 +1,10 @@
 //! Where a node is: a parsed URL, and a name for it that holds no credentials.
 
-use std::{
-    collections::BTreeSet,
-    fmt, io,
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::fmt;
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, parse_redis_url};
-use tokio::sync::{Mutex, oneshot};
 
-#[cfg(feature = "tls")]
-use super::tls::{self, Tls};
-use crate::{error::BuildError, telemetry};
-
-/// The maximum number of a host's addresses listed in a warning.
-const MOST_ADDRESSES: usize = 8;
-
-/// Receives the result of a DNS look-up.
-pub(super) type LookUp = oneshot::Receiver<io::Result<Vec<SocketAddr>>>;
+use crate::error::BuildError;
 
 /// The address of one server and how to log in there.
 #[derive(Clone)]
@@ -29,20 +12,13 @@ pub(crate) struct Address {
     info: ConnectionInfo,
     name: String,
     server: String,
-    look_up: Arc<Mutex<Option<LookUp>>>,
-    /// Set once the warning about several addresses has been logged.
-    warned: Arc<AtomicBool>,
-    #[cfg(feature = "tls")]
-    encrypted: bool,
-    #[cfg(feature = "tls")]
-    tls: Option<Tls>,
 }
 
 impl Address {
     /// Parses the URL of node `index`.
     pub(crate) fn parse(index: usize, url: &str) -> Result<Self, BuildError> {
         let refuse = |reason| BuildError::InvalidUrl { node: index, reason };
-        let mut url = parse_redis_url(url).ok_or_else(|| {
+        let url = parse_redis_url(url).ok_or_else(|| {
             let scheme = url.split_once("://").map(|(scheme, _)| scheme);
             let known =
                 scheme.is_some_and(|scheme| parse_redis_url(&format!("{scheme}://a")).is_some());
@@ -55,8 +31,6 @@ impl Address {
         })?;
         let encrypted = matches!(url.scheme(), "rediss" | "valkeys");
         if encrypted {
-            // The driver parses TLS URLs only with its own TLS support, which we do not use.
-            url.set_scheme("redis").map_err(|()| refuse("its scheme could not be parsed"))?;
             match url.fragment() {
                 None => {}
                 Some("insecure") => {
@@ -91,39 +65,12 @@ impl Address {
             _ if encrypted => format!("rediss://{server}/{}", settings.db()),
             _ => format!("redis://{server}/{}", settings.db()),
         };
-        #[cfg(feature = "tls")]
-        if let (true, ConnectionAddr::Tcp(host, _)) = (encrypted, info.addr())
-            && tls::server_name(host).is_none()
-        {
-            return Err(refuse("its host is not a valid TLS server name"));
-        }
-        Ok(Self {
-            info: info.set_redis_settings(settings),
-            name,
-            server,
-            look_up: Arc::default(),
-            warned: Arc::default(),
-            #[cfg(feature = "tls")]
-            encrypted,
-            #[cfg(feature = "tls")]
-            tls: None,
-        })
+        Ok(Self { info: info.set_redis_settings(settings), name, server })
     }
 
     /// Whether the URL asks for TLS.
-    #[cfg(feature = "tls")]
     pub(crate) fn is_encrypted(&self) -> bool {
-        self.encrypted
-    }
-
-    #[cfg(feature = "tls")]
-    pub(crate) fn set_tls(&mut self, tls: Option<Tls>) {
-        self.tls = tls;
-    }
-
-    #[cfg(feature = "tls")]
-    pub(super) fn tls(&self) -> Option<&Tls> {
-        self.tls.as_ref()
+        matches!(self.info.addr(), ConnectionAddr::TcpTls { .. })
     }
 
     /// The display name: scheme, host, port and database.
@@ -134,22 +81,6 @@ impl Address {
     /// Identifies the server. The database is left out, because all databases of a server fail together.
     pub(crate) fn server(&self) -> &str {
         &self.server
-    }
-
-    /// The pending DNS look-up, if any.
-    pub(super) fn look_up(&self) -> &Mutex<Option<LookUp>> {
-        &self.look_up
-    }
-
-    /// Warns, once, if `found` may be several servers: a server has at most one address of each family.
-    pub(super) fn look_over(&self, found: &[SocketAddr]) {
-        let of = |is_v4| found.iter().map(SocketAddr::ip).filter(move |ip| ip.is_ipv4() == is_v4);
-        let several = |is_v4| of(is_v4).any(|ip| Some(ip) != of(is_v4).next());
-        if (several(true) || several(false)) && !self.warned.swap(true, Ordering::Relaxed) {
-            let addresses: BTreeSet<String> = found.iter().map(|it| it.ip().to_string()).collect();
-            let addresses: Vec<String> = addresses.into_iter().take(MOST_ADDRESSES).collect();
-            telemetry::several_addresses(&self.name, &addresses.join(", "));
-        }
     }
 
     pub(super) fn info(&self) -> &ConnectionInfo {
@@ -166,7 +97,9 @@ impl fmt::Debug for Address {
 /// The host and port in canonical form.
 fn authority(addr: &ConnectionAddr) -> String {
     let (host, port) = match addr {
-        ConnectionAddr::Tcp(host, port) => (host, *port),
+        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+            (host, *port)
+        }
         other => return other.to_string(),
     };
     let host = host.trim_end_matches('.').to_ascii_lowercase();
@@ -179,15 +112,6 @@ mod tests {
 
     fn address(url: &str) -> Address {
         Address::parse(0, url).expect("valid")
-    }
-
-    #[test]
-    fn several_addresses_of_one_family_are_warned_of() {
-        for (other, warned) in [("10.0.0.1:1", false), ("[::1]:1", false), ("10.0.0.2:1", true)] {
-            let address = Address::parse(0, "redis://a").expect("an address");
-            address.look_over(&["10.0.0.1:1", other].map(|it| it.parse().expect("an address")));
-            assert_eq!(address.warned.load(Ordering::Relaxed), warned, "{other}");
-        }
     }
 
     #[test]

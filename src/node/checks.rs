@@ -1,7 +1,7 @@
 //! Checks for changes that an open connection does not show: the address leads to another server, new connections are
 //! refused, or the user has lost a permission. The checks run for as long as the session does.
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::{convert::Infallible, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{error::NodeError, runtime::rng::Rng, telemetry};
 
-/// Bounds on the pause between DNS look-ups and between permission checks, which is otherwise `fifo_ephemeral_ttl`.
+/// Bounds on the pause between permission checks, which is otherwise `fifo_ephemeral_ttl`.
 const SHORTEST: Duration = Duration::from_millis(100);
 const LONGEST: Duration = Duration::from_secs(5);
 
@@ -48,14 +48,13 @@ impl Checks<'_> {
     /// Completes when a new connection reaches a different usable server. New clients use that server, so staying with
     /// the old one would give the node two votes (S1).
     async fn moved(&self) {
-        let (mut peer, mut failures, mut warned) = (self.session.peer(), 0, false);
+        let (mut failures, mut warned) = (0, false);
         loop {
-            // After repeated failures, a changed DNS answer no longer triggers an early trial.
-            self.until_trial_is_due(peer.filter(|_| failures < FAILURES)).await;
+            sleep(self.pause() * (PAUSES + Rng.below(PAUSES))).await;
             let trial = timeout(self.source.patience(self.context), self.trial()).await;
             match trial.unwrap_or(Err(NodeError::TimedOut)) {
-                Ok((true, _)) => return,
-                Ok((false, reached)) => (peer, failures, warned) = (reached, 0, false),
+                Ok(true) => return,
+                Ok(false) => (failures, warned) = (0, false),
                 Err(cause) => {
                     failures = FAILURES.min(failures + 1);
                     // One slow answer proves nothing.
@@ -72,29 +71,17 @@ impl Checks<'_> {
         self.session.found().run_id.as_ref().is_some_and(|own| own != run_id)
     }
 
-    /// Polls DNS while waiting, which costs the server nothing. Only a trial detects a change behind a load balancer.
-    async fn until_trial_is_due(&self, peer: Option<SocketAddr>) {
-        for _ in 0..PAUSES + Rng.below(PAUSES) {
-            sleep(self.pause()).await;
-            if let Some(peer) = peer
-                && self.source.has_left(peer).await
-            {
-                return;
-            }
-        }
-    }
-
-    /// Whether a new connection reaches another usable server, and which IP address it reaches.
-    async fn trial(&self) -> Result<(bool, Option<SocketAddr>), NodeError> {
+    /// Whether a new connection reaches another usable server.
+    async fn trial(&self) -> Result<bool, NodeError> {
         // Use the session's protocol, because a server may accept one version and refuse the other.
         let dialled = self.source.dial(self.context, self.session.incarnation().pushes).await?;
-        let Dialled { connection, peer, .. } = dialled.ok_or(NodeError::Broken)?;
+        let Dialled { connection, .. } = dialled.ok_or(NodeError::Broken)?;
         let found = run_id(&connection).await?;
         let is_another = found.is_some_and(|found| self.is_another(&found));
         if is_another {
             shake(&connection, self.context, false).await?;
         }
-        Ok((is_another, peer))
+        Ok(is_another)
     }
 
     /// Checks that the user may still run every command, periodically and whenever a vote arrives without a push.

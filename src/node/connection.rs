@@ -13,22 +13,13 @@ use std::{
     task::{Context, Poll},
 };
 
-use crate::runtime::task::Owned;
-
 /// A connection that many calls share.
 #[derive(Clone)]
 pub(super) enum Connection {
-    /// Made and watched by this crate.
-    Own(Own),
+    /// Made and watched by this crate. It closes with its last handle, even if answers are outstanding.
+    Own(MultiplexedConnection),
     /// Supplied by the user. It may reconnect by itself, and may lead to a cluster.
     Handed(Arc<dyn Handed>),
-}
-
-/// A connection whose task ends with its last handle. Otherwise the task would wait for all answers first.
-#[derive(Clone)]
-pub(super) struct Own {
-    connection: MultiplexedConnection,
-    _task: Arc<Owned>,
 }
 
 /// A type-erased driver connection.
@@ -66,25 +57,6 @@ impl<T> Drop for Guarded<'_, T> {
     }
 }
 
-impl Own {
-    /// Starts the task `driver`, which serves `connection`.
-    pub(super) fn start(
-        connection: MultiplexedConnection,
-        driver: impl Future<Output = ()> + Send + 'static,
-    ) -> Self {
-        Self { connection, _task: Arc::new(Owned::start(driver)) }
-    }
-
-    /// Subscribes to `channel` and awaits the confirmation.
-    pub(super) async fn subscribe(&self, channel: &str) -> RedisResult<()> {
-        self.connection.clone().subscribe(channel).await
-    }
-
-    pub(super) async fn unsubscribe(&self, channel: &str) -> RedisResult<()> {
-        self.connection.clone().unsubscribe(channel).await
-    }
-}
-
 impl Connection {
     /// Whether the user supplied this connection.
     pub(super) fn is_handed(&self) -> bool {
@@ -94,7 +66,7 @@ impl Connection {
     /// Sends one command.
     pub(super) async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
         let reply = match self {
-            Self::Own(own) => own.connection.clone().send_packed_command(cmd).await,
+            Self::Own(own) => own.clone().send_packed_command(cmd).await,
             Self::Handed(connection) => connection.request(cmd).await,
         };
         reply.and_then(refused)
@@ -111,7 +83,7 @@ impl Connection {
                 for cmd in cmds {
                     pipeline.add_command(cmd);
                 }
-                let mut connection = own.connection.clone();
+                let mut connection = own.clone();
                 let values = connection.send_packed_commands(&pipeline, 0, count).await?;
                 replies.extend(values.into_iter().map(refused));
             }

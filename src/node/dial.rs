@@ -1,16 +1,20 @@
 //! Opening a connection.
 
 pub(super) mod push;
-mod socket;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use redis::{AsyncConnectionConfig, ProtocolVersion, RedisResult, aio::MultiplexedConnection};
+use redis::{
+    AsyncConnectionConfig, Client, ProtocolVersion, RedisResult, aio::MultiplexedConnection,
+    io::tcp::TcpSettings,
+};
 
+#[cfg(feature = "tls")]
+use super::tls;
 use super::{
     Context,
     address::Address,
-    connection::{Connection, Handed, Own},
+    connection::{Connection, Handed},
     encode::SCRIPTS,
     fault,
     health::Health,
@@ -22,6 +26,10 @@ use push::listener;
 
 /// More than the driver's 50 slots: concurrent calls that wait for a slot lose their order.
 const SLOTS: usize = 8192;
+
+/// A peer that does not acknowledge data within this time is considered gone.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const USER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum timeout for a connection attempt.
 pub(super) const CONNECT: Duration = Duration::from_secs(1);
@@ -41,8 +49,6 @@ pub(super) struct Dialled {
     pub(super) listens: bool,
     /// The database, if it is known.
     pub(super) db: Option<i64>,
-    /// The peer address, if the crate opened this connection over TCP.
-    pub(super) peer: Option<SocketAddr>,
 }
 
 impl Source {
@@ -55,21 +61,12 @@ impl Source {
             .max(CONNECT)
     }
 
-    /// Whether the host name is known to no longer resolve to `peer`.
-    pub(super) async fn has_left(&self, peer: SocketAddr) -> bool {
-        match self {
-            Self::Address(address) => socket::has_left(address, peer).await,
-            Self::Handed(_) => false,
-        }
-    }
-
     /// The number of sequential round trips needed to establish a connection.
     fn round_trips(&self) -> u32 {
         // One each for the socket, `HELLO`, `INFO` and the subscription.
         let plain = 4;
         match self {
             // TLS 1.2 adds two.
-            #[cfg(feature = "tls")]
             Self::Address(address) if address.is_encrypted() => plain + 2,
             // A user's connection sends commands one by one: up to five queries, each script, and the probe.
             Self::Handed(_) => 6 + SCRIPTS as u32,
@@ -93,7 +90,6 @@ impl Source {
                     health: Arc::default(),
                     listens: false,
                     db: None,
-                    peer: None,
                 }));
             }
         };
@@ -105,9 +101,9 @@ impl Source {
         loop {
             let health = Arc::default();
             let error = match open(address, protocol, context, &health).await? {
-                Ok((own, peer)) => {
+                Ok(own) => {
                     let connection = Connection::Own(own);
-                    return Ok(Some(Dialled { connection, health, listens, db, peer }));
+                    return Ok(Some(Dialled { connection, health, listens, db }));
                 }
                 Err(error) => error,
             };
@@ -125,13 +121,38 @@ impl Source {
     }
 }
 
-/// The inner error came from the server, and connecting with another protocol version may avoid it.
+/// Connects once. The inner error is the driver's, and connecting with another protocol version may avoid it.
 async fn open(
     address: &Address,
     protocol: ProtocolVersion,
     context: &Context,
     health: &Arc<Health>,
-) -> Result<RedisResult<(Own, Option<SocketAddr>)>, NodeError> {
+) -> Result<RedisResult<MultiplexedConnection>, NodeError> {
+    // No driver timeout is needed: every call has its own deadline, and so does the connection attempt.
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(SLOTS);
+    let config = if protocol.supports_resp3() {
+        config.set_push_sender(listener(context.clone(), health.clone()))
+    } else {
+        config
+    };
+    let client = client(address, protocol, context)?;
+    let opened = client.get_multiplexed_async_connection_with_config(&config).await;
+    #[cfg(feature = "tls")]
+    if let Some(problem) = opened.as_ref().err().and_then(tls::problem) {
+        return Err(problem);
+    }
+    Ok(opened)
+}
+
+/// A driver client for one attempt, so that each attempt uses the current password and certificate.
+fn client(
+    address: &Address,
+    protocol: ProtocolVersion,
+    context: &Context,
+) -> Result<Client, NodeError> {
     let mut settings = address.info().redis_settings().clone();
     if let Some(credentials) = &context.config.credentials {
         let (user, password) = credentials.tell();
@@ -143,16 +164,19 @@ async fn open(
     let settings = settings
         .set_protocol(protocol)
         .set_lib_name(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
+    let info = address.info().clone().set_redis_settings(settings).set_tcp_settings(tcp_settings());
+    #[cfg(feature = "tls")]
+    if address.is_encrypted() {
+        return tls::client(info, &context.config.tls);
+    }
+    Client::open(info).map_err(|error| fault::no_connection(&error))
+}
 
-    // No driver timeout is needed: every call has its own deadline, and so does the handshake.
-    let config =
-        AsyncConnectionConfig::new().set_response_timeout(None).set_pipeline_buffer_size(SLOTS);
-    let config = if protocol.supports_resp3() {
-        config.set_push_sender(listener(context.clone(), health.clone()))
-    } else {
-        config
-    };
-    let (stream, peer) = socket::open(address).await?;
-    let opened = MultiplexedConnection::new_with_config(&settings, stream, config).await;
-    Ok(opened.map(|(connection, driver)| (Own::start(connection, driver), peer)))
+/// Without `nodelay` a slow server costs 40 ms more. Without `linger` of zero, the bytes left in the socket of an
+/// abandoned connection are still sent, and run late.
+fn tcp_settings() -> TcpSettings {
+    let settings = TcpSettings::default().set_nodelay(true).set_linger_time(Duration::ZERO);
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let settings = settings.set_user_timeout(USER_TIMEOUT);
+    settings
 }

@@ -3,8 +3,6 @@
 //! Only the code of a server's error is kept. Old servers and proxies echo the arguments of a refused command, which
 //! may include passwords.
 
-use std::io;
-
 use redis::{ErrorKind, RedisError};
 
 use crate::error::{NodeError, WrongServer};
@@ -35,11 +33,6 @@ pub(super) fn no_connection(error: &RedisError) -> NodeError {
         return NodeError::Down(error.to_string());
     }
     in_handshake(error, false)
-}
-
-/// Why a socket could not be opened.
-pub(super) fn no_socket(error: &io::Error) -> NodeError {
-    NodeError::Down(error.to_string())
 }
 
 /// Classifies a failure of `command` in a handshake. Servers and proxies word "unknown command" in many ways, but

@@ -150,7 +150,7 @@ async fn subscribe(connection: &Connection, context: &Context) -> bool {
     };
     // A proxy may swallow the command.
     let patience = context.config.node_timeout.max(LEAST_PATIENCE);
-    matches!(timeout(patience, own.subscribe(&context.channel)).await, Ok(Ok(())))
+    matches!(timeout(patience, own.clone().subscribe(&*context.channel)).await, Ok(Ok(())))
 }
 
 fn info(section: &str) -> Cmd {

@@ -7,7 +7,6 @@
 mod call;
 
 use std::{
-    net::SocketAddr,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
@@ -44,7 +43,6 @@ const LATE: Duration = Duration::from_millis(25);
 pub(super) struct Session {
     name: Arc<str>,
     connection: Connection,
-    peer: Option<SocketAddr>,
     epoch: u64,
     run: u64,
     pushes: bool,
@@ -71,7 +69,6 @@ impl Session {
         Self {
             name,
             connection: dialled.connection,
-            peer: dialled.peer,
             epoch,
             run: found.run_id.as_deref().map_or(0, number_of),
             pushes: dialled.listens,
@@ -89,11 +86,6 @@ impl Session {
     /// Whether the user supplied the connection.
     pub(super) fn is_handed(&self) -> bool {
         self.connection.is_handed()
-    }
-
-    /// The peer address, if the crate opened this connection over TCP.
-    pub(super) fn peer(&self) -> Option<SocketAddr> {
-        self.peer
     }
 
     pub(super) fn health(&self) -> &Health {
@@ -119,10 +111,10 @@ impl Session {
             return;
         };
         // Announce a list only if it can be withdrawn again. At worst, other clients miss a warning.
-        if own.unsubscribe(end).await.is_ok()
+        if own.clone().unsubscribe(end).await.is_ok()
             && let Some(next) = next
         {
-            let _ = own.subscribe(next).await;
+            let _ = own.clone().subscribe(next).await;
         }
     }
 

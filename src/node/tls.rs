@@ -1,85 +1,85 @@
 //! TLS to servers, for `rediss://`: which authorities to trust, and which certificate to show.
 //!
-//! All nodes of a client share one configuration, using rustls with ring. Keys and certificates appear in no output.
+//! The driver makes the connection. This module validates the settings first, because the driver would report a mistake
+//! only as a failed connection, in words that may quote the input. Keys and certificates appear in no output.
 
-use std::{io, sync::Arc};
+use std::{error::Error, io, sync::Arc};
 
-use tokio::net::TcpStream;
-use tokio_rustls::{
-    TlsConnector,
-    client::TlsStream,
-    rustls::{
-        self, ClientConfig, RootCertStore,
-        crypto::ring,
-        pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
-    },
+use redis::{Client, ClientTlsConfig, ConnectionInfo, RedisError, TlsCertificates};
+use rustls::{
+    ClientConfig, RootCertStore,
+    crypto::{CryptoProvider, ring},
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 
-use super::fault;
 use crate::{
-    config::{TlsSettings, secret::Secret},
+    config::TlsSettings,
     error::{BuildError, NodeError, WrongServer},
 };
 
 const CA: &str = "tls_ca_pem";
 const CLIENT: &str = "tls_client_pem";
 
-/// How to make a TLS connection.
-#[derive(Clone)]
-pub(crate) struct Tls {
-    roots: Arc<RootCertStore>,
-    /// Fetched for each connection, because certificates rotate.
-    client: Option<Secret<(Vec<u8>, Vec<u8>)>>,
+/// Validates `settings`. `is_used` tells whether any node has a TLS URL.
+pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), BuildError> {
+    // Reject unused TLS settings, because the user would believe that the connections are encrypted.
+    let unused = "has no effect because no node has a rediss:// URL";
+    match settings {
+        _ if is_used => current(settings).map(drop),
+        TlsSettings { ca: Some(_), .. } => Err(refuse(CA, unused)),
+        TlsSettings { client: Some(_), .. } => Err(refuse(CLIENT, unused)),
+        _ => Ok(()),
+    }
 }
 
-impl Tls {
-    /// Validates `settings`. `encrypted` is the number of nodes with TLS URLs; returns `None` if there are none.
-    pub(crate) fn prepare(
-        settings: &TlsSettings,
-        encrypted: usize,
-    ) -> Result<Option<Self>, BuildError> {
-        if encrypted > 0 {
-            let roots = Arc::new(roots(settings.ca.as_deref())?);
-            let tls = Self { roots, client: settings.client.clone() };
-            tls.config()?;
-            return Ok(Some(tls));
-        }
-        // Reject unused TLS settings, because the user would believe that the connections are encrypted.
-        let unused = "has no effect because no node has a rediss:// URL";
-        match settings {
-            TlsSettings { ca: Some(_), .. } => Err(refuse(CA, unused)),
-            TlsSettings { client: Some(_), .. } => Err(refuse(CLIENT, unused)),
-            _ => Ok(None),
-        }
-    }
+/// A driver client for one connection attempt, with the certificate that is current now.
+pub(super) fn client(info: ConnectionInfo, settings: &TlsSettings) -> Result<Client, NodeError> {
+    let certificates = current(settings).map_err(|error| failed(&error.to_string()))?;
+    Client::build_with_tls(info, certificates)
+        .map_err(|_| failed("the certificates cannot be used"))
+}
 
-    fn config(&self) -> Result<ClientConfig, BuildError> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|_| refuse(CA, "cannot be used: no version of TLS is available"))?
-            .with_root_certificates(self.roots.clone());
-        let Some(client) = &self.client else {
-            return Ok(builder.with_no_client_auth());
-        };
-        let (chain, key) = client.tell();
-        let chain = certificates(CLIENT, &chain)?;
-        let key = PrivateKeyDer::from_pem_slice(&key)
-            .map_err(|_| refuse(CLIENT, "contains no private key in PEM format"))?;
-        builder.with_client_auth_cert(chain, key).map_err(|error| refuse(CLIENT, unfit(&error)))
+/// The configuration problem behind a failed connection, if this client refused the server. An alert from the server
+/// may be transient, as while its certificates are replaced.
+pub(super) fn problem(error: &RedisError) -> Option<NodeError> {
+    let cause = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
+    match cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()? {
+        rustls::Error::AlertReceived(_) => None,
+        cause => Some(failed(&cause.to_string())),
     }
+}
 
-    /// Performs the TLS handshake, and verifies the certificate for `host`.
-    pub(super) async fn over(
-        &self,
-        host: &str,
-        stream: TcpStream,
-    ) -> Result<TlsStream<TcpStream>, NodeError> {
-        let name =
-            server_name(host).ok_or_else(|| failed("the host is not a valid TLS server name"))?;
-        let config = self.config().map_err(|error| failed(&error.to_string()))?;
-        let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-        connected.map_err(|error| why(&error))
+/// Fetches and validates the certificates.
+fn current(settings: &TlsSettings) -> Result<TlsCertificates, BuildError> {
+    let mut roots = RootCertStore::empty();
+    if let Some(pem) = &settings.ca {
+        for certificate in certificates(CA, pem)? {
+            roots
+                .add(certificate)
+                .map_err(|_| refuse(CA, "contains a certificate that cannot be parsed"))?;
+        }
     }
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|_| refuse(CA, "cannot be used: no version of TLS is available"))?
+        .with_root_certificates(roots);
+    let root_cert = settings.ca.clone();
+    let Some(client) = &settings.client else {
+        return Ok(TlsCertificates { client_tls: None, root_cert });
+    };
+    let (client_cert, client_key) = client.tell();
+    let chain = certificates(CLIENT, &client_cert)?;
+    let key = PrivateKeyDer::from_pem_slice(&client_key)
+        .map_err(|_| refuse(CLIENT, "contains no private key in PEM format"))?;
+    config.with_client_auth_cert(chain, key).map_err(|error| refuse(CLIENT, unfit(&error)))?;
+    Ok(TlsCertificates { client_tls: Some(ClientTlsConfig { client_cert, client_key }), root_cert })
+}
+
+/// The crypto provider of this process. Installs ring if there is none, because the driver may panic without one.
+fn provider() -> Arc<CryptoProvider> {
+    // This fails if a provider is installed already, and that one stays.
+    let _ = ring::default_provider().install_default();
+    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()))
 }
 
 /// Explains why rustls rejected a certificate and key.
@@ -89,43 +89,6 @@ fn unfit(error: &rustls::Error) -> &'static str {
         _ => {
             "contains a certificate that cannot be used; an X.509 version 3 certificate is required"
         }
-    }
-}
-
-/// The authorities to trust: those in `pem`, or those of the platform.
-fn roots(pem: Option<&[u8]>) -> Result<RootCertStore, BuildError> {
-    let mut roots = RootCertStore::empty();
-    match pem {
-        Some(pem) => {
-            for certificate in certificates(CA, pem)? {
-                roots
-                    .add(certificate)
-                    .map_err(|_| refuse(CA, "contains a certificate that cannot be parsed"))?;
-            }
-        }
-        None => {
-            // Skip unreadable certificates, and use the rest.
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            if roots.is_empty() {
-                let none = "is required because the system has no CA certificates";
-                return Err(refuse(CA, none));
-            }
-        }
-    }
-    Ok(roots)
-}
-
-/// The name that the certificate of `host` must have.
-pub(super) fn server_name(host: &str) -> Option<ServerName<'static>> {
-    ServerName::try_from(host.to_owned()).ok()
-}
-
-/// A TLS error means a configuration problem; any other error may be transient.
-fn why(error: &io::Error) -> NodeError {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    match cause {
-        Some::<&rustls::Error>(cause) => failed(&cause.to_string()),
-        None => fault::no_socket(error),
     }
 }
 

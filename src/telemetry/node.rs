@@ -148,13 +148,6 @@ pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
     warn!(target: TARGET, node, %cause, help, "new connections fail");
 }
 
-/// The name of a node's host has several addresses of one family.
-pub(crate) fn several_addresses(node: &str, addresses: &str) {
-    let help = "if these addresses belong to different servers, two clients can hold the same lock: give each \
-                server its own host name";
-    warn!(target: TARGET, node, addresses, help, "several addresses of one name");
-}
-
 /// Another client uses `other` nodes, so that both can hold a lock at once.
 pub(crate) fn other_nodes(own: &str, other: &str) {
     meter::count(meter::OTHER_NODES, None);

@@ -1,15 +1,17 @@
 //! Servers that are reached by TLS, and who is not let in.
 
 use std::{
-    fs,
+    env, fs,
     path::PathBuf,
+    process::Command,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder, WrongServer};
-use tokio::time::timeout;
+use rustls::crypto::{CryptoProvider, ring};
+use tokio::{runtime::Runtime, time::timeout};
 
 use test_support::Server;
 
@@ -157,12 +159,8 @@ async fn a_server_of_another_authority_is_refused() {
     let client = || patient().node(node.url("localhost"));
     let reason = problem(client().tls_ca_pem(ours.pem.clone())).await;
     assert!(reason.contains("UnknownIssuer"), "{reason}");
-    // Nor does the platform know it, if it knows any.
-    let refused = client().connect().await.expect_err("refused");
-    assert!(
-        matches!(refused, BuildError::WrongServer { .. } | BuildError::InvalidSetting { .. }),
-        "{refused:?}"
-    );
+    // Nor does the platform know it.
+    problem(client()).await;
     let both = [ours.pem, other.pem].concat();
     connect(client().tls_ca_pem(both)).await;
 }
@@ -317,4 +315,31 @@ async fn what_is_no_certificate_or_key_is_refused_without_showing_it() {
     // A socket needs no TLS, and is none.
     let socket = servers(1);
     connect(patient().node(socket[0].url())).await;
+}
+
+/// The provider is process-wide, so each case needs a process of its own.
+#[test]
+fn the_installed_crypto_provider_is_used_and_none_is_needed() {
+    const CASE: &str = "REDLOCK_FIFO_PROVIDER";
+    let Ok(case) = env::var(CASE) else {
+        let name = "tls::the_installed_crypto_provider_is_used_and_none_is_needed";
+        for case in ["none", "own"] {
+            let mut child = Command::new(env::current_exe().expect("a program"));
+            let output = child.args(["--exact", name]).env(CASE, case).output().expect("run");
+            let said = String::from_utf8_lossy(&output.stdout);
+            assert!(said.contains("1 passed"), "{case}: {said}");
+        }
+        return;
+    };
+    let mut provider = ring::default_provider();
+    if case == "own" {
+        provider.cipher_suites.truncate(1);
+        provider.clone().install_default().expect("the first");
+    }
+    let authority = Authority::new("ours");
+    let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
+    let client = patient().node(node.url("localhost")).tls_ca_pem(authority.pem);
+    Runtime::new().expect("a runtime").block_on(connect(client));
+    let installed = CryptoProvider::get_default().expect("installed");
+    assert_eq!(installed.cipher_suites, provider.cipher_suites);
 }

@@ -130,7 +130,7 @@ fn few_files_spawn() {
     for (file, text) in sources() {
         let allowed = file == "runtime/task.rs";
         assert!(allowed || !text.contains("tokio::spawn"), "{file} spawns");
-        let allowed = ["node/link.rs", "node/connection.rs"].contains(&&*file);
+        let allowed = file == "node/link.rs";
         assert!(allowed || !text.contains("Owned::start"), "{file} spawns");
         let allowed =
             ["client/mod.rs", "client/permits.rs", "node/memory/link.rs"].contains(&&*file);

@@ -1,15 +1,16 @@
 //! What a handshake finds, each against a real server where there is one.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use tokio::{
     io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, UnixStream},
+    runtime::Handle,
 };
 
 use test_support::Server;
 
-use super::rig::{Rig, until};
+use super::rig::{Rig, impatient, until};
 use crate::{
     config::Config,
     error::{NodeError, WrongServer},
@@ -327,6 +328,25 @@ async fn a_server_that_accepts_and_is_silent_is_down() {
     assert_eq!(connecting, Err(NodeError::Down("connecting".to_owned())));
     let silent = Err(NodeError::Down("no answer in time".to_owned()));
     assert_eq!(rig.node.greeted().await, silent);
+}
+
+/// A reset discards the commands that are still in the socket, which would otherwise run late.
+#[tokio::test]
+async fn an_abandoned_connection_is_reset_and_leaves_no_task() {
+    // The server hangs during the login, or after it with commands outstanding.
+    for login in ["", "%0\r\n+OK\r\n+OK\r\n"] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let url = format!("redis://{}", listener.local_addr().expect("an address"));
+        let rig = Rig::open_with(&url, impatient());
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        stream.write_all(login.as_bytes()).await.expect("written");
+        let mut sent = Vec::new();
+        let end = stream.read_to_end(&mut sent).await.expect_err("reset");
+        assert_eq!(end.kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(String::from_utf8_lossy(&sent).contains("SCRIPT"), !login.is_empty());
+        drop(rig);
+        until(|| async { Handle::current().metrics().num_alive_tasks() == 0 }).await;
+    }
 }
 
 #[tokio::test]
