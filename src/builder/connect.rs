@@ -13,8 +13,8 @@ use crate::{
     error::{BuildError, NoQuorum, NodeError, NodeFailure},
     holder::ClientId,
     node::{
-        Context, EventSender, Node, SETTLED, address::Address, memory::MemoryCluster,
-        redis::RedisNode, roster::Roster,
+        Context, EventSender, Node, SETTLED, Source, memory::MemoryCluster, redis::RedisNode,
+        roster::Roster,
     },
     quorum::Quorum,
     runtime::{clock::Clock, rng::Rng},
@@ -23,28 +23,12 @@ use crate::{
 /// The capacity of the node event channel. Excess events are dropped, and polling makes up for them.
 const EVENTS: usize = 16 * 1024;
 
-/// A real node.
-pub(crate) enum Source {
-    Address(Box<Address>),
-    Connection(Open),
-}
-
-#[cfg(feature = "tls")]
-impl Source {
-    fn is_encrypted(&self) -> bool {
-        matches!(self, Self::Address(address) if address.is_encrypted())
-    }
-}
-
 /// The node list that a server belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum List {
     Current,
     Next,
 }
-
-/// Turns a user-supplied connection into a node, erasing the connection's type.
-pub(crate) type Open = Box<dyn FnOnce(&str, Context, Arc<Roster>) -> Arc<RedisNode> + Send>;
 
 /// Connects to real nodes or memory nodes, and returns once a quorum has completed the handshake.
 pub(crate) async fn connect(
@@ -119,15 +103,7 @@ async fn on_servers(sources: Vec<(List, Source)>, config: Config) -> Result<Clie
     tls::validate(&config.tls, sources.iter().any(Source::is_encrypted))?;
     let shared = Shared::new(config, Clock::Boot);
     let roster = Arc::new(Roster::new(quorum, &shared.config.key_prefix));
-    let open = |(index, source): (usize, Source)| {
-        let context = shared.context(index);
-        match source {
-            Source::Address(address) => RedisNode::open(address, context, roster.clone()),
-            Source::Connection(connection) => {
-                connection(&format!("connection {index}"), context, roster.clone())
-            }
-        }
-    };
+    let open = |(index, source)| RedisNode::open(source, shared.context(index), roster.clone());
     let nodes: Vec<Arc<RedisNode>> = sources.into_iter().enumerate().map(open).collect();
     greet(&nodes, quorum.size(), &shared).await?;
     if shared.config.refuse_other_nodes {
@@ -145,7 +121,7 @@ fn unite(sources: Vec<(List, Source)>) -> Result<(Vec<Source>, Quorum), BuildErr
     for (second, (list, source)) in sources.into_iter().enumerate() {
         let (address, name) = match &source {
             Source::Address(address) => (address.server().to_owned(), address.name().to_owned()),
-            Source::Connection(_) => (format!("connection {second}"), String::new()),
+            Source::Supplied(_) => (format!("connection {second}"), String::new()),
         };
         let twin = known.iter().position(|(_, known, _)| *known == address);
         match twin.map(|first| (first, &known[first])) {

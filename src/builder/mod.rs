@@ -7,10 +7,10 @@ pub(crate) use connect::to_memory;
 use std::{fmt, time::Duration};
 
 use crate::{
-    builder::connect::{List, Open, Source},
+    builder::connect::List,
     config::{Config, secret::Secret},
     error::BuildError,
-    node::{address::Address, memory::MemoryCluster, redis::RedisNode},
+    node::{Source, address::Address, memory::MemoryCluster},
     redlock::FifoRedlock,
 };
 #[cfg(test)]
@@ -90,19 +90,16 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// Adds a node that is reached through a connection of yours: a `ConnectionManager`, a cluster or
-    /// sentinel connection, or any other that can be cloned.
+    /// Adds a node that is reached through a `ConnectionManager` of yours. Prefer [`node`](Self::node) if you have a URL.
     ///
-    /// Such a node cannot push, so it is polled every `fifo_retry_delay`. The client notices a server restart only if
-    /// it causes an error, which weakens S5 (no vote from a server that lost its data). A cluster or sentinel failover
-    /// may lose the lock, because replication is asynchronous. See [`tuning`](crate::docs::tuning) for the setup.
-    pub fn connection<C>(mut self, connection: C) -> Self
-    where
-        C: redis::aio::ConnectionLike + Clone + Send + Sync + 'static,
-    {
-        let open: Open =
-            Box::new(|name, context, roster| RedisNode::over(name, connection, context, roster));
-        self.servers.push(Ok((List::Current, Source::Connection(open))));
+    /// Every safety promise holds for such a node. A manager reconnects silently, so the client sends `INFO server`
+    /// with each call to detect a restart. The node cannot push, so it is polled every `fifo_retry_delay`. The client
+    /// cannot replace a manager's hung connection, or follow an address that moves while the old server is running.
+    ///
+    /// [`connect`](Self::connect) fails with [`WrongServer::NoRunId`](crate::WrongServer::NoRunId) if the server
+    /// reports no run id.
+    pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
+        self.servers.push(Ok((List::Current, Source::Supplied(manager))));
         self
     }
 

@@ -252,10 +252,6 @@ impl Node for Stalling {
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
         Ok(Incarnation::test(1, 1))
     }
-
-    fn batch_limit(&self) -> usize {
-        1
-    }
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ use crate::{
     error::ClientStopped,
     holder::ParsedId,
     message::CallParams,
-    node::{Node, NodeEvent, Payload},
+    node::{BATCH, Node, NodeEvent, Payload},
     quorum::{NodeIndex, PerNode},
     request::servers::are_stale,
     resource::Resource,
@@ -236,10 +236,7 @@ impl Ticker {
             // Read the clock before `next_commands` does, so that a command's deadline is never later than the one its
             // request records.
             let sent = self.nodes.clock.now();
-            let limit = |node| {
-                self.nodes.list.get(node).map_or(1, |node: &Arc<dyn Node>| node.batch_limit())
-            };
-            let selected = self.send_queues.next(sent, limit);
+            let selected = self.send_queues.next(sent, |_| BATCH);
             if selected.is_empty() {
                 return self.payload.clear();
             }

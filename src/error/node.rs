@@ -52,9 +52,14 @@ pub enum WrongServer {
     /// The server is a replica; a lock needs masters.
     #[error("the server is a read-only replica")]
     Replica,
-    /// The server is part of a cluster; pass a cluster connection to the builder instead.
-    #[error("the server is part of a cluster")]
+    /// The server is part of a Redis Cluster, which is not supported. Each node must be a standalone server.
+    #[error("the server is part of a cluster (use a standalone server)")]
     ClusterNode,
+    /// The server behind a supplied connection reports no run id, so the connection could hide a restart.
+    #[error(
+        "the server reports no run id, which a supplied connection needs (pass its URL instead)"
+    )]
+    NoRunId,
     /// Another node already uses this server.
     #[error("the server is the same as node {other}, at a different address")]
     SameServer {

@@ -1,102 +1,79 @@
 //! A connection, either opened by the crate or supplied by the user.
 
-use futures::{FutureExt, future::BoxFuture};
+use std::sync::Arc;
+
 use redis::{
     Cmd, ErrorKind, Pipeline, RedisResult, Value,
-    aio::{ConnectionLike, MultiplexedConnection},
+    aio::{ConnectionManager, MultiplexedConnection},
 };
-use std::{
-    future::Future,
-    panic::{AssertUnwindSafe, catch_unwind},
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-};
+
+use super::handshake::{info, is_from_run};
+use crate::error::WrongServer;
 
 /// A connection that many calls share.
 #[derive(Clone)]
 pub(super) enum Connection {
     /// Made and watched by this crate. It closes with its last handle, even if answers are outstanding.
     Own(MultiplexedConnection),
-    /// Supplied by the user. It may reconnect by itself, and may lead to a cluster.
-    Handed(Arc<dyn Handed>),
-}
-
-/// A type-erased driver connection.
-pub(super) trait Handed: Send + Sync {
-    fn request<'a>(&'a self, cmd: &'a Cmd) -> BoxFuture<'a, RedisResult<Value>>;
-}
-
-impl<C: ConnectionLike + Clone + Send + Sync + 'static> Handed for C {
-    fn request<'a>(&'a self, cmd: &'a Cmd) -> BoxFuture<'a, RedisResult<Value>> {
-        let request = async {
-            let mut connection = self.clone();
-            connection.req_packed_command(cmd).await
-        };
-        // A panic in this user code must not kill the task that runs all calls.
-        let request = AssertUnwindSafe(Guarded(Some(request.boxed()))).catch_unwind();
-        let panicked = |_| Err((ErrorKind::Io, "the connection panicked").into());
-        request.map(move |reply| reply.unwrap_or_else(panicked)).boxed()
-    }
-}
-
-/// Wraps a user's future, and catches a panic when that future is dropped.
-struct Guarded<'a, T>(Option<BoxFuture<'a, T>>);
-
-impl<T> Future for Guarded<'_, T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        self.0.as_mut().map_or(Poll::Pending, |future| future.as_mut().poll(cx))
-    }
-}
-
-impl<T> Drop for Guarded<'_, T> {
-    fn drop(&mut self) {
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(self.0.take())));
-    }
+    /// Supplied by the user. The manager reconnects without a word, perhaps to a server that has restarted.
+    Supplied {
+        manager: ConnectionManager,
+        /// The only run of the server whose answers are accepted; `None` during the handshake.
+        run_id: Option<Arc<str>>,
+    },
 }
 
 impl Connection {
     /// Whether the user supplied this connection.
-    pub(super) fn is_handed(&self) -> bool {
-        matches!(self, Self::Handed(_))
+    pub(super) fn is_supplied(&self) -> bool {
+        matches!(self, Self::Supplied { .. })
+    }
+
+    /// Ties the connection to the run that the handshake found. The crate's own connection ends with that run anyway.
+    pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), WrongServer> {
+        if let Self::Supplied { run_id, .. } = self {
+            *run_id = Some(found.ok_or(WrongServer::NoRunId)?.into());
+        }
+        Ok(())
     }
 
     /// Sends one command.
     pub(super) async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
-        let reply = match self {
-            Self::Own(own) => own.clone().send_packed_command(cmd).await,
-            Self::Handed(connection) => connection.request(cmd).await,
-        };
-        reply.and_then(refused)
-    }
-
-    /// Sends commands in one round trip, or one by one if they may be meant for different servers. A command that is
-    /// refused does not hide the answers to the others.
-    pub(super) async fn requests(&self, cmds: Vec<Cmd>) -> RedisResult<Vec<RedisResult<Value>>> {
-        let mut replies = Vec::with_capacity(cmds.len());
         match self {
-            Self::Own(own) => {
-                let count = cmds.len();
-                let mut pipeline = Pipeline::with_capacity(count);
-                for cmd in cmds {
-                    pipeline.add_command(cmd);
-                }
-                let mut connection = own.clone();
-                let values = connection.send_packed_commands(&pipeline, 0, count).await?;
-                replies.extend(values.into_iter().map(refused));
-            }
-            Self::Handed(_) => {
-                for cmd in cmds {
-                    match self.request(&cmd).await {
-                        Err(error) if error.code().is_none() => return Err(error),
-                        reply => replies.push(reply),
-                    }
-                }
+            Self::Own(own) => own.clone().send_packed_command(cmd).await.and_then(refused),
+            Self::Supplied { .. } => {
+                // Box this path, so that it does not enlarge the future of every call.
+                let mut replies = Box::pin(self.requests(vec![cmd.clone()])).await?;
+                replies.pop().unwrap_or(Ok(Value::Nil))
             }
         }
-        Ok(replies)
+    }
+
+    /// Sends commands in one round trip. A command that is refused does not hide the answers to the others.
+    ///
+    /// A pipeline travels over a single connection, so an `INFO` at its end tells which run has answered. If that is
+    /// another run, the commands fail as on a broken connection: they may have run, their answers do not count, and the
+    /// session ends (S2, S5).
+    pub(super) async fn requests(&self, cmds: Vec<Cmd>) -> RedisResult<Vec<RedisResult<Value>>> {
+        let mut pipeline = Pipeline::with_capacity(cmds.len() + 1);
+        for cmd in cmds {
+            pipeline.add_command(cmd);
+        }
+        let values = match self.clone() {
+            Self::Own(mut own) => own.send_packed_commands(&pipeline, 0, pipeline.len()).await?,
+            Self::Supplied { mut manager, run_id: None } => {
+                manager.send_packed_commands(&pipeline, 0, pipeline.len()).await?
+            }
+            Self::Supplied { mut manager, run_id: Some(run_id) } => {
+                pipeline.add_command(info("server"));
+                let mut values = manager.send_packed_commands(&pipeline, 0, pipeline.len()).await?;
+                if !values.pop().is_some_and(|server| is_from_run(&server, &run_id)) {
+                    return Err((ErrorKind::Io, "the server may have restarted").into());
+                }
+                values
+            }
+        };
+        Ok(values.into_iter().map(refused).collect())
     }
 }
 

@@ -5,20 +5,15 @@ pub(super) mod push;
 use std::{sync::Arc, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, Client, ProtocolVersion, RedisResult, aio::MultiplexedConnection,
+    AsyncConnectionConfig, Client, ProtocolVersion, RedisResult,
+    aio::{ConnectionManager, MultiplexedConnection},
     io::tcp::TcpSettings,
 };
 
 #[cfg(feature = "tls")]
 use super::tls;
 use super::{
-    Context,
-    address::Address,
-    connection::{Connection, Handed},
-    encode::SCRIPTS,
-    fault,
-    health::Health,
-    node_clock::VAGUE,
+    Context, address::Address, connection::Connection, fault, health::Health, node_clock::VAGUE,
 };
 use crate::error::NodeError;
 
@@ -35,9 +30,9 @@ const USER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const CONNECT: Duration = Duration::from_secs(1);
 
 /// Where connections come from.
-pub(super) enum Source {
+pub(crate) enum Source {
     Address(Box<Address>),
-    Handed(Arc<dyn Handed>),
+    Supplied(ConnectionManager),
 }
 
 /// A fresh connection.
@@ -65,13 +60,13 @@ impl Source {
     fn round_trips(&self) -> u32 {
         // One each for the socket, `HELLO`, `INFO` and the subscription.
         let plain = 4;
-        match self {
-            // TLS 1.2 adds two.
-            Self::Address(address) if address.is_encrypted() => plain + 2,
-            // A user's connection sends commands one by one: up to five queries, each script, and the probe.
-            Self::Handed(_) => 6 + SCRIPTS as u32,
-            _ => plain,
-        }
+        // TLS 1.2 adds two.
+        if self.is_encrypted() { plain + 2 } else { plain }
+    }
+
+    /// Whether the crate connects by TLS.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        matches!(self, Self::Address(address) if address.is_encrypted())
     }
 
     /// Opens a connection, with support for pushes if `listen` is set. Returns `None` if the server or a proxy refuses
@@ -83,8 +78,8 @@ impl Source {
     ) -> Result<Option<Dialled>, NodeError> {
         let address = match self {
             Self::Address(address) => address,
-            Self::Handed(handed) => {
-                let connection = Connection::Handed(handed.clone());
+            Self::Supplied(manager) => {
+                let connection = Connection::Supplied { manager: manager.clone(), run_id: None };
                 return Ok(Some(Dialled {
                     connection,
                     health: Arc::default(),

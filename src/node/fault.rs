@@ -10,10 +10,10 @@ use crate::error::{NodeError, WrongServer};
 /// The longest error code that is passed on.
 const MAX_CODE: usize = 32;
 
-/// Classifies a failed call. Redirections are expected on `handed` connections, which may lead to a cluster.
-pub(super) fn failure(error: &RedisError, handed: bool) -> NodeError {
+/// Classifies a failed call.
+pub(super) fn failure(error: &RedisError) -> NodeError {
     if let Some(code) = error.code() {
-        return refusal(code, error.detail().unwrap_or_default(), handed);
+        return refusal(code, error.detail().unwrap_or_default());
     }
     match error.kind() {
         ErrorKind::AuthenticationFailed => WrongServer::NeedsAuthentication.into(),
@@ -21,7 +21,7 @@ pub(super) fn failure(error: &RedisError, handed: bool) -> NodeError {
         ErrorKind::Parse if error.to_string().contains("end of input") => NodeError::Broken,
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType => NodeError::Garbled,
         _ if error.is_timeout() => NodeError::TimedOut,
-        ErrorKind::Io | ErrorKind::ClusterConnectionNotFound => NodeError::Broken,
+        ErrorKind::Io => NodeError::Broken,
         _ => NodeError::Down(error.category().to_owned()),
     }
 }
@@ -32,23 +32,23 @@ pub(super) fn no_connection(error: &RedisError) -> NodeError {
     if error.is_io_error() {
         return NodeError::Down(error.to_string());
     }
-    in_handshake(error, false)
+    in_handshake(error)
 }
 
 /// Classifies a failure of `command` in a handshake. Servers and proxies word "unknown command" in many ways, but
 /// always use the code `ERR`. Transient failures have their own codes.
-pub(super) fn missing(error: &RedisError, command: &str, handed: bool) -> NodeError {
+pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
     match error.code() {
         Some("NOPERM") => return lacking(command),
         Some("ERR") => return unknown(command),
         _ => {}
     }
-    in_handshake(error, handed)
+    in_handshake(error)
 }
 
 /// Like [`failure`], but a garbled answer in a handshake means that the server is not Redis.
-pub(super) fn in_handshake(error: &RedisError, handed: bool) -> NodeError {
-    match failure(error, handed) {
+pub(super) fn in_handshake(error: &RedisError) -> NodeError {
+    match failure(error) {
         NodeError::Garbled => WrongServer::NotRedis.into(),
         other => other,
     }
@@ -72,18 +72,18 @@ pub(super) fn lacking(right: &str) -> NodeError {
     NodeError::WrongServer(WrongServer::MissingRights { right: right.to_owned() })
 }
 
-fn refusal(code: &str, detail: &str, handed: bool) -> NodeError {
+fn refusal(code: &str, detail: &str) -> NodeError {
     if let Some(code) = within_script(code, detail) {
-        return refusal(code, "", handed);
+        return refusal(code, "");
     }
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
         "READONLY" => WrongServer::Replica.into(),
         // The script was just loaded, so a different server must have answered.
-        "NOSCRIPT" if !handed => WrongServer::SeveralServers.into(),
+        "NOSCRIPT" => WrongServer::SeveralServers.into(),
         "ERR" if detail.starts_with("DB index is out of range") => WrongServer::NoDatabase.into(),
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
-        "MOVED" | "ASK" | "CROSSSLOT" | "CLUSTERDOWN" if !handed => WrongServer::ClusterNode.into(),
+        "MOVED" | "ASK" | "CROSSSLOT" | "CLUSTERDOWN" => WrongServer::ClusterNode.into(),
         "WRONGTYPE" => NodeError::NotALock,
         _ => NodeError::Refused(clean(code).to_owned()),
     }
@@ -161,9 +161,8 @@ mod tests {
             ("CROSSSLOT keys", wrong(WrongServer::ClusterNode)),
         ];
         for (line, expected) in cases {
-            assert_eq!(failure(&refused(line), false), expected, "{line}");
+            assert_eq!(failure(&refused(line)), expected, "{line}");
         }
-        assert_eq!(failure(&refused("MOVED 1 a:1"), true), code("MOVED"));
     }
 
     #[test]
@@ -171,7 +170,7 @@ mod tests {
         let long = format!("{} x", "A".repeat(33));
         for line in ["hunter2", "hunter2 x", "ERR unknown command 'AUTH' 'hunter2'", "é x", &long]
         {
-            let error = failure(&refused(line), false);
+            let error = failure(&refused(line));
             assert_eq!(error, NodeError::Refused("ERR".to_owned()), "{line}");
         }
     }
@@ -179,7 +178,7 @@ mod tests {
     #[test]
     fn an_unreachable_address_is_explained_by_the_system() {
         let error = RedisError::from(io::Error::from(io::ErrorKind::ConnectionRefused));
-        assert_eq!(failure(&error, false), NodeError::Broken);
+        assert_eq!(failure(&error), NodeError::Broken);
         assert_eq!(no_connection(&error), NodeError::Down("connection refused".to_owned()));
     }
 }

@@ -25,6 +25,7 @@ use crate::{
 
 pub(super) use eviction::Eviction;
 use identity::Identity;
+pub(super) use identity::is_from_run;
 
 /// The minimum timeout for subscribing.
 const LEAST_PATIENCE: Duration = Duration::from_millis(250);
@@ -32,7 +33,7 @@ const LEAST_PATIENCE: Duration = Duration::from_millis(250);
 /// What a handshake found.
 #[derive(Debug)]
 pub(super) struct ServerInfo {
-    /// Identifies this run of the server; `None` if the connection may lead to several servers.
+    /// Identifies this run of the server; `None` if the server reports no run id.
     pub(super) run_id: Option<String>,
     pub(super) up_since: Time,
     pub(super) earliest_start: Time,
@@ -45,40 +46,33 @@ pub(super) struct ServerInfo {
     pub(super) listens: bool,
 }
 
-/// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips, or
-/// one per command on a user-supplied connection.
+/// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips.
 pub(super) async fn shake(
     connection: &Connection,
     context: &Context,
     listen: bool,
 ) -> Result<ServerInfo, NodeError> {
-    let handed = connection.is_handed();
     let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
     let cmds = first.into_iter().chain(Script::ALL.map(Script::load)).collect();
     let sent = context.clock.now();
-    let replies =
-        connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error, handed))?;
+    let replies = connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error))?;
     let received = context.clock.now();
     let Ok([server, replication, memory, time, loads @ ..]) = <[_; 4 + SCRIPTS]>::try_from(replies)
     else {
         return Err(WrongServer::NotRedis.into());
     };
 
-    let identity = Identity::of(server, replication, handed)?;
-    let time = has(time, "time", handed).map(|time| reply::time(&time));
-    let into = time.as_ref().ok().copied().flatten();
-    let into = Duration::from_millis(into.unwrap_or(0) % 1000);
-    let node_clock = match time {
-        Ok(Some(_)) if received.since(sent) > VAGUE => read_clock(connection, context).await?,
-        Ok(Some(millis)) => NodeClock::read(millis, sent, received),
-        // A cluster's nodes each have a clock of their own.
-        Ok(None) | Err(_) if handed => NodeClock::guess(context.clock.unix_millis(), received),
-        Ok(None) => return Err(WrongServer::NotRedis.into()),
-        Err(error) => return Err(error),
+    let identity = Identity::of(server, replication)?;
+    let millis = reply::time(&has(time, "time")?).ok_or(WrongServer::NotRedis)?;
+    let into = Duration::from_millis(millis % 1000);
+    let node_clock = if received.since(sent) > VAGUE {
+        read_clock(connection, context).await?
+    } else {
+        NodeClock::read(millis, sent, received)
     };
     let mut names = Vec::with_capacity(Script::ALL.len());
     for load in loads {
-        let name = sha(&has(load, "script|load", handed)?);
+        let name = sha(&has(load, "script|load")?);
         names.push(name.ok_or(WrongServer::NotRedis)?);
     }
     let Ok(names) = <[Box<str>; SCRIPTS]>::try_from(names) else {
@@ -102,9 +96,9 @@ pub(super) async fn shake(
 /// Fetches the server's run id over a connection that the crate opened. This is far cheaper than a handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
     let replies = connection.requests(vec![info("server"), info("replication")]).await;
-    let replies = replies.map_err(|error| fault::in_handshake(&error, false))?;
+    let replies = replies.map_err(|error| fault::in_handshake(&error))?;
     let [server, replication] = replies.try_into().map_err(|_| WrongServer::NotRedis)?;
-    Ok(Identity::of(server, replication, false)?.run_id)
+    Ok(Identity::of(server, replication)?.run_id)
 }
 
 /// Runs `handshake.lua`, which tries every command that the scripts use.
@@ -129,7 +123,7 @@ pub(super) async fn probe(
         Err(error) if error.code() == Some("NOPERM") && !fault::is_forbidden(&error) => {
             return Ok(());
         }
-        Err(error) => return Err(fault::missing(&error, "evalsha", connection.is_handed())),
+        Err(error) => return Err(fault::missing(&error, "evalsha")),
     };
     let found = reply::text(&reply).map(|found| found.split_once(' ').unwrap_or((found, "")));
     match found {
@@ -153,7 +147,8 @@ async fn subscribe(connection: &Connection, context: &Context) -> bool {
     matches!(timeout(patience, own.clone().subscribe(&*context.channel)).await, Ok(Ok(())))
 }
 
-fn info(section: &str) -> Cmd {
+/// The command that asks for one section of `INFO`.
+pub(super) fn info(section: &str) -> Cmd {
     let mut info = cmd("INFO");
     info.arg(section);
     info
@@ -162,7 +157,7 @@ fn info(section: &str) -> Cmd {
 /// Reads the clock by itself, because a stall of this process or of the server has spoiled the first reading (S2).
 async fn read_clock(connection: &Connection, context: &Context) -> Result<NodeClock, NodeError> {
     let sent = context.clock.now();
-    let time = has(connection.request(&cmd("TIME")).await, "time", connection.is_handed())?;
+    let time = has(connection.request(&cmd("TIME")).await, "time")?;
     let received = context.clock.now();
     if received.since(sent) > VAGUE.max(context.config.node_timeout) {
         return Err(NodeError::TimedOut);
@@ -170,8 +165,8 @@ async fn read_clock(connection: &Connection, context: &Context) -> Result<NodeCl
     Ok(NodeClock::read(reply::time(&time).ok_or(WrongServer::NotRedis)?, sent, received))
 }
 
-fn has(reply: RedisResult<Value>, command: &str, handed: bool) -> Result<Value, NodeError> {
-    reply.map_err(|error| fault::missing(&error, command, handed))
+fn has(reply: RedisResult<Value>, command: &str) -> Result<Value, NodeError> {
+    reply.map_err(|error| fault::missing(&error, command))
 }
 
 fn sha(reply: &Value) -> Option<Box<str>> {

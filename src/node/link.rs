@@ -201,7 +201,7 @@ impl Supervisor {
 
     /// Opens a session. Returns `None` if the server does not let the client subscribe.
     async fn greet(&self, listen: bool) -> Result<Option<Session>, NodeError> {
-        let Some(dialled) = self.source.dial(&self.context, listen).await? else {
+        let Some(mut dialled) = self.source.dial(&self.context, listen).await? else {
             return Ok(None);
         };
         let mut found = shake(&dialled.connection, &self.context, dialled.listens).await?;
@@ -209,6 +209,7 @@ impl Supervisor {
             let broken = dialled.health.cause().is_some();
             return if broken { Err(NodeError::Broken) } else { Ok(None) };
         }
+        dialled.connection.tie_to(found.run_id.as_deref())?;
         if let Some(run_id) = &found.run_id {
             let claim = self.roster.claim(self.context.events.node, &self.name, run_id);
             claim.map_err(|other| WrongServer::SameServer { other })?;
@@ -250,8 +251,8 @@ impl Supervisor {
         let cause = tokio::select! {
             biased;
             cause = self.watch(&session) => cause,
-            never = self.roster.neighbours.watch(&session), if !session.is_handed() => match never {},
-            cause = checks.run(), if !session.is_handed() => cause,
+            never = self.roster.neighbours.watch(&session), if !session.is_supplied() => match never {},
+            cause = checks.run(), if !session.is_supplied() => cause,
         };
         session.health().close(cause);
         if let Some(server) = session.server() {
@@ -315,10 +316,6 @@ impl Supervisor {
 
     /// Sends heartbeats until the session ends, and returns the cause.
     async fn watch(&self, session: &Session) -> &'static str {
-        // A user's connection may lead to a cluster, where heartbeats would mix up the masters' clocks.
-        if session.is_handed() && session.found().run_id.is_none() {
-            return session.health().lost().await;
-        }
         let clock = self.context.clock;
         let mut asked = Time::default();
         loop {

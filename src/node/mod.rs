@@ -26,6 +26,7 @@ pub(crate) mod table;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 
+pub(crate) use dial::Source;
 pub(crate) use neighbours::SETTLED;
 #[cfg(test)]
 pub(crate) use node_clock::{NodeClock, READ_EVERY};
@@ -83,9 +84,6 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Returns the current connection, or the reason why there is none.
     fn incarnation(&self) -> Result<Incarnation, NodeError>;
-
-    /// How many commands one call may carry.
-    fn batch_limit(&self) -> usize;
 }
 
 /// How many commands one call carries: enough to make batches pay, few enough for the server to serve others in

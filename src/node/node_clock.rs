@@ -47,12 +47,6 @@ impl NodeClock {
         Self(Mutex::new(Reading { offset, doubt: 0, at: now }))
     }
 
-    /// Nothing is known of the clock yet. The wall clock `millis` is a guess, and no deadline relies on it.
-    pub(crate) fn guess(millis: u64, now: Time) -> Self {
-        let guess = Reading { doubt: i64::MAX, ..Reading::of(millis, now, now) };
-        Self(Mutex::new(guess))
-    }
-
     /// Returns the server's time in microseconds at the origin of the client's clock, and a bound on its error until
     /// the next reading.
     pub(crate) fn known(&self) -> (i64, Duration) {
@@ -224,8 +218,6 @@ mod tests {
             let deadline = clock.deadline(at(200), Duration::from_millis(margin), at(now));
             assert!((latest - 2..=latest).contains(&deadline), "{deadline}");
         }
-        let guess = NodeClock::guess(1_000, at(100));
-        assert_eq!(guess.deadline(at(200), Duration::from_secs(1), at(100)), 1);
     }
 
     #[test]
@@ -234,15 +226,5 @@ mod tests {
         let other = NodeClock::read(2_000, at(0), at(4));
         assert_eq!(own.ahead_of(&other, at(0)), (2_997_000, 9_000));
         assert_eq!(other.ahead_of(&own, at(0)), (-2_997_000, 9_000));
-        let guess = NodeClock::guess(9_000_000, at(0));
-        assert_eq!(own.ahead_of(&guess, at(0)).1, i64::MAX);
-    }
-
-    #[test]
-    fn a_guess_gives_way_to_any_reading() {
-        let clock = NodeClock::guess(10_000, at(0));
-        assert_eq!(ahead(&clock), 10_000);
-        clock.learn(10_300, at(100), at(300));
-        assert_eq!(ahead(&clock), 10_100);
     }
 }

@@ -6,11 +6,9 @@
 use std::{fmt, sync::Arc};
 
 use futures::{FutureExt, future};
-use redis::aio::ConnectionLike;
 
 use super::{
-    BATCH, Call, Context, Node, Payload,
-    address::Address,
+    Call, Context, Node, Payload,
     dial::Source,
     encode::{Encoded, Scripts},
     fault,
@@ -29,29 +27,18 @@ use crate::{
 /// One Redis server.
 pub(crate) struct RedisNode {
     name: Arc<str>,
-    is_handed: bool,
     link: Link,
 }
 
 impl RedisNode {
-    /// Connects to `address` and stays connected. Needs a runtime.
-    pub(crate) fn open(address: Box<Address>, context: Context, roster: Arc<Roster>) -> Arc<Self> {
-        let name = address.name().into();
-        Self::start(name, Source::Address(address), context, roster)
-    }
-
-    /// Uses a user-supplied connection, which must reconnect by itself. The node is polled, and a restart is noticed
-    /// only if it causes an error, which weakens S5. Needs a runtime.
-    pub(crate) fn over<C>(
-        name: &str,
-        connection: C,
-        context: Context,
-        roster: Arc<Roster>,
-    ) -> Arc<Self>
-    where
-        C: ConnectionLike + Clone + Send + Sync + 'static,
-    {
-        Self::start(name.into(), Source::Handed(Arc::new(connection)), context, roster)
+    /// Connects to `source` and stays connected. Needs a runtime.
+    pub(crate) fn open(source: Source, context: Context, roster: Arc<Roster>) -> Arc<Self> {
+        let name: Arc<str> = match &source {
+            Source::Address(address) => address.name().into(),
+            Source::Supplied(_) => format!("connection {}", context.events.node).into(),
+        };
+        let link = Link::start(source, name.clone(), context, roster);
+        Arc::new(Self { name, link })
     }
 
     /// Waits until the first connection attempt has succeeded, failed or timed out (see `Source::patience`). Returns an
@@ -62,12 +49,6 @@ impl RedisNode {
     /// This method is cancel safe: it only observes the supervisor.
     pub(crate) async fn greeted(&self) -> Result<(), NodeError> {
         self.link.greeted().await
-    }
-
-    fn start(name: Arc<str>, source: Source, context: Context, roster: Arc<Roster>) -> Arc<Self> {
-        let is_handed = matches!(source, Source::Handed(_));
-        let link = Link::start(source, name.clone(), context, roster);
-        Arc::new(Self { name, is_handed, link })
     }
 
     /// Sends a single command, without batching or a server-side deadline.
@@ -147,11 +128,6 @@ impl Node for RedisNode {
 
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
         self.link.look(|session| session.incarnation())
-    }
-
-    fn batch_limit(&self) -> usize {
-        // A user's connection may lead to a cluster, where resources are in different slots.
-        if self.is_handed { 1 } else { BATCH }
     }
 }
 

@@ -120,8 +120,6 @@ mod tests {
             let clock = Arc::new(NodeClock::read(millis, now, now));
             assert_eq!(compare(1, "b", &clock).is_some(), far, "{millis}");
         }
-        let guess = Arc::new(NodeClock::guess(1000, now));
-        assert_eq!(compare(2, "c", &guess), None);
     }
 
     #[test]

@@ -84,8 +84,8 @@ impl Session {
     }
 
     /// Whether the user supplied the connection.
-    pub(super) fn is_handed(&self) -> bool {
-        self.connection.is_handed()
+    pub(super) fn is_supplied(&self) -> bool {
+        self.connection.is_supplied()
     }
 
     pub(super) fn health(&self) -> &Health {
@@ -202,7 +202,7 @@ impl Session {
         if error.code().is_some() {
             self.health.heard(self.clock.now());
         }
-        let failure = fault::failure(error, self.connection.is_handed());
+        let failure = fault::failure(error);
         match &failure {
             NodeError::Broken => self.health.lose("the connection broke"),
             NodeError::Garbled => self.health.lose("an answer was not understood"),

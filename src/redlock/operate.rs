@@ -51,8 +51,7 @@ impl FifoRedlock {
     ///
     /// A name is found by its counter, which is kept for a minute or two after somebody asked for the lock. Locks
     /// of other Redlock clients may be missing, because those clients create no counter. A held lock may be missing if
-    /// nobody has requested or extended it for a minute; with default renewal, that takes a ttl above three minutes. If
-    /// a node is your own connection to a cluster, most names are missing, because only one master is asked.
+    /// nobody has requested or extended it for a minute; with default renewal, that takes a ttl above three minutes.
     ///
     /// # Cancel safety
     ///

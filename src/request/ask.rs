@@ -151,6 +151,8 @@ impl Request {
             return;
         };
         node.keep_id(connection.is_none_or(|connection| connection.pushes));
+        // A node that cannot push may be a supplied connection, which can take a command to a later run of the server.
+        let connection = connection.filter(|connection| connection.pushes);
         if outgoing.command.takes_back() {
             let run = connection.map_or(0, |connection| connection.run);
             node.give_back_sent(outgoing.serial, until, run, now);

@@ -211,15 +211,31 @@ fn s1_a_second_release_does_not_hide_the_first() {
 fn s1_a_connection_that_is_replaced_without_a_word_does_not_hide_a_release() {
     let mut request = request(3);
     let mut servers = servers(3, 1);
-    let handed = Incarnation { pushes: false, ..Incarnation::test(1, 1) };
-    (0..3).for_each(|node| servers.refresh(node, Some(handed)));
+    let supplied = Incarnation { pushes: false, ..Incarnation::test(1, 1) };
+    (0..3).for_each(|node| servers.refresh(node, Some(supplied)));
     let (_, first) = parked(&mut request, &servers, false);
     let cx = |now| Cx { now, servers: &servers };
     request.on_reply(&first, cx(at(6051)), Err(NodeError::TimedOut));
     queued(&mut request, cx(at(6110)));
     let second = request.next_command(0, cx(at(6110))).expect("released again");
-    request.on_reply(&second, cx(at(6111)), released(handed, at(6110)));
+    request.on_reply(&second, cx(at(6111)), released(supplied, at(6110)));
     assert!(!comes_back(&mut request, &servers, 6113), "the first has until 6501");
+}
+
+/// A supplied connection has carried the release to a restarted server, before the client knew of the restart.
+#[test]
+fn s1_a_release_over_a_supplied_connection_may_reach_a_later_run() {
+    let mut request = request(3);
+    let [before, after] = [1, 2].map(|run| {
+        let mut servers = servers(3, 1);
+        let supplied = Incarnation { pushes: false, ..Incarnation::test(run, run) };
+        (0..3).for_each(|node| servers.refresh(node, Some(supplied)));
+        servers
+    });
+    let (_, release) = parked(&mut request, &before, false);
+    request.on_reply(&release, Cx { now: at(6020), servers: &after }, Err(NodeError::Broken));
+    request.on_reconnect(0);
+    assert!(!comes_back(&mut request, &after, 6022), "it has until 6501");
 }
 
 /// A command sent before the release is answered while the release is in flight.

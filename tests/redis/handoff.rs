@@ -87,17 +87,6 @@ async fn a_waiter_over_connection_managers_asks_for_its_turn() {
     comes_with_a_poll(&servers, waiting).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_over_multiplexed_connections_asks_for_its_turn() {
-    let servers = servers(3);
-    let mut waiting = patient();
-    for server in &servers {
-        let connection = driver(server).get_multiplexed_async_connection().await;
-        waiting = waiting.connection(connection.expect("connected"));
-    }
-    comes_with_a_poll(&servers, waiting).await;
-}
-
 /// Within one client, the vote comes with the answer to the release, and a call that has timed out gets no answer.
 #[tokio::test]
 async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_timed_out() {

@@ -93,11 +93,11 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
 }
 
 #[tokio::test]
-async fn a_handed_connection_to_a_server_that_evicts_keys_is_warned_of() {
+async fn a_supplied_connection_to_a_server_that_evicts_keys_is_warned_of() {
     let server =
         Server::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-random"]);
     let client = redis::Client::open(server.url()).unwrap();
-    let connection = client.get_multiplexed_async_connection().await.unwrap();
+    let connection = client.get_connection_manager().await.unwrap();
     let (listener, _guard) = Listener::listen();
     let builder = FifoRedlock::builder().connection(connection);
     let redlock = builder.connect().await.unwrap();

@@ -15,7 +15,7 @@ pub(in crate::node) struct Eviction {
 
 impl Eviction {
     /// Reads the section *memory*. A missing value is no reason to refuse a node or to warn: a proxy may not know the
-    /// section, and a connection to several servers answers for all of them at once.
+    /// section.
     pub(super) fn of(memory: RedisResult<Value>) -> Option<Self> {
         let memory = info_text(&memory.ok()?).ok()?;
         let policy = field(&memory, "maxmemory_policy").filter(|policy| is_policy(policy))?;

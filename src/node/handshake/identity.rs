@@ -13,23 +13,20 @@ use crate::{
 /// The oldest supported version.
 const OLDEST: (u32, u32) = (6, 2);
 
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// Identifies this run of the server; `None` if the connection may lead to several servers.
+    /// Identifies this run of the server; `None` if the server reports no run id.
     pub(super) run_id: Option<String>,
     uptime: Uptime,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Uptime {
     /// The wall clock was set back to before the server started.
     Negative,
     Seconds(u64),
     /// The server reports no uptime, and is treated as just started.
     Unsaid,
-    /// The connection may lead to several servers, which are treated as never restarted. S5 does not hold for them.
-    #[default]
-    Several,
 }
 
 impl Identity {
@@ -37,18 +34,9 @@ impl Identity {
     pub(super) fn of(
         server: RedisResult<Value>,
         replication: RedisResult<Value>,
-        handed: bool,
     ) -> Result<Self, NodeError> {
-        let replies = [&server, &replication];
-        // Do not mistake a denied `INFO` for a connection to several servers, which would silently disable S5.
-        if replies.into_iter().flat_map(|reply| reply.as_ref().err()).any(fault::is_forbidden) {
-            return Err(fault::lacking("info"));
-        }
-        if handed && !replies.into_iter().all(is_info) {
-            return Ok(Self::default());
-        }
-        let server = info_text(&readable(server, handed)?)?;
-        let replication = info_text(&readable(replication, handed)?)?;
+        let server = info_text(&readable(server)?)?;
+        let replication = info_text(&readable(replication)?)?;
         let server = |key| field(&server, key);
         let version = server("redis_version").ok_or(WrongServer::NotRedis)?;
         let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
@@ -58,7 +46,7 @@ impl Identity {
         }
         // Valkey 8 renamed this field.
         match server("redis_mode").or_else(|| server("server_mode")) {
-            Some("cluster") if !handed => return Err(WrongServer::ClusterNode.into()),
+            Some("cluster") => return Err(WrongServer::ClusterNode.into()),
             // A sentinel speaks the protocol but stores no keys.
             Some("sentinel") => return Err(WrongServer::NotRedis.into()),
             _ => {}
@@ -84,7 +72,6 @@ impl Identity {
                 received.minus(up.saturating_sub(SECOND))
             }
             Uptime::Unsaid | Uptime::Negative => received,
-            Uptime::Several => Time::default(),
         }
     }
 
@@ -93,7 +80,7 @@ impl Identity {
     pub(super) fn earliest_start(&self, sent: Time, received: Time, into: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => sent.minus(Duration::from_secs(seconds) + into + SECOND),
-            Uptime::Unsaid | Uptime::Several => self.up_since(received, into),
+            Uptime::Unsaid => self.up_since(received, into),
             Uptime::Negative => Time::default(),
         }
     }
@@ -101,12 +88,13 @@ impl Identity {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn readable(reply: RedisResult<Value>, handed: bool) -> Result<Value, NodeError> {
-    reply.map_err(|error| fault::missing(&error, "info", handed))
+/// Whether this reply to `INFO server` comes from the run `run_id`.
+pub(in crate::node) fn is_from_run(reply: &Value, run_id: &str) -> bool {
+    info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
 }
 
-fn is_info(reply: &RedisResult<Value>) -> bool {
-    matches!(reply, Ok(Value::BulkString(_) | Value::VerbatimString { .. }))
+fn readable(reply: RedisResult<Value>) -> Result<Value, NodeError> {
+    reply.map_err(|error| fault::missing(&error, "info"))
 }
 
 pub(super) fn info_text(reply: &Value) -> Result<String, NodeError> {
@@ -150,7 +138,7 @@ mod tests {
     }
 
     fn identity(server: &str, replication: &str) -> Result<Identity, NodeError> {
-        Identity::of(bulk(server), bulk(replication), false)
+        Identity::of(bulk(server), bulk(replication))
     }
 
     #[test]
@@ -177,19 +165,6 @@ mod tests {
     }
 
     #[test]
-    fn a_handed_connection_whose_user_may_not_ask_is_refused() {
-        let refused = || {
-            let text = "-NOPERM User lock has no permissions to run the 'info' command\r\n";
-            let reply = redis::parse_redis_value(text.as_bytes());
-            reply.and_then(Value::extract_error)
-        };
-        let found = Identity::of(refused(), bulk(MASTER), true);
-        assert_eq!(found, Err(fault::lacking("info")));
-        let several = Identity::of(Ok(Value::Map(vec![])), bulk(MASTER), true);
-        assert_eq!(several, Ok(Identity::default()));
-    }
-
-    #[test]
     fn a_server_that_cannot_be_a_node_is_told_apart() {
         let cases = [
             (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
@@ -210,18 +185,5 @@ mod tests {
         assert!(identity(&valkey, MASTER).is_ok());
         let cluster = valkey.replace("standalone", "cluster");
         assert_eq!(identity(&cluster, MASTER), Err(WrongServer::ClusterNode.into()));
-    }
-
-    #[test]
-    fn a_handed_connection_to_several_servers_is_taken_as_it_is() {
-        let several = || Ok(Value::Map(vec![]));
-        let found = Identity::of(several(), several(), true).expect("a node");
-        assert_eq!(
-            found.up_since(Time::default().plus(Duration::from_secs(9)), Duration::ZERO),
-            Time::default()
-        );
-        assert!(Identity::of(several(), several(), false).is_err());
-        let cluster = SERVER.replace("standalone", "cluster");
-        assert!(Identity::of(bulk(&cluster), bulk(MASTER), true).is_ok());
     }
 }

@@ -13,7 +13,7 @@ use super::{Condition, Header, Server, State};
 use crate::{
     error::NodeError,
     message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
-    node::{BATCH, Call, Context, Node, Payload, node_clock::NodeClock, unless_overdue},
+    node::{Call, Context, Node, Payload, node_clock::NodeClock, unless_overdue},
     resource::Resource,
     runtime::{clock::Clock, task},
     telemetry,
@@ -117,10 +117,6 @@ impl Node for MemoryLink {
             Condition::Stopped => Err(stopped()),
             _ => Ok(state.incarnation(self.node_clock.known(), self.lag())),
         }
-    }
-
-    fn batch_limit(&self) -> usize {
-        BATCH
     }
 }
 

@@ -14,8 +14,8 @@ use crate::{
     holder::{ClientId, HolderId},
     message::{CallParams, Enqueue, Enqueued, Extend, Extended, Release, Released},
     node::{
-        Call, Context, EventSender, Node, NodeEvent, address::Address, punctual, redis::RedisNode,
-        roster::Roster,
+        Call, Context, EventSender, Node, NodeEvent, Source, address::Address, punctual,
+        redis::RedisNode, roster::Roster,
     },
     resource::Resource,
     runtime::clock::Clock,
@@ -53,7 +53,7 @@ impl Rig {
     pub(super) fn open_as(place: usize, url: &str, config: Config, roster: Arc<Roster>) -> Self {
         Self::new(place, config, Clock::Boot, |context| {
             let address = Address::parse(place, url).expect("a url");
-            RedisNode::open(Box::new(address), context, roster)
+            RedisNode::open(Source::Address(Box::new(address)), context, roster)
         })
     }
 

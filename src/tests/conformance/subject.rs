@@ -19,7 +19,7 @@ use crate::{
         Replies, Reply, Report,
     },
     node::{
-        Call, Context, EventSender, Node, NodeEvent,
+        Call, Context, EventSender, Node, NodeEvent, Source,
         address::Address,
         memory::{MemoryCluster, MemoryNode},
         redis::RedisNode,
@@ -109,7 +109,8 @@ impl Subject {
         let server = Server::start();
         let (context, events) = context(Clock::Boot, &signature);
         let address = Address::parse(0, &server.url()).expect("a url");
-        let node = RedisNode::open(Box::new(address), context, Arc::<Roster>::default());
+        let node =
+            RedisNode::open(Source::Address(Box::new(address)), context, Arc::<Roster>::default());
         node.greeted().await.expect("a node");
         Self { node, kind: Kind::Redis(server), clock: Clock::Boot, signature, events }
     }

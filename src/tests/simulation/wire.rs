@@ -12,7 +12,7 @@ use super::{
 use crate::{
     error::NodeError,
     message::{self, Answer, CallParams, Command, Enqueue, Extend, Incarnation, Release, Report},
-    node::{BATCH, Call, Node, Payload, unless_overdue},
+    node::{Call, Node, Payload, unless_overdue},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -69,10 +69,6 @@ impl Node for Wire {
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
         let incarnation = self.sim.with(|world| world.ways[self.client][self.node].look());
         incarnation.ok_or_else(|| NodeError::Down("not connected".into()))
-    }
-
-    fn batch_limit(&self) -> usize {
-        BATCH
     }
 }
 

@@ -1,0 +1,72 @@
+//! A `ConnectionManager` as a node: it reconnects without a word, and must keep every safety promise all the same.
+
+use std::{sync::Arc, time::Duration};
+
+use redis::aio::ConnectionManager;
+use redlock_fifo::{BuildError, WrongServer};
+use tokio::time::timeout;
+
+use test_support::Server;
+
+use crate::{
+    clients::{PATIENCE, now, patient},
+    fake::{Act, Call, Fake},
+};
+
+/// The ttl as well.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// With RESP3, a manager notices a closed connection by itself, so that no command has to fail.
+async fn manager(server: &Server) -> ConnectionManager {
+    let client = redis::Client::open(format!("{}?protocol=resp3", server.url())).expect("a url");
+    client.get_connection_manager().await.expect("connected")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s2_s5_a_server_that_restarts_behind_a_manager_has_no_vote_during_its_grace() {
+    let server = Server::start();
+    let mut manager = manager(&server).await;
+    let builder = patient().restart_grace(GRACE).cold_start_grace(true).auto_extend(false);
+    let redlock = builder.connection(manager.clone()).connect().await.expect("connected");
+    let first = redlock.lock("r", GRACE).await.expect("free");
+
+    let stopped = now();
+    server.restart();
+    let reconnected = async { while redis::cmd("PING").exec_async(&mut manager).await.is_err() {} };
+    timeout(PATIENCE, reconnected).await.expect("reconnected");
+    // The node counts as down between the two sessions.
+    let locked = async {
+        loop {
+            match redlock.lock("r", GRACE).await {
+                Ok(guard) => return guard,
+                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+            }
+        }
+    };
+    let second = timeout(PATIENCE, locked).await.expect("served in the end");
+    assert!(now() - stopped >= GRACE, "S5: the vote counted after {:?}", now() - stopped);
+    assert!(!first.is_held(), "S1: both are valid, {first:?} and {second:?}");
+    assert!(second.fencing_token() > first.fencing_token(), "S2");
+}
+
+#[tokio::test]
+async fn s1_a_server_behind_a_manager_and_a_url_is_refused() {
+    let server = Server::start();
+    let builder = patient().node(server.url()).connection(manager(&server).await);
+    let refused = builder.connect().await.expect_err("one server with two votes");
+    let is_same =
+        matches!(refused, BuildError::WrongServer { problem: WrongServer::SameServer { .. }, .. });
+    assert!(is_same, "{refused:?}");
+}
+
+#[tokio::test]
+async fn s5_a_manager_is_refused_if_its_server_reports_no_run_id() {
+    let info = || vec![Act::Send(b"$19\r\nredis_version:7.0.0\r\n".to_vec())];
+    let fake = Fake::start(Arc::new(move |call: &Call| (call.words[0] == "INFO").then(info))).await;
+    let client = redis::Client::open(fake.url()).expect("a url");
+    let manager = client.get_connection_manager().await.expect("connected");
+    let refused = patient().connection(manager).connect().await.expect_err("no run id");
+    let has_none = matches!(refused, BuildError::WrongServer { problem: WrongServer::NoRunId, .. });
+    assert!(has_none, "{refused:?}");
+    patient().node(fake.url()).connect().await.expect("its URL works");
+}
