@@ -92,26 +92,11 @@ impl Source {
         let (wanted, db) = (settings.protocol(), Some(settings.db()));
         let protocol = if listen { wanted } else { ProtocolVersion::RESP2 };
         let listens = protocol.supports_resp3();
-        let mut closed = false;
-        loop {
-            let health = Arc::default();
-            let error = match open(address, protocol, context, &health).await? {
-                Ok(own) => {
-                    let connection = Connection::Own(own);
-                    return Ok(Some(Dialled { connection, health, listens, db }));
-                }
-                Err(error) => error,
-            };
-            let refused = fault::no_connection(&error);
-            match refused {
-                _ if !listens => return Err(refused),
-                // A proxy may answer `HELLO` with `NOAUTH` even if the password is right.
-                NodeError::WrongServer(_) if error.code() != Some("NOAUTH") => return Err(refused),
-                // Some servers answer `HELLO` by closing the connection. So does a server that shuts down, so this is
-                // tried twice.
-                NodeError::Broken | NodeError::Down(_) if !closed => closed = true,
-                _ => return Ok(None),
-            }
+        let health = Arc::default();
+        match open(address, protocol, context, &health).await? {
+            Ok(own) => Ok(Some(Dialled { connection: Connection::Own(own), health, listens, db })),
+            Err(error) if listens && fault::refuses_pushes(&error) => Ok(None),
+            Err(error) => Err(fault::no_connection(&error)),
         }
     }
 }

@@ -3,6 +3,8 @@
 //! Only the code of a server's error is kept. Old servers and proxies echo the arguments of a refused command, which
 //! may include passwords.
 
+use std::error::Error;
+
 use redis::{ErrorKind, RedisError};
 
 use crate::error::{NodeError, WrongServer};
@@ -65,6 +67,16 @@ pub(super) fn unknown(command: &str) -> NodeError {
 /// Whether the user is denied the command itself, rather than a key or channel.
 pub(super) fn is_forbidden(error: &RedisError) -> bool {
     error.code() == Some("NOPERM") && error.detail().is_some_and(forbids_command)
+}
+
+/// Whether the server refuses `HELLO` or `SUBSCRIBE` for good. A timeout, a broken connection and an error such as
+/// `BUSY` may pass, so they must not leave the client polling.
+pub(super) fn refuses_pushes(error: &RedisError) -> bool {
+    // The driver reports any refused `SELECT` as `ERR`, but without the server's reply as its source.
+    let code = error.source().and(error.code());
+    // A proxy may answer `HELLO` with `NOAUTH` even if the password is right.
+    matches!(code, Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH"))
+        || error.kind() == ErrorKind::RESP3NotSupported
 }
 
 /// The error for a user without permission to run the command `right`.
@@ -162,6 +174,17 @@ mod tests {
         ];
         for (line, expected) in cases {
             assert_eq!(failure(&refused(line)), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_refusal_rules_out_pushes() {
+        for line in ["ERR unknown command", "NOPERM no access", "NOPROTO unsupported", "NOAUTH no"]
+        {
+            assert!(refuses_pushes(&refused(line)), "{line}");
+        }
+        for line in ["BUSY a script runs", "LOADING the dataset", "WRONGPASS invalid pair"] {
+            assert!(!refuses_pushes(&refused(line)), "{line}");
         }
     }
 

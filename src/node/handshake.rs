@@ -7,7 +7,6 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join;
 use redis::{Cmd, RedisResult, Value, cmd};
-use tokio::time::timeout;
 
 use super::{
     Context,
@@ -26,9 +25,6 @@ use crate::{
 pub(super) use eviction::Eviction;
 use identity::Identity;
 pub(super) use identity::is_from_run;
-
-/// The minimum timeout for subscribing.
-const LEAST_PATIENCE: Duration = Duration::from_millis(250);
 
 /// What a handshake found.
 #[derive(Debug)]
@@ -79,9 +75,10 @@ pub(super) async fn shake(
         return Err(WrongServer::NotRedis.into());
     };
     let scripts = Scripts::new(names);
-    let subscribe = async { listen && subscribe(connection, context).await };
-    let (probed, listens) = join(probe(connection, context, &scripts), subscribe).await;
+    let (probed, listens) =
+        join(probe(connection, context, &scripts), subscribe(connection, context, listen)).await;
     probed?;
+    let listens = listens?;
     Ok(ServerInfo {
         up_since: identity.up_since(received, into),
         earliest_start: identity.earliest_start(sent, received, into),
@@ -136,15 +133,21 @@ pub(super) async fn probe(
     }
 }
 
-/// Subscribes to the client's channel, and returns whether the server confirmed. The driver must not resubscribe
-/// automatically: that shifts replies, so that commands get each other's answers.
-async fn subscribe(connection: &Connection, context: &Context) -> bool {
-    let Connection::Own(own) = connection else {
-        return false;
+/// Subscribes to the client's channel if `listen` is set. Returns false if it is not, or if the server refuses. The
+/// driver must not resubscribe automatically: that shifts replies, so that commands get each other's answers.
+async fn subscribe(
+    connection: &Connection,
+    context: &Context,
+    listen: bool,
+) -> Result<bool, NodeError> {
+    let (Connection::Own(own), true) = (connection, listen) else {
+        return Ok(false);
     };
-    // A proxy may swallow the command.
-    let patience = context.config.node_timeout.max(LEAST_PATIENCE);
-    matches!(timeout(patience, own.clone().subscribe(&*context.channel)).await, Ok(Ok(())))
+    match own.clone().subscribe(&*context.channel).await {
+        Ok(()) => Ok(true),
+        Err(error) if fault::refuses_pushes(&error) => Ok(false),
+        Err(error) => Err(fault::in_handshake(&error)),
+    }
 }
 
 /// The command that asks for one section of `INFO`.

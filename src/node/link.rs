@@ -206,8 +206,7 @@ impl Supervisor {
         };
         let mut found = shake(&dialled.connection, &self.context, dialled.listens).await?;
         if dialled.listens && !found.listens {
-            let broken = dialled.health.cause().is_some();
-            return if broken { Err(NodeError::Broken) } else { Ok(None) };
+            return Ok(None);
         }
         dialled.connection.tie_to(found.run_id.as_deref())?;
         if let Some(run_id) = &found.run_id {

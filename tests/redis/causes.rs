@@ -9,9 +9,10 @@ use test_support::Server;
 
 use crate::{
     chaos::proxy::Way,
-    clients::{PATIENCE, now, servers, urls},
+    clients::{PATIENCE, now, servers, until, urls},
     events::Listener,
     links::{carrier, link},
+    rollouts::listening,
     telemetry::{awaited, told, unhurried},
 };
 
@@ -149,4 +150,24 @@ async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
     servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
     let error = redlock.lock("r", TTL).await.expect_err("damaged");
     assert!(error.to_string().contains("`r`"), "{error}");
+}
+
+/// The subscription waits behind the handshake's script, which a pause of writes holds up.
+#[tokio::test]
+async fn a_subscription_that_is_answered_late_does_not_make_a_node_polled() {
+    const NODE_TIMEOUT: Duration = Duration::from_millis(500);
+    let (listener, _guard) = Listener::listen();
+    let servers = servers(1);
+    let server = &servers[0];
+    let _redlock = on(&servers).node_timeout(NODE_TIMEOUT).connect().await.unwrap();
+    server.command(&["CLIENT", "PAUSE", "60000", "WRITE"]);
+    server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
+    let is_held_up = || server.text(&["INFO", "clients"]).contains("blocked_clients:1");
+    until("the next handshake is held up", is_held_up).await;
+    // The fault outlasts one `node_timeout`, but not the connection attempt.
+    tokio::time::sleep(NODE_TIMEOUT * 3 / 2).await;
+    server.command(&["CLIENT", "UNPAUSE"]);
+    awaited(&listener, "node is back").await;
+    assert_eq!(listening(server), 1);
+    assert!(told(&listener, "node is polled").is_empty());
 }

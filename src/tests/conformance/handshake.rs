@@ -199,14 +199,7 @@ async fn who_may_not_listen_is_polled() {
     let server = Server::start();
     let mut urls = Vec::new();
     for command in ["HELLO", "SUBSCRIBE"] {
-        for fate in [Fate::IsUnknown, Fate::IsSwallowed, Fate::Closes] {
-            // One that swallows the first command may hang, and one that closes later may have been restarted.
-            if matches!((command, fate), ("HELLO", Fate::IsSwallowed) | ("SUBSCRIBE", Fate::Closes))
-            {
-                continue;
-            }
-            urls.push(proxy(&server, command, fate).await);
-        }
+        urls.push(proxy(&server, command, Fate::IsUnknown).await);
     }
     let (_one, no_channel) = with_user("~* resetchannels &x +@all");
     let (_two, no_subscribe) = with_user("~* &* +@all -subscribe");
@@ -214,6 +207,19 @@ async fn who_may_not_listen_is_polled() {
         let rig = Rig::open(&url).up().await;
         assert!(!rig.node.incarnation().expect("up").pushes, "{url}");
         rig.enqueue("r", &rig.id()).await.expect("carried out");
+    }
+}
+
+#[tokio::test]
+async fn a_subscription_that_gets_no_answer_is_a_failed_attempt() {
+    let server = Server::start();
+    for command in ["HELLO", "SUBSCRIBE"] {
+        for fate in [Fate::IsSwallowed, Fate::Closes] {
+            let url = proxy(&server, command, fate).await;
+            let greeted = Rig::open(&url).node.greeted().await;
+            assert!(matches!(greeted, Err(NodeError::Down(_))), "{command}: {greeted:?}");
+            Rig::open(&format!("{url}?protocol=resp2")).up().await;
+        }
     }
 }
 
