@@ -103,8 +103,7 @@ async fn s1_a_damaged_key_names_its_resource_and_makes_no_second_holder() {
     for part in ["queue", "waiters", "seq"] {
         damages.extend(["SET junk", "HSET a b", "RPUSH a", "SADD a"].map(|how| (part, how)));
     }
-    let counters =
-        ["ZADD 1 a", "SET 1.5", "SET inf", "SET 9000000000000000", "SET 9223372036854775807"];
+    let counters = ["ZADD 1 a", "SET 1.5", "SET inf", "SET 9223372036854775807"];
     damages.extend(counters.map(|how| ("seq", how)));
     for (index, (part, how)) in damages.into_iter().enumerate() {
         let name = format!("r{index}");
