@@ -14,20 +14,12 @@ pub(crate) type PerNode<T> = SmallVec<[T; 7]>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Quorum {
     nodes: usize,
-    size: usize,
 }
 
 impl Quorum {
     /// N/2+1 of N nodes.
     pub(crate) fn of(nodes: usize) -> Self {
-        Self { nodes, size: nodes / 2 + 1 }
-    }
-
-    /// The quorum while migrating between two lists with `nodes` distinct nodes in total. Any set of this size contains
-    /// a majority of both lists.
-    pub(crate) fn joint(current: usize, next: usize, nodes: usize) -> Self {
-        let spare = current.min(next).saturating_sub(1) / 2;
-        Self { nodes, size: nodes.saturating_sub(spare) }
+        Self { nodes }
     }
 
     pub(crate) fn nodes(self) -> usize {
@@ -35,7 +27,7 @@ impl Quorum {
     }
 
     pub(crate) fn size(self) -> usize {
-        self.size
+        self.nodes / 2 + 1
     }
 
     /// Whether a quorum is still possible when `out` nodes cannot be part of it.
@@ -46,7 +38,7 @@ impl Quorum {
     /// The largest value that at least a quorum of `values` reaches.
     pub(crate) fn weakest<T: Ord + Copy>(self, values: impl Iterator<Item = T>) -> Option<T> {
         let mut values: PerNode<T> = values.collect();
-        let index = values.len().checked_sub(self.size)?;
+        let index = values.len().checked_sub(self.size())?;
         values.sort_unstable();
         values.get(index).copied()
     }
@@ -113,11 +105,6 @@ mod tests {
     fn a_quorum_is_more_than_half() {
         for (nodes, size) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (100, 51)] {
             assert_eq!(Quorum::of(nodes).size(), size, "{nodes}");
-        }
-        for (current, next, nodes, size) in
-            [(3, 3, 3, 2), (3, 3, 4, 3), (3, 3, 6, 5), (3, 5, 5, 4), (1, 3, 3, 3), (5, 5, 10, 8)]
-        {
-            assert_eq!(Quorum::joint(current, next, nodes).size(), size, "{nodes}");
         }
         assert!(Quorum::of(5).possible_without(2));
         assert!(!Quorum::of(5).possible_without(3));

@@ -29,14 +29,6 @@ groups:
           summary: "no process of {{ $labels.job }} reaches the node {{ $labels.node }}"
           description: "With three nodes, the next failure stops all locks."
 
-      - alert: LockClientsDisagree
-        expr: sum by (job) (increase(redlock_fifo_other_node_lists_total[15m])) > 0
-        labels:
-          severity: page
-        annotations:
-          summary: "{{ $labels.job }} has another list of nodes than other clients: two can hold one lock"
-          description: "The event `another client uses different nodes` names both lists."
-
       - alert: LockClientStopped
         expr: sum by (job, instance) (increase(redlock_fifo_refusals_total{reason="stopped"}[5m])) > 0
         labels:

@@ -1,9 +1,9 @@
 //! Builds a client from nodes and settings: opens the nodes, and fails if they cannot form a quorum.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
-use tokio::{sync::mpsc, time::sleep};
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::sync::mpsc;
 
 #[cfg(feature = "tls")]
 use crate::node::tls;
@@ -13,7 +13,7 @@ use crate::{
     error::{BuildError, NoQuorum, NodeError, NodeFailure},
     holder::ClientId,
     node::{
-        Context, EventSender, Node, SETTLED, Source, memory::MemoryCluster, redis::RedisNode,
+        Context, EventSender, Node, Source, label, memory::MemoryCluster, redis::RedisNode,
         roster::Roster,
     },
     quorum::Quorum,
@@ -23,16 +23,9 @@ use crate::{
 /// The capacity of the node event channel. Excess events are dropped, and polling makes up for them.
 const EVENTS: usize = 16 * 1024;
 
-/// The node list that a server belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum List {
-    Current,
-    Next,
-}
-
 /// Connects to real nodes or memory nodes, and returns once a quorum has completed the handshake.
 pub(crate) async fn connect(
-    servers: Vec<Result<(List, Source), BuildError>>,
+    servers: Vec<Result<Source, BuildError>>,
     memory: Vec<MemoryCluster>,
     config: Config,
 ) -> Result<Client, BuildError> {
@@ -97,48 +90,34 @@ pub(crate) fn to_memory(clusters: &[MemoryCluster], config: Config) -> Client {
     shared.finish(list, quorum)
 }
 
-async fn on_servers(sources: Vec<(List, Source)>, config: Config) -> Result<Client, BuildError> {
-    let (sources, quorum) = unite(sources)?;
+async fn on_servers(sources: Vec<Source>, config: Config) -> Result<Client, BuildError> {
+    refuse_twins(&sources)?;
     #[cfg(feature = "tls")]
     tls::validate(&config.tls, sources.iter().any(Source::is_encrypted))?;
-    let shared = Shared::new(config, Clock::Boot);
-    let roster = Arc::new(Roster::new(quorum, &shared.config.key_prefix));
+    let quorum = Quorum::of(sources.len());
+    let names = sources.iter().enumerate().map(|(index, source)| source.name(index));
+    let label = label(&config, names.collect()).into();
+    let shared = Shared { label, ..Shared::new(config, Clock::Boot) };
+    let roster = Arc::new(Roster::default());
     let open = |(index, source)| RedisNode::open(source, shared.context(index), roster.clone());
     let nodes: Vec<Arc<RedisNode>> = sources.into_iter().enumerate().map(open).collect();
     greet(&nodes, quorum.size(), &shared).await?;
-    if shared.config.refuse_other_nodes {
-        refuse_others(&nodes, &roster).await?;
-    }
     let list = nodes.into_iter().map(|node| node as Arc<dyn Node>).collect();
     Ok(shared.finish(list, quorum))
 }
 
-/// Merges both lists and computes the quorum. Rejects an address that appears twice in one list, because that server
-/// would have two votes.
-fn unite(sources: Vec<(List, Source)>) -> Result<(Vec<Source>, Quorum), BuildError> {
-    let mut known: Vec<(List, String, String)> = Vec::new();
-    let mut servers = Vec::new();
-    for (second, (list, source)) in sources.into_iter().enumerate() {
-        let (address, name) = match &source {
-            Source::Address(address) => (address.server().to_owned(), address.name().to_owned()),
-            Source::Supplied(_) => (format!("connection {second}"), String::new()),
-        };
-        let twin = known.iter().position(|(_, known, _)| *known == address);
-        match twin.map(|first| (first, &known[first])) {
-            None => servers.push(source),
-            // A server may be in both lists, with the same database.
-            Some((_, (other, _, known))) if *other != list && *known == name => {}
-            Some((first, _)) => return Err(BuildError::SameAddress { first, second, address }),
+/// Rejects an address that appears twice, because that server would have two votes.
+fn refuse_twins(sources: &[Source]) -> Result<(), BuildError> {
+    let mut known = BTreeMap::new();
+    for (second, source) in sources.iter().enumerate() {
+        if let Source::Address(address) = source
+            && let Some(first) = known.insert(address.server(), second)
+        {
+            let address = address.server().to_owned();
+            return Err(BuildError::SameAddress { first, second, address });
         }
-        known.push((list, address, name));
     }
-    let next = known.iter().filter(|(list, ..)| *list == List::Next).count();
-    let quorum = match (known.len() - next, next) {
-        (0, _) => return Err(BuildError::NoNodes),
-        (current, 0) => Quorum::of(current),
-        (current, next) => Quorum::joint(current, next, servers.len()),
-    };
-    Ok((servers, quorum))
+    Ok(())
 }
 
 /// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other nodes.
@@ -184,29 +163,13 @@ async fn greet(nodes: &[Arc<RedisNode>], quorum: usize, shared: &Shared) -> Resu
     Err(BuildError::NoQuorum(NoQuorum::new(quorum, greeted, failures)))
 }
 
-/// Fails if another client's node list collides with ours. Checks twice, because a client that has just lost a
-/// connection may still announce an outdated list.
-async fn refuse_others(nodes: &[Arc<RedisNode>], roster: &Roster) -> Result<(), BuildError> {
-    let look = || async {
-        let found = join_all(nodes.iter().map(|node| node.other_nodes(roster))).await;
-        found.into_iter().flatten().next()
-    };
-    if look().await.is_none() {
-        return Ok(());
-    }
-    sleep(SETTLED).await;
-    match look().await {
-        Some((own, other)) => Err(BuildError::OtherNodes { own, other }),
-        None => Ok(()),
-    }
-}
-
 /// What the nodes of a client share while the client is being made.
 struct Shared {
     config: Arc<Config>,
     clock: Clock,
     id: ClientId,
     channel: Arc<str>,
+    label: Arc<str>,
     sender: mpsc::Sender<(usize, crate::node::NodeEvent)>,
     receiver: mpsc::Receiver<(usize, crate::node::NodeEvent)>,
 }
@@ -217,7 +180,15 @@ impl Shared {
         let name = config.client_name.clone().unwrap_or_else(default_name);
         let id = ClientId::new(Rng.uuid(), &name);
         let channel = id.channel().into();
-        Self { config: Arc::new(config), clock, channel, id, sender, receiver }
+        Self {
+            config: Arc::new(config),
+            clock,
+            channel,
+            label: Arc::default(),
+            id,
+            sender,
+            receiver,
+        }
     }
 
     fn context(&self, index: usize) -> Context {
@@ -225,6 +196,7 @@ impl Shared {
             clock: self.clock,
             config: self.config.clone(),
             channel: self.channel.clone(),
+            label: self.label.clone(),
             events: EventSender::new(index, self.sender.clone()),
         }
     }

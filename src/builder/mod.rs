@@ -7,7 +7,6 @@ pub(crate) use connect::to_memory;
 use std::{fmt, time::Duration};
 
 use crate::{
-    builder::connect::List,
     config::{Config, secret::Secret},
     error::BuildError,
     node::{Source, address::Address, memory::MemoryCluster},
@@ -45,7 +44,7 @@ use crate::{
 #[must_use = "a builder does nothing until it connects"]
 pub struct FifoRedlockBuilder {
     /// The real nodes. `connect` reports the first invalid URL.
-    servers: Vec<Result<(List, Source), BuildError>>,
+    servers: Vec<Result<Source, BuildError>>,
     memory: Vec<MemoryCluster>,
     config: Config,
 }
@@ -55,38 +54,9 @@ impl FifoRedlockBuilder {
     /// `redis+unix:///path`. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then the node
     /// is polled, as it cannot push. `rediss://` in place of `redis://` means TLS, with the feature `tls`. The
     /// server's certificate is always verified, so `rediss://…#insecure` is refused.
-    pub fn node(self, url: impl AsRef<str>) -> Self {
-        self.server(List::Current, url.as_ref())
-    }
-
-    /// Adds the server at `url` to the *next* list of nodes, for use while clients migrate from one list to another.
-    /// Add every node of the new list, including those that stay. The client then needs a majority of both lists for a
-    /// lock, so it can run alongside clients that use either list:
-    ///
-    /// ```no_run
-    /// # async fn connect() -> Result<(), redlock_fifo::BuildError> {
-    /// let mut builder = redlock_fifo::FifoRedlock::builder();
-    /// for url in ["redis://a", "redis://b", "redis://c"] {
-    ///     builder = builder.node(url);
-    /// }
-    /// for url in ["redis://d", "redis://e", "redis://f"] {
-    ///     builder = builder.next_node(url);
-    /// }
-    /// let redlock = builder.connect().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// During the migration, both lists together tolerate only as many failed nodes as the smaller list does.
-    /// [`FifoRedlock::inspect`] may also miss a holder whose client uses only one list. See
-    /// [`changing_nodes`](crate::docs::changing_nodes) for the steps.
-    pub fn next_node(self, url: impl AsRef<str>) -> Self {
-        self.server(List::Next, url.as_ref())
-    }
-
-    fn server(mut self, list: List, url: &str) -> Self {
-        let address = Address::parse(self.servers.len(), url);
-        self.servers.push(address.map(|address| (list, Source::Address(Box::new(address)))));
+    pub fn node(mut self, url: impl AsRef<str>) -> Self {
+        let address = Address::parse(self.servers.len(), url.as_ref());
+        self.servers.push(address.map(|address| Source::Address(Box::new(address))));
         self
     }
 
@@ -99,7 +69,7 @@ impl FifoRedlockBuilder {
     /// [`connect`](Self::connect) fails with [`WrongServer::NoRunId`](crate::WrongServer::NoRunId) if the server
     /// reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
-        self.servers.push(Ok((List::Current, Source::Supplied(manager))));
+        self.servers.push(Ok(Source::Supplied(manager)));
         self
     }
 
@@ -223,16 +193,6 @@ impl FifoRedlockBuilder {
     /// that loses all leases looks the same: if that is the greater risk for you, set this to true.
     pub fn cold_start_grace(mut self, cold: bool) -> Self {
         self.config.cold_start_grace = cold;
-        self
-    }
-
-    /// Whether [`connect`](Self::connect) fails if another connected client's node list differs so much that both
-    /// clients could hold a lock at the same time ([`BuildError::OtherNodes`]).
-    ///
-    /// Defaults to false, because a process that does not start is a harder failure than a warning. The client logs a
-    /// warning either way. Clients that connect at the same moment may miss each other in this check.
-    pub fn refuse_other_nodes(mut self, refuse: bool) -> Self {
-        self.config.refuse_other_nodes = refuse;
         self
     }
 

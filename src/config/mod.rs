@@ -39,7 +39,6 @@ pub(crate) struct Config {
     pub(crate) key_prefix: String,
     pub(crate) restart_grace: Duration,
     pub(crate) cold_start_grace: bool,
-    pub(crate) refuse_other_nodes: bool,
     pub(crate) auto_extend: bool,
     pub(crate) max_hold: Option<Duration>,
     /// `None`: host name and process id.
@@ -86,7 +85,6 @@ impl Default for Config {
             key_prefix: String::new(),
             restart_grace: Duration::from_secs(30),
             cold_start_grace: false,
-            refuse_other_nodes: false,
             auto_extend: true,
             max_hold: None,
             client_name: None,

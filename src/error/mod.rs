@@ -34,18 +34,6 @@ pub enum BuildError {
         /// What is wrong with the URL.
         reason: &'static str,
     },
-    /// Another connected client has a list of nodes that differs so much from this one that both clients could hold a
-    /// lock at the same time. Returned only with
-    /// [`refuse_other_nodes`](crate::FifoRedlockBuilder::refuse_other_nodes).
-    #[error(
-        "another client on these servers uses the nodes {other}, but this one uses {own}: both could hold the same lock"
-    )]
-    OtherNodes {
-        /// The nodes of this client.
-        own: String,
-        /// The nodes of the other client.
-        other: String,
-    },
     /// Memory nodes were mixed with real ones. The two kinds use different clocks.
     #[error("memory nodes and real nodes cannot be mixed")]
     MixedNodes,

@@ -42,11 +42,17 @@ pub(super) struct Dialled {
     pub(super) health: Arc<Health>,
     /// Whether the connection can carry pushes.
     pub(super) listens: bool,
-    /// The database, if it is known.
-    pub(super) db: Option<i64>,
 }
 
 impl Source {
+    /// The name of the node, which has this `index` in the client's list.
+    pub(crate) fn name(&self, index: usize) -> String {
+        match self {
+            Self::Address(address) => address.name().to_owned(),
+            Self::Supplied(_) => format!("connection {index}"),
+        }
+    }
+
     /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
     pub(super) fn patience(&self, context: &Context) -> Duration {
         let node_timeout = context.config.node_timeout;
@@ -80,21 +86,16 @@ impl Source {
             Self::Address(address) => address,
             Self::Supplied(manager) => {
                 let connection = Connection::Supplied { manager: manager.clone(), run_id: None };
-                return Ok(Some(Dialled {
-                    connection,
-                    health: Arc::default(),
-                    listens: false,
-                    db: None,
-                }));
+                return Ok(Some(Dialled { connection, health: Arc::default(), listens: false }));
             }
         };
         let settings = address.info().redis_settings();
-        let (wanted, db) = (settings.protocol(), Some(settings.db()));
+        let wanted = settings.protocol();
         let protocol = if listen { wanted } else { ProtocolVersion::RESP2 };
         let listens = protocol.supports_resp3();
         let health = Arc::default();
         match open(address, protocol, context, &health).await? {
-            Ok(own) => Ok(Some(Dialled { connection: Connection::Own(own), health, listens, db })),
+            Ok(own) => Ok(Some(Dialled { connection: Connection::Own(own), health, listens })),
             Err(error) if listens && fault::refuses_pushes(&error) => Ok(None),
             Err(error) => Err(fault::no_connection(&error)),
         }

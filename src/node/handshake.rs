@@ -49,10 +49,16 @@ pub(super) async fn shake(
     listen: bool,
 ) -> Result<ServerInfo, NodeError> {
     let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
-    let cmds = first.into_iter().chain(Script::ALL.map(Script::load)).collect();
+    let mut cmds: Vec<_> = first.into_iter().chain(Script::ALL.map(Script::load)).collect();
+    if !connection.is_supplied() {
+        cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
+    }
     let sent = context.clock.now();
-    let replies = connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error))?;
+    let mut replies =
+        connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error))?;
     let received = context.clock.now();
+    // Only operators read the name, so the server may refuse it.
+    replies.truncate(4 + SCRIPTS);
     let Ok([server, replication, memory, time, loads @ ..]) = <[_; 4 + SCRIPTS]>::try_from(replies)
     else {
         return Err(WrongServer::NotRedis.into());

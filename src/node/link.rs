@@ -237,9 +237,6 @@ impl Supervisor {
         let news = is_news(self.short);
         let _connected = Connected::new(self.name.clone(), self.epoch, server, away, news);
         self.look_over(&session);
-        if let Some(server) = session.server() {
-            self.roster.neighbours.connected(server, &self.name);
-        }
         self.reported.clear();
         self.state.send_replace(State::Up(session.clone()));
         session.health().open();
@@ -250,13 +247,9 @@ impl Supervisor {
         let cause = tokio::select! {
             biased;
             cause = self.watch(&session) => cause,
-            never = self.roster.neighbours.watch(&session), if !session.is_supplied() => match never {},
             cause = checks.run(), if !session.is_supplied() => cause,
         };
         session.health().close(cause);
-        if let Some(server) = session.server() {
-            self.roster.neighbours.disconnected(server);
-        }
         self.state.send_replace(State::Down(NodeError::Down(cause.to_owned())));
         let now = self.context.clock.now();
         let (heard, found) = (session.health().last(), session.found());

@@ -12,11 +12,10 @@ mod encode;
 mod fault;
 mod handshake;
 pub(crate) mod health;
+mod label;
 mod link;
 pub(crate) mod memory;
-mod neighbours;
 mod node_clock;
-mod node_list;
 mod payload;
 pub(crate) mod redis;
 mod reply;
@@ -27,7 +26,7 @@ pub(crate) mod table;
 pub(crate) mod tls;
 
 pub(crate) use dial::Source;
-pub(crate) use neighbours::SETTLED;
+pub(crate) use label::label;
 #[cfg(test)]
 pub(crate) use node_clock::{NodeClock, READ_EVERY};
 pub(crate) use payload::Payload;
@@ -132,6 +131,8 @@ pub(crate) struct Context {
     pub(crate) config: Arc<Config>,
     /// The channel on which the client is notified of votes.
     pub(crate) channel: Arc<str>,
+    /// The name of the client's connections; see [`label()`].
+    pub(crate) label: Arc<str>,
     pub(crate) events: EventSender,
 }
 

@@ -33,10 +33,7 @@ pub(crate) struct RedisNode {
 impl RedisNode {
     /// Connects to `source` and stays connected. Needs a runtime.
     pub(crate) fn open(source: Source, context: Context, roster: Arc<Roster>) -> Arc<Self> {
-        let name: Arc<str> = match &source {
-            Source::Address(address) => address.name().into(),
-            Source::Supplied(_) => format!("connection {}", context.events.node).into(),
-        };
+        let name: Arc<str> = source.name(context.events.node).into();
         let link = Link::start(source, name.clone(), context, roster);
         Arc::new(Self { name, link })
     }
@@ -69,13 +66,6 @@ impl RedisNode {
     fn down<T: Send + 'static>(&self, error: NodeError) -> Call<T> {
         telemetry::node_failed(&self.name, &error);
         future::ready(Err(error)).boxed()
-    }
-
-    /// If another client on this server has a conflicting node list, returns our list and that client's.
-    pub(crate) async fn other_nodes(&self, roster: &Roster) -> Option<(String, String)> {
-        let session = self.link.session().ok()?;
-        let found = roster.neighbours.collisions(&session).await;
-        found.first().map(|other| (roster.neighbours.own(), other.to_string()))
     }
 }
 

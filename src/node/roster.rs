@@ -10,15 +10,14 @@ use std::{
     time::Duration,
 };
 
-use super::{neighbours::Neighbours, node_clock::NodeClock};
-use crate::{quorum::Quorum, time::Time};
+use super::node_clock::NodeClock;
+use crate::time::Time;
 
-/// The run ids and clocks of one client's nodes, and the other clients on those servers.
-#[derive(Debug)]
+/// The run ids and clocks of one client's nodes.
+#[derive(Debug, Default)]
 pub(crate) struct Roster {
     claims: Mutex<BTreeMap<usize, Claim>>,
     clocks: Mutex<BTreeMap<usize, Known>>,
-    pub(super) neighbours: Neighbours,
 }
 
 #[derive(Debug)]
@@ -35,11 +34,6 @@ struct Known {
 }
 
 impl Roster {
-    pub(crate) fn new(quorum: Quorum, key_prefix: &str) -> Self {
-        let neighbours = Neighbours::new(quorum, key_prefix);
-        Self { claims: Mutex::default(), clocks: Mutex::default(), neighbours }
-    }
-
     /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's name.
     pub(super) fn claim(&self, index: usize, name: &str, run_id: &str) -> Result<(), String> {
         let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
@@ -75,13 +69,6 @@ impl Roster {
             (u128::from(surely) > limit.as_micros()).then(|| (other.name.clone(), ahead))
         });
         apart.max_by_key(|(_, ahead)| ahead.unsigned_abs())
-    }
-}
-
-#[cfg(test)]
-impl Default for Roster {
-    fn default() -> Self {
-        Self::new(Quorum::of(1), "")
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use redis::{RedisError, Value, cmd};
+use redis::{RedisError, cmd};
 use tokio::time::timeout;
 
 use super::{
@@ -22,8 +22,8 @@ use super::{
     fault,
     handshake::{self, ServerInfo},
     health::Health,
+    label::digest,
     node_clock::READ_EVERY,
-    node_list::{NodeList, server_id},
     reply,
 };
 use crate::{
@@ -47,8 +47,6 @@ pub(super) struct Session {
     run: u64,
     pushes: bool,
     found: ServerInfo,
-    /// Names the run of the server to other clients, if it is known.
-    server: Option<String>,
     health: Arc<Health>,
     /// Whether the server has said that it does not know a script.
     forgotten: AtomicBool,
@@ -70,9 +68,9 @@ impl Session {
             name,
             connection: dialled.connection,
             epoch,
-            run: found.run_id.as_deref().map_or(0, number_of),
+            // Zero stands for an unknown run.
+            run: found.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
             pushes: dialled.listens,
-            server: found.run_id.as_deref().and_then(|run_id| server_id(run_id, dialled.db?)),
             found,
             health: dialled.health,
             forgotten: AtomicBool::new(false),
@@ -95,52 +93,6 @@ impl Session {
     /// What the handshake found.
     pub(super) fn found(&self) -> &ServerInfo {
         &self.found
-    }
-
-    /// What other clients call this run of the server.
-    pub(super) fn server(&self) -> Option<&str> {
-        self.server.as_deref()
-    }
-
-    /// Replaces the announced node list, if the server lets the client subscribe.
-    pub(super) async fn replace_channel(&self, former: Option<&str>, next: Option<&str>) {
-        let Connection::Own(own) = &self.connection else {
-            return;
-        };
-        let Some(end) = former.or(next).filter(|_| self.pushes) else {
-            return;
-        };
-        // Announce a list only if it can be withdrawn again. At worst, other clients miss a warning.
-        if own.clone().unsubscribe(end).await.is_ok()
-            && let Some(next) = next
-        {
-            let _ = own.clone().subscribe(next).await;
-        }
-    }
-
-    /// The lists of nodes whose channels match `pattern`.
-    pub(super) async fn node_lists(&self, pattern: &str) -> Vec<NodeList> {
-        let mut channels = cmd("PUBSUB");
-        channels.arg("CHANNELS").arg(pattern);
-        match timeout(self.node_timeout, self.connection.request(&channels)).await {
-            Ok(Ok(Value::Array(channels))) => {
-                channels.iter().filter_map(reply::text).filter_map(NodeList::parse).collect()
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    /// How many clients listen on `channel`, zero if the server does not say.
-    pub(super) async fn subscribers(&self, channel: &str) -> u32 {
-        let mut count = cmd("PUBSUB");
-        count.arg("NUMSUB").arg(channel);
-        match timeout(self.node_timeout, self.connection.request(&count)).await {
-            Ok(Ok(Value::Array(counts))) => match &counts[..] {
-                [_, Value::Int(count)] => (*count).try_into().unwrap_or_default(),
-                _ => 0,
-            },
-            _ => 0,
-        }
     }
 
     pub(super) fn scripts(&self) -> &Scripts {
@@ -224,10 +176,4 @@ impl Session {
             self.health.unanswered(started, waited, self.node_timeout);
         }
     }
-}
-
-/// Hashes a run id to a non-zero number, with FNV-1a.
-fn number_of(run_id: &str) -> u64 {
-    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    run_id.bytes().fold(0xcbf2_9ce4_8422_2325, step) | 1
 }

@@ -18,7 +18,6 @@ pub(crate) const LOST: &str = "redlock_fifo_leases_lost_total";
 pub(crate) const SPLIT_VOTES: &str = "redlock_fifo_split_votes_total";
 pub(crate) const UNPOLLED: &str = "redlock_fifo_unpolled_grants_total";
 pub(crate) const REFUSALS: &str = "redlock_fifo_refusals_total";
-pub(crate) const OTHER_NODES: &str = "redlock_fifo_other_node_lists_total";
 #[cfg(feature = "metrics")]
 pub(crate) const NODE_ERRORS: &str = "redlock_fifo_node_errors_total";
 
@@ -81,15 +80,11 @@ mod facade {
             (SPLIT_VOTES, "How many times votes were given back."),
             (UNPOLLED, "Grants passed on because nobody polled."),
             (REFUSALS, "Calls that ended without a guard."),
-            (
-                OTHER_NODES,
-                "Node lists used by other clients that are incompatible with this client's list.",
-            ),
             (NODE_ERRORS, "Calls to the node that failed."),
         ] {
             describe_counter!(name, Unit::Count, help);
         }
-        for name in [HANDOFFS, RENEWALS, SPLIT_VOTES, UNPOLLED, OTHER_NODES] {
+        for name in [HANDOFFS, RENEWALS, SPLIT_VOTES, UNPOLLED] {
             counter!(name).increment(0);
         }
         for cause in ["expired", "quorum_lost", "max_hold", "drained"] {

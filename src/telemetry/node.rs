@@ -148,14 +148,6 @@ pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
     warn!(target: TARGET, node, %cause, help, "new connections fail");
 }
 
-/// Another client uses `other` nodes, so that both can hold a lock at once.
-pub(crate) fn other_nodes(own: &str, other: &str) {
-    meter::count(meter::OTHER_NODES, None);
-    let help = "both clients can hold the same lock: change the list one node at a time, or use next_node; see \
-                changing_nodes in the manual";
-    warn!(target: TARGET, own, other, help, "another client uses different nodes");
-}
-
 /// There is no connection to a node: the first failure of an outage, or a later one.
 pub(crate) fn not_reachable(node: &str, cause: &NodeError, news: bool) {
     if news {

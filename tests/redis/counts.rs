@@ -51,11 +51,9 @@ fn sent(server: &Server) -> (u64, u64, Vec<String>) {
     };
     // Redis 6 does not name subcommands; the driver introduces itself where the server knows how.
     let own = ["config|resetstat", "config", "info", "client|setinfo", "client"];
-    // Once after connecting, a client looks which nodes the others have.
-    let lists = ["pubsub|numsub", "pubsub|channels", "pubsub", "subscribe", "unsubscribe"];
     let others = calls.into_keys();
     let others = others
-        .filter(|name| !own.contains(&name.as_str()) && !lists.contains(&name.as_str()))
+        .filter(|name| !own.contains(&name.as_str()))
         .filter(|name| scripts == 0 || !WITHIN_SCRIPTS.contains(&name.as_str()));
     (scripts, pings, others.collect())
 }

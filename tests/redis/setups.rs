@@ -200,7 +200,7 @@ async fn no_documented_right_is_more_than_is_needed() {
     let server = Server::start_tcp(&[]);
     let rules = documented();
     let rights = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
-    let spared = ["pubsub|numsub", "pubsub|channels", "subscribe", "unsubscribe"];
+    let spared = ["pubsub|numsub", "subscribe", "client|setname"];
     for right in rights.filter(|right| !spared.contains(right)) {
         let rule = format!("+{right}");
         let others: Vec<&str> = rules.iter().copied().filter(|other| *other != rule).collect();

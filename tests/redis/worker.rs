@@ -163,7 +163,6 @@ fn set(builder: FifoRedlockBuilder, setting: &str) -> FifoRedlockBuilder {
         // Of the first start as well: servers that restart soon after it are no new deployment.
         "grace" => builder.restart_grace(span()).cold_start_grace(true),
         "restart_grace" => builder.restart_grace(span()),
-        "next" => builder.next_node(value),
         "timeout" => builder.node_timeout(span()),
         _ => panic!("not a setting: {setting}"),
     }

@@ -171,9 +171,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 impl Nodes {
-    /// A client that `takes_locks` announces its list of nodes. Any other may be given just some of the nodes, and must
-    /// not look like a danger to the services there.
-    pub(crate) fn builder(self, takes_locks: bool) -> Result<FifoRedlockBuilder, Failure> {
+    pub(crate) fn builder(self) -> Result<FifoRedlockBuilder, Failure> {
         let nodes = self.nodes.unwrap_or_default();
         let urls: Vec<&str> =
             nodes.split(',').map(str::trim).filter(|url| !url.is_empty()).collect();
@@ -205,16 +203,8 @@ impl Nodes {
             let user = self.user;
             builder = builder.credentials(move || (user.clone(), password.clone()));
         }
-        let url = |url: &str| if takes_locks { url.to_owned() } else { unannounced(url) };
-        Ok(urls.into_iter().map(url).fold(builder, FifoRedlockBuilder::node))
+        Ok(urls.into_iter().fold(builder, FifoRedlockBuilder::node))
     }
-}
-
-/// A list of nodes is announced by a subscription, and over RESP2 a client subscribes to nothing.
-fn unannounced(url: &str) -> String {
-    let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
-    let separator = if url.contains('?') { '&' } else { '?' };
-    format!("{url}{separator}protocol=resp2{fragment}")
 }
 
 fn has_password(url: &str) -> bool {

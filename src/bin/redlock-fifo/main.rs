@@ -35,12 +35,7 @@ async fn main() -> ExitCode {
 
 /// Returns the exit code.
 async fn carry_out(command: Command, nodes: args::Nodes) -> Result<u8, Failure> {
-    let takes_locks = match command {
-        #[cfg(unix)]
-        Command::Run(_) => true,
-        _ => false,
-    };
-    let builder = nodes.builder(takes_locks)?;
+    let builder = nodes.builder()?;
     match command {
         Command::List { json } => list::list(&builder.connect().await?, json).await,
         Command::Show { name, json } => show::show(&builder.connect().await?, &name, json).await,

@@ -74,16 +74,6 @@ fn l1_a_node_that_does_a_few_soon_is_not_sent_many_at_once() {
 }
 
 #[test]
-fn l1_between_two_lists_a_plain_majority_makes_no_node_silent() {
-    for (quorum, silent) in [(Quorum::of(3), true), (Quorum::joint(1, 3, 3), false)] {
-        let mut send_queues = SendQueues::new(quorum);
-        send_queues.queues[1..].iter_mut().for_each(|other| other.heard = at(1000));
-        took(&mut send_queues, Lane::Asking, 1, None, at(1000));
-        assert_eq!(send_queues.queues[0].silent.is_some(), silent);
-    }
-}
-
-#[test]
 fn a_longer_way_is_no_crowd() {
     let mut send_queues = SendQueues::new(Quorum::of(1));
     send_queues.push(0, Urgency::Ask, 1);

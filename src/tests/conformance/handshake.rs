@@ -92,8 +92,7 @@ async fn a_connection_names_its_run_its_start_and_its_clock() {
     let theirs = i64::try_from(incarnation.node_micros(rig.context.clock.now())).expect("a time");
     assert!((ours - theirs).abs() < 1_000_000, "{ours} {theirs}");
     assert_eq!(rig.event().await, NodeEvent::Up);
-    // Another one has the client's list of nodes for a name, as soon as it has one.
-    let channels = server.command(&["PUBSUB", "CHANNELS", "redlock-fifo:????????????"]);
+    let channels = server.command(&["PUBSUB", "CHANNELS", "*"]);
     let channels: Vec<String> = redis::from_redis_value(channels).expect("channels");
     assert_eq!(channels, [&*rig.context.channel]);
 }

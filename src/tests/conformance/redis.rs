@@ -114,7 +114,7 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
         let calls = server.commandstats().into_iter();
         // The connection that asks is counted as well: it names its driver, which servers know since Redis 7.2.
         // Redis 6 counts the attempt.
-        let asked = ["evalsha", "info", "client|setinfo", "client"];
+        let asked = ["evalsha", "info", "client|setinfo", "client|setname", "client"];
         let inner = calls.filter(|(name, _)| !asked.contains(&name.as_str()));
         inner.map(|(_, calls)| calls).sum()
     };

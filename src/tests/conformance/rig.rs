@@ -69,6 +69,7 @@ impl Rig {
             clock,
             config: Arc::new(config),
             channel: signature.channel().into(),
+            label: "redlock-fifo:test".into(),
             events: EventSender::new(place, sender),
         };
         let node = start(context.clone());

@@ -298,6 +298,7 @@ fn context(clock: Clock, signature: &ClientId) -> (Context, mpsc::Receiver<(usiz
         clock,
         config: Arc::new(Config::default()),
         channel: signature.channel().into(),
+        label: "redlock-fifo:test".into(),
         events: EventSender::new(0, sender),
     };
     (context, events)

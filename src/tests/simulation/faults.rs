@@ -162,7 +162,7 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: OTHER_LISTS,
         voids: &["S1", "S2", "S2 in sequence", "F1"],
-        why: "two clients can each get a majority. Change lists one node at a time, or use `next_node`",
+        why: "two clients can each get a majority. Change lists one node at a time",
     },
 ];
 

@@ -1,6 +1,5 @@
 //! The program for operators, run on real servers.
 
-mod lists;
 mod locks;
 mod readers;
 mod run;
