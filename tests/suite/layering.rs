@@ -132,8 +132,7 @@ fn few_files_spawn() {
         assert!(allowed || !text.contains("tokio::spawn"), "{file} spawns");
         let allowed = file == "node/link.rs";
         assert!(allowed || !text.contains("Owned::start"), "{file} spawns");
-        let allowed =
-            ["client/mod.rs", "client/permits.rs", "node/memory/link.rs"].contains(&&*file);
+        let allowed = ["client/mod.rs", "node/memory/link.rs"].contains(&&*file);
         assert!(allowed || !text.contains("task::spawn"), "{file} spawns");
     }
 }
