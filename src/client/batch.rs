@@ -10,7 +10,7 @@ use std::{
 use smallvec::SmallVec;
 
 use crate::{
-    client::window::Lane,
+    client::send_queues::Lane,
     error::NodeError,
     message::{Answer, CallParams, Command, Release, Replies, Reply},
     node::{Call, Node, Payload},
@@ -57,7 +57,8 @@ pub(super) fn side_by_side(
     })
 }
 
-/// Groups the commands into batches by kind and timeout.
+/// Groups the commands into batches by kind and timeout. Releases go first, so that relocking a dropped lock finds it
+/// free.
 pub(super) fn of(
     node: NodeIndex,
     lane: Lane,
@@ -65,7 +66,8 @@ pub(super) fn of(
     sent: Time,
 ) -> impl Iterator<Item = Batch> {
     std::iter::from_fn(move || {
-        let (_, first) = commands.first()?;
+        let release = commands.iter().find(|(_, it)| matches!(it.command, Command::Release(_)));
+        let (_, first) = release.or(commands.first())?;
         let (kind, timeout) = (kind(first), first.timeout);
         let is_like =
             |(_, other): &(u64, Outgoing)| (self::kind(other), other.timeout) == (kind, timeout);

@@ -12,7 +12,6 @@ pub(crate) mod requests;
 pub(crate) mod rows;
 pub(crate) mod send_queues;
 pub(crate) mod ticker;
-mod window;
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,38 +1,42 @@
-//! Per-node queues that pace and order outgoing commands.
+//! Two queues per node, which pace and order outgoing commands.
 //!
 //! All first rounds, keep-alives, renewals and releases pass through here, and many may fall due together. Sent at
 //! once, they would pile up at the server until the connection seemed dead. Reconnecting would put every lease in doubt
-//! and cause another burst. Bursts are therefore queued, and a command's timeout starts when it is sent. The node's
-//! latency determines how many commands may be in flight ([`window`](super::window)).
+//! and cause another burst. Each queue therefore has a fixed limit of commands in flight, and a command's timeout
+//! starts when it is sent.
 //!
-//! Renewals and keep-alives have their own window and go first, earliest deadline first. That window shrinks only on
-//! timeouts, and is large enough to send everything in time: higher latency must not cost a lease or a place (L6, F2).
-//! New requests and releases alternate in the other window, so that neither starves.
+//! Renewals and keep-alives go first, earliest deadline first, so that a burst costs no lease or place (L6, F2). New
+//! requests and releases share the other queue in order of arrival, so that neither starves.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::{
-    client::window::{Lane, LatencySample, MinRtt, Window},
     quorum::{NodeIndex, PerNode, Quorum},
     request::Urgency,
     time::Time,
 };
 
-/// After this many unanswered calls in a row, a node counts as silent and its connection as dead. Fewer may just mean
-/// that a burst is keeping this process busy, which must not fail requests (L1). One is enough if a quorum of other
-/// nodes answers in the meantime, because no request fails then.
-const SILENT: u32 = 3;
+/// The most renewals and keep-alives in flight to a node. It is large enough to keep a distant server busy.
+const MOST_KEEPING: usize = 3_200;
 
-/// The maximum number of queued renewals and keep-alives examined when sizing their window.
-const MOST_COUNTED: usize = 32_000;
+/// The most new requests and releases in flight to a node. It is small enough for the server to answer the bursts of
+/// several clients well within a `node_timeout`.
+const MOST_ASKING: usize = 1_024;
 
-/// With this many requests and releases in flight to a node, several callers must be active.
+/// With this many commands in flight to a node, several requests must be active.
 const CROWD: usize = 4;
 
-/// The send queues and congestion windows of all nodes.
+/// Which of a node's queues a call came from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Renewals and keep-alives.
+    Keeping,
+    /// New requests and releases.
+    #[default]
+    Asking,
+}
+
+/// The send queues of all nodes.
 #[derive(Debug)]
 pub(crate) struct SendQueues {
     queues: Vec<Queues>,
@@ -48,140 +52,42 @@ pub(crate) struct Selected<'a> {
 }
 
 /// One node's queues, which hold request keys.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Queues {
     /// Ordered by send deadline, then by arrival.
     keep: BTreeMap<(Time, u64), u64>,
     ask: VecDeque<u64>,
-    release: VecDeque<u64>,
+    arrivals: u64,
+    /// How many commands from each queue are in flight.
+    keeping: usize,
+    asking: usize,
     /// The requests selected for the next call.
     next: Vec<u64>,
-    arrivals: u64,
-    /// Whether releases come next.
-    release_next: bool,
-    keeping: Window,
-    asking: Window,
-    /// The cached result of [`needed`](Self::needed).
-    needed: Option<usize>,
-    rtt: MinRtt,
-    /// The longest timeout of a call to this node so far.
-    timeout: Duration,
-    /// When the last answer came.
-    heard: Time,
-    /// How many calls in a row went unanswered.
-    unanswered: u32,
-    /// Set if the node has just become silent: the longest timeout that it missed.
-    silent: Option<Duration>,
-}
-
-impl Queues {
-    fn new() -> Self {
-        Self {
-            keep: BTreeMap::new(),
-            ask: VecDeque::new(),
-            release: VecDeque::new(),
-            next: Vec::new(),
-            arrivals: 0,
-            release_next: false,
-            keeping: Window::new(Lane::Keeping),
-            asking: Window::new(Lane::Asking),
-            needed: None,
-            rtt: MinRtt::new(),
-            timeout: Duration::ZERO,
-            heard: Time::ORIGIN,
-            unanswered: 0,
-            silent: None,
-        }
-    }
-
-    /// How many renewals and keep-alives must be in flight for each to be sent in time, even if every answer takes the
-    /// full timeout. Sending some of them does not change the result, so it is cached.
-    fn needed(&mut self, now: Time) -> usize {
-        let (mut commands, timeout) = (self.keeping.in_flight, self.timeout.as_millis().max(1));
-        let needed = |(by, _): &(Time, u64)| {
-            // One round can go out now, and one more per timeout until this command's send deadline.
-            let rounds = 1 + by.since(now).as_millis() / timeout;
-            commands += 1;
-            commands.div_ceil(usize::try_from(rounds).unwrap_or(usize::MAX))
-        };
-        let all = self.keep.keys().take(MOST_COUNTED);
-        *self.needed.get_or_insert_with(|| all.map(needed).max().unwrap_or(0))
-    }
-
-    fn push_keep(&mut self, by: Time, key: u64) {
-        self.arrivals += 1;
-        self.needed = None;
-        self.keep.insert((by, self.arrivals), key);
-    }
-
-    fn is_empty(&self) -> bool {
-        self.keep.is_empty() && self.ask.is_empty() && self.release.is_empty()
-    }
-
-    fn window(&mut self, lane: Lane) -> &mut Window {
-        match lane {
-            Lane::Keeping => &mut self.keeping,
-            Lane::Asking => &mut self.asking,
-        }
-    }
-
-    /// Moves as many requests into `next` as their window has room for, and returns that window.
-    fn advance(&mut self, limit: usize, now: Time) -> Option<Lane> {
-        self.next.clear();
-        if !self.keep.is_empty() {
-            let needed = self.needed(now);
-            let room = self.keeping.room(needed, self.asking.in_flight);
-            let most = limit.max(1).min(room);
-            while self.next.len() < most
-                && let Some((_, key)) = self.keep.pop_first()
-            {
-                self.next.push(key);
-            }
-            if !self.next.is_empty() {
-                return Some(Lane::Keeping);
-            }
-        }
-        let room = self.asking.room(0, self.keeping.in_flight);
-        if room == 0 {
-            return None;
-        }
-        let releases = self.ask.is_empty() || self.release_next && !self.release.is_empty();
-        self.release_next = !releases;
-        let queue = if releases { &mut self.release } else { &mut self.ask };
-        let most = limit.clamp(1, room).min(queue.len());
-        self.next.extend(queue.drain(..most));
-        // Once both queues have drained, releases go first, so that relocking a dropped lock finds it free.
-        self.release_next |= self.ask.is_empty() && self.release.is_empty();
-        (!self.next.is_empty()).then_some(Lane::Asking)
-    }
 }
 
 impl SendQueues {
     pub(crate) fn new(quorum: Quorum) -> Self {
-        Self { queues: (0..quorum.nodes()).map(|_| Queues::new()).collect(), quorum }
+        Self { queues: (0..quorum.nodes()).map(|_| Queues::default()).collect(), quorum }
     }
 
-    /// Queues a request for a node, behind others of the same urgency.
+    /// Queues a request for a node.
     pub(crate) fn push(&mut self, node: NodeIndex, urgency: Urgency, key: u64) {
         let Some(queues) = self.queues.get_mut(node) else {
             return;
         };
         match urgency {
-            Urgency::Keep { by } => queues.push_keep(by, key),
+            Urgency::Keep { by } => {
+                queues.arrivals += 1;
+                queues.keep.insert((by, queues.arrivals), key);
+            }
             Urgency::Ask => queues.ask.push_back(key),
-            Urgency::Release => queues.release.push_back(key),
         }
     }
 
-    /// Returns the next requests for each node that has room in its window, at most one call's worth per node.
-    pub(crate) fn next(
-        &mut self,
-        now: Time,
-        limit: impl Fn(NodeIndex) -> usize,
-    ) -> PerNode<Selected<'_>> {
-        let queues = self.queues.iter_mut().enumerate().filter(|(_, queues)| !queues.is_empty());
-        let selected = queues.filter_map(|(node, queues)| {
-            let lane = queues.advance(limit(node), now)?;
+    /// Returns the next requests for each node that has room, at most `limit` per node.
+    pub(crate) fn next(&mut self, limit: usize) -> PerNode<Selected<'_>> {
+        let selected = self.queues.iter_mut().enumerate().filter_map(|(node, queues)| {
+            let lane = queues.advance(limit)?;
             Some(Selected { node, lane, keys: &queues.next })
         });
         selected.collect()
@@ -190,71 +96,108 @@ impl SendQueues {
     /// Whether so many commands are in flight that other callers are probably about to add more. Commands that are
     /// stuck on a hung minority do not count (L4).
     pub(crate) fn is_crowded(&self) -> bool {
-        let busy = self.queues.iter().filter(|queues| queues.asking.in_flight >= CROWD);
+        let busy = self.queues.iter().filter(|queues| queues.keeping + queues.asking >= CROWD);
         busy.count() >= self.quorum.size()
     }
 
     /// Notes that `size` commands are sent to a node.
     pub(crate) fn sent(&mut self, node: NodeIndex, lane: Lane, size: usize) {
         if let Some(queues) = self.queues.get_mut(node) {
-            queues.window(lane).in_flight += size;
+            *queues.in_flight(lane) += size;
         }
     }
 
-    /// Records the end of a call, and adjusts the node's window from `sample`.
-    pub(crate) fn on_call_ended(
-        &mut self,
-        node: NodeIndex,
-        lane: Lane,
-        size: usize,
-        sample: Option<LatencySample>,
-    ) {
-        let since = sample.map_or(Time::ORIGIN, |it| it.at.minus(it.timeout));
-        let is_unanswered = sample.is_some_and(|it| it.answer.is_none());
-        let others_answer = is_unanswered && self.others_answer(node, since);
-        let Some(queues) = self.queues.get_mut(node) else {
-            return;
-        };
-        if let Some(sample) = sample {
-            queues.timeout = queues.timeout.max(sample.timeout);
-            if let Some(answer) = sample.answer {
-                queues.rtt.learn(answer, sample.at);
-                (queues.heard, queues.unanswered, queues.silent) = (sample.at, 0, None);
-            } else if queues.heard <= since {
-                queues.unanswered = queues.unanswered.saturating_add(1);
-                if queues.unanswered >= SILENT || others_answer {
-                    queues.silent = queues.silent.max(Some(sample.timeout));
-                }
-            }
+    /// Notes that a call with `size` commands has ended.
+    pub(crate) fn ended(&mut self, node: NodeIndex, lane: Lane, size: usize) {
+        if let Some(queues) = self.queues.get_mut(node) {
+            *queues.in_flight(lane) -= size;
         }
-        queues.needed = None;
-        // A waiter with a short ttl uses a shorter timeout. Missing that one is no sign of congestion (L6).
-        let longest = queues.timeout;
-        let sample = sample.filter(|it| it.answer.is_some() || it.timeout >= longest);
-        let rtt = queues.rtt.get();
-        let holds_back = match lane {
-            Lane::Keeping => !queues.keep.is_empty(),
-            Lane::Asking => !(queues.ask.is_empty() && queues.release.is_empty()),
-        };
-        queues.window(lane).end(size, sample, rtt, holds_back);
+    }
+}
+
+impl Queues {
+    fn in_flight(&mut self, lane: Lane) -> &mut usize {
+        match lane {
+            Lane::Keeping => &mut self.keeping,
+            Lane::Asking => &mut self.asking,
+        }
     }
 
-    /// Whether a quorum of the other nodes has answered since the given time.
-    fn others_answer(&self, node: NodeIndex, since: Time) -> bool {
-        let others = self.queues.iter().enumerate();
-        let others = others.filter(|(other, queues)| *other != node && queues.heard >= since);
-        others.count() >= self.quorum.size()
-    }
-
-    /// Drains a node's queues if it has just become silent, and returns the timeout that it missed.
-    pub(crate) fn take_if_silent(&mut self, node: NodeIndex) -> Option<(Duration, Vec<u64>)> {
-        let queues = self.queues.get_mut(node)?;
-        let missed = queues.silent.take()?;
-        let keep = std::mem::take(&mut queues.keep).into_values();
-        let others = queues.ask.drain(..).chain(queues.release.drain(..));
-        Some((missed, keep.chain(others).collect()))
+    /// Moves up to `limit` requests of one queue into `next`, and returns that queue; `None` if nothing can be sent.
+    fn advance(&mut self, limit: usize) -> Option<Lane> {
+        self.next.clear();
+        let room = MOST_KEEPING.saturating_sub(self.keeping).min(limit);
+        while self.next.len() < room
+            && let Some((_, key)) = self.keep.pop_first()
+        {
+            self.next.push(key);
+        }
+        if !self.next.is_empty() {
+            return Some(Lane::Keeping);
+        }
+        let room = MOST_ASKING.saturating_sub(self.asking).min(limit);
+        self.next.extend(self.ask.drain(..room.min(self.ask.len())));
+        (!self.next.is_empty()).then_some(Lane::Asking)
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn keep(by: u64) -> Urgency {
+        Urgency::Keep { by: Time::ORIGIN.plus(Duration::from_millis(by)) }
+    }
+
+    fn next(send_queues: &mut SendQueues) -> Option<(usize, Vec<u64>)> {
+        let selected = send_queues.next(2);
+        selected.first().map(|first| (first.node, first.keys.to_vec()))
+    }
+
+    #[test]
+    fn a_burst_is_sent_as_it_is_answered_and_no_node_waits_for_another() {
+        let mut send_queues = SendQueues::new(Quorum::of(2));
+        (0..4).for_each(|key| send_queues.push(0, Urgency::Ask, key));
+        send_queues.push(1, Urgency::Ask, 9);
+        let all: Vec<_> = send_queues.next(2).iter().map(|it| it.keys.to_vec()).collect();
+        assert_eq!(all, [vec![0, 1], vec![9]]);
+        send_queues.sent(0, Lane::Asking, MOST_ASKING);
+        send_queues.push(1, Urgency::Ask, 9);
+        assert_eq!(next(&mut send_queues), Some((1, vec![9])));
+        assert_eq!(next(&mut send_queues), None);
+        send_queues.ended(0, Lane::Asking, MOST_ASKING);
+        assert_eq!(next(&mut send_queues), Some((0, vec![2, 3])));
+    }
+
+    #[test]
+    fn l6_f2_what_would_run_out_comes_first_and_nothing_is_shut_out() {
+        let mut send_queues = SendQueues::new(Quorum::of(1));
+        (0..4).for_each(|key| send_queues.push(0, Urgency::Ask, key));
+        for (key, by) in [(22, 9000), (20, 700), (21, 800), (19, 300)] {
+            send_queues.push(0, keep(by), key);
+        }
+        let order = std::iter::from_fn(|| next(&mut send_queues));
+        let keys: Vec<_> = order.flat_map(|(_, keys)| keys).collect();
+        assert_eq!(keys, [19, 20, 21, 22, 0, 1, 2, 3]);
+        // A queue at its limit does not block the other one.
+        send_queues.sent(0, Lane::Asking, MOST_ASKING);
+        send_queues.push(0, keep(1), 21);
+        assert_eq!(next(&mut send_queues), Some((0, vec![21])));
+        send_queues.ended(0, Lane::Asking, MOST_ASKING);
+        send_queues.sent(0, Lane::Keeping, MOST_KEEPING);
+        send_queues.push(0, keep(1), 22);
+        send_queues.push(0, Urgency::Ask, 23);
+        assert_eq!(next(&mut send_queues), Some((0, vec![23])));
+    }
+
+    #[test]
+    fn l4_commands_stuck_on_a_minority_make_no_crowd() {
+        let mut send_queues = SendQueues::new(Quorum::of(3));
+        send_queues.sent(0, Lane::Asking, MOST_ASKING);
+        assert!(!send_queues.is_crowded());
+        send_queues.sent(1, Lane::Asking, CROWD);
+        assert!(send_queues.is_crowded());
+    }
+}

@@ -92,7 +92,7 @@ async fn c3_what_waits_its_turn_is_decided_on_when_it_is_sent() {
     requests.take_due(&mut queues);
     entry.update(|request, cx| request.end(End::Done, cx.now));
     let mut commands = [batch::Commands::new()];
-    let selected = queues.next(Time::ORIGIN, |_| 1);
+    let selected = queues.next(1);
     assert_eq!(selected.len(), 1);
     requests.next_commands(&selected, &mut commands);
     assert!(commands[0].is_empty(), "nothing was ever sent");

@@ -39,7 +39,6 @@ use crate::{
 };
 
 mod answers;
-mod silence;
 
 /// The longest the ticker sleeps. Timers stop while the machine is suspended, but leases go on expiring. The ticker
 /// therefore reads the clock regularly, ends the expired leases, and so wakes the callers of `lost` (S3).
@@ -114,8 +113,6 @@ struct Ticker {
     given: Duration,
     /// The last connection epoch of each node that was reported to the requests.
     epochs: Vec<u64>,
-    /// The nodes whose queued commands were failed, and that have not answered since.
-    silent: BTreeSet<NodeIndex>,
 }
 
 impl Ticker {
@@ -134,7 +131,6 @@ impl Ticker {
             payload: Payload::default(),
             answered: Vec::new(),
             unheard: BTreeSet::new(),
-            silent: BTreeSet::new(),
         }
     }
 
@@ -185,7 +181,6 @@ impl Ticker {
             woken = clock.now();
             self.time_out(woken);
             self.take_answers();
-            self.fail_unsent();
             turns += 1;
             // Under load, also yield so that other callers can add to the next batch.
             if turns >= TURNS_AT_ONCE || busy >= LONGEST_AT_ONCE || self.send_queues.is_crowded() {
@@ -229,14 +224,14 @@ impl Ticker {
         while self.requests.take_due(&mut self.send_queues) {}
     }
 
-    /// Sends as many queued commands as the windows allow.
+    /// Sends as many queued commands as the limits allow.
     fn send_queued(&mut self) {
         let mut params = None;
         loop {
             // Read the clock before `next_commands` does, so that a command's deadline is never later than the one its
             // request records.
             let sent = self.nodes.clock.now();
-            let selected = self.send_queues.next(sent, |_| BATCH);
+            let selected = self.send_queues.next(BATCH);
             if selected.is_empty() {
                 return self.payload.clear();
             }

@@ -42,8 +42,7 @@ impl Request {
                 let by = until.minus(self.keep_alive_timeout());
                 Urgency::Keep { by }
             }
-            Phase::Asking | Phase::NoRoom => Urgency::Ask,
-            Phase::Ended(_) | Phase::Parked => Urgency::Release,
+            Phase::Asking | Phase::NoRoom | Phase::Ended(_) | Phase::Parked => Urgency::Ask,
         }
     }
 
@@ -70,36 +69,6 @@ impl Request {
         let outgoing = Outgoing { node: index, serial, timeout, waiter_ttl, command };
         self.note_sent(&outgoing, cx.servers.incarnation(index), cx.now);
         Some(outgoing)
-    }
-
-    /// Fails the queued command of a node that has just `missed` a timeout. A command with a longer timeout might be
-    /// answered, so it becomes due again instead (L6), and its timeout is returned.
-    pub(crate) fn on_silence(
-        &mut self,
-        index: NodeIndex,
-        missed: Duration,
-        cx: Cx<'_>,
-    ) -> Option<Duration> {
-        self.nodes.get_mut(index)?.queued = None;
-        let (_, timeout) = self.command(index, cx).filter(|_| self.is_due(index, cx))?;
-        if timeout > missed {
-            return Some(timeout);
-        }
-        let unsent = self.next_command(index, cx)?;
-        self.on_reply(&unsent, cx, Err(NodeError::Down("no answer in time".to_owned())));
-        None
-    }
-
-    /// Asks a node again that answers once more, if the first round is still open. In a long burst, another node may
-    /// fail before the request has been sent to it (L1).
-    pub(crate) fn on_recovery(&mut self, index: NodeIndex) {
-        if matches!(self.phase, Phase::Asking)
-            && !self.first_round_failed()
-            && let Some(node) = self.nodes.get_mut(index)
-            && matches!(node.failure.as_deref(), Some(NodeError::Down(_) | NodeError::TimedOut))
-        {
-            (node.failure, node.ended_serial, node.urgent) = (None, 0, true);
-        }
     }
 
     /// Records that a command is resent after `error`. Returns false if it is no longer wanted and must not be sent.

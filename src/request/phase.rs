@@ -82,10 +82,8 @@ pub(crate) struct Outgoing {
 pub(crate) enum Urgency {
     /// Refreshes a vote or place. If it is sent after `by`, the answer may come too late.
     Keep { by: Time },
-    /// Asks for a new vote or place.
+    /// Asks for a new vote or place, or gives one up.
     Ask,
-    /// Gives up a vote or place.
-    Release,
 }
 
 impl Urgency {

@@ -231,7 +231,7 @@ impl Request {
 
     /// Handles a reconnect, after which the request's state on that node must be confirmed.
     pub(crate) fn on_reconnect(&mut self, node: NodeIndex) {
-        self.on_recovery(node);
+        self.reopen_first_round(node);
         let counted =
             matches!(self.phase, Phase::Granted { .. } | Phase::Fencing { .. } | Phase::Held(_));
         let (asking, ended) = (matches!(self.phase, Phase::Asking), self.has_ended());
@@ -269,6 +269,18 @@ impl Request {
         node.urgent &= had_vote || !no_room;
         if counted {
             self.trace("a new connection puts a counted vote in doubt");
+        }
+    }
+
+    /// Asks a node again that is connected once more, if the first round is still open. In a long burst, another
+    /// node may fail before the request has been sent to it (L1).
+    fn reopen_first_round(&mut self, index: NodeIndex) {
+        if matches!(self.phase, Phase::Asking)
+            && !self.first_round_failed()
+            && let Some(node) = self.nodes.get_mut(index)
+            && matches!(node.failure.as_deref(), Some(NodeError::Down(_) | NodeError::TimedOut))
+        {
+            (node.failure, node.ended_serial, node.urgent) = (None, 0, true);
         }
     }
 

@@ -213,18 +213,10 @@ async fn many_dropped(world: &Rc<World>, chance: &mut Chance, x: usize, ttl: Dur
         return world.fail("VERDICT scenario C3", format!("of {many} free locks: {error}"));
     }
     let spent = from.elapsed();
-    // So many are asked for at once, if answers were late before, and half as many more in each round trip after that.
-    let mut window = 8;
-    let mut rounds = 1;
-    let mut asked = window;
-    while asked < many {
-        window += window / 2;
-        asked += window;
-        rounds += 1;
-    }
     // Timers round up to whole milliseconds, once each way.
     let round = world.plan.slowest() + Duration::from_millis(2);
-    if spent > round * (rounds + 1) + Duration::from_millis(10) {
+    // The second round agrees on the fencing token.
+    if spent > round * 2 + Duration::from_millis(10) {
         world.fail("L1 free", format!("{many} free locks took {spent:?}"));
     }
     drop(guards);

@@ -183,28 +183,15 @@ async fn calls_until(servers: &[Server], keys: usize) -> Vec<u64> {
     servers.iter().map(|server| sent(server).0).collect()
 }
 
-/// The congestion window starts at 16 commands, and grows while it holds commands back. The runtime has one thread
-/// here; with more, the client may start to send while the caller is still adding names.
+/// The runtime has one thread here; with more, the client may start to send while the caller is still adding names.
 #[tokio::test]
-async fn lock_all_of_128_free_names_takes_one_call_per_node_once_the_window_has_grown() {
+async fn lock_all_of_128_free_names_takes_one_call_per_node() {
     let (servers, redlock) = quiet(3).await;
-    let calls = async |prefix: &str, names: usize| {
-        // This waits for the slowest node, whose earlier answers would still take up room in the window.
-        redlock.inspect("r").await.expect("a quorum");
-        reset(&servers);
-        let all = redlock.lock_all((0..names).map(|name| format!("{prefix}-{name}")), LONG);
-        let all = all.await.expect("free");
-        let calls = calls_until(&servers, names).await;
-        all.release().await.expect("held");
-        calls_until(&servers, 0).await;
-        println!("{names} names: {calls:?} calls");
-        calls
-    };
-    assert_eq!(calls("few", 16).await, [1; 3]);
-    // These take several calls, and more if the nodes start a name's counter at different times.
-    calls("cold", 128).await;
-    calls("growing", 512).await;
-    assert_eq!(calls("warm", 128).await, [1; 3]);
+    reset(&servers);
+    let all = redlock.lock_all((0..128).map(|name| format!("r{name}")), LONG);
+    let all = all.await.expect("free");
+    assert_eq!(calls_until(&servers, 128).await, [1; 3]);
+    all.release().await.expect("held");
 }
 
 /// With one node, no call depends on the order in which nodes answer.

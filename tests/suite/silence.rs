@@ -1,4 +1,4 @@
-//! One node or more are silent, and much else is under way: the window to a node that does not answer is small.
+//! One node or more are silent, and much else is under way.
 
 use std::{future::IntoFuture, time::Duration};
 

@@ -6,10 +6,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::Ticker;
 use crate::{
-    client::{
-        batch::{Answered, Batch, side_by_side},
-        window::LatencySample,
-    },
+    client::batch::{Answered, Batch, side_by_side},
     error::NodeError,
     request::{Cx, Request},
     telemetry,
@@ -67,13 +64,8 @@ impl Ticker {
             self.deliver();
         }
         let now = self.nodes.clock.now();
-        let took = now.since(batch.sent);
         let size = batch.size();
-        let sample = LatencySample::of(outcome, took, batch.timeout(), now);
-        self.send_queues.on_call_ended(batch.node, batch.lane, size, sample);
-        if outcome.is_ok() {
-            self.end_silence(batch.node);
-        }
+        self.send_queues.ended(batch.node, batch.lane, size);
         match outcome {
             Err(NodeError::Late) if batch.late < MOST_LATE => {
                 self.resend(answered.batch, &NodeError::Late, size, now);

@@ -20,9 +20,9 @@ impl Scenario<'_> {
         let many = self.chance.between(500, 3000) as usize;
         // In microseconds for each request.
         let cost = self.chance.pick(&[100, 300, 1000]);
-        // As few as sixty are answered within the shortest.
         let settings = self.stage.settings().clone();
-        let node_timeout = self.chance.pick(&[60, 120, settings.node_timeout]);
+        // L1 assumes that a node carries out in time what is in flight: 1,024 requests, and their fencing rounds.
+        let node_timeout = settings.round_trip() + 2 * 1024 * cost / 1000;
         let party = self.enter_with(Settings { node_timeout, ..settings });
         let base = self.resource + 1000;
         let calls: Vec<u16> = (0..many)
