@@ -1,19 +1,16 @@
 //! Batches: commands of one kind to one node, which go out in one call.
 
-use std::{
-    future::Future,
-    pin::Pin,
-    task::{Context, Poll, Waker, ready},
-    time::Duration,
-};
+use std::time::Duration;
 
+use futures::{FutureExt, future::BoxFuture};
 use smallvec::SmallVec;
+use tokio::task::unconstrained;
 
 use crate::{
     client::send_queues::Lane,
     error::NodeError,
     message::{Answer, CallParams, Command, Release, Replies, Reply},
-    node::{Call, Node, Payload},
+    node::{Node, Payload},
     quorum::NodeIndex,
     request::Outgoing,
     time::Time,
@@ -23,7 +20,7 @@ use crate::{
 pub(super) type Commands = SmallVec<[(u64, Outgoing); 1]>;
 
 /// Commands of one kind to one node, each with the key of its request.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Batch {
     pub(super) commands: Commands,
     pub(super) node: NodeIndex,
@@ -109,42 +106,14 @@ impl Batch {
         node: &dyn Node,
         payload: &mut Payload,
         params: CallParams,
-    ) -> OpenCall {
+    ) -> BoxFuture<'static, Answered> {
         payload.set(self.commands.iter().map(|(_, outgoing)| &outgoing.command));
         let waiter_ttl =
             self.commands.first().map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl);
         let params = CallParams { deadline: self.deadline, waiter_ttl, ..params };
-        let call = node.call(payload, params);
-        OpenCall { batch: self, call, waker: None }
-    }
-}
-
-/// A batch in flight. It has no timer, so it must be [woken](Self::wake) at its deadline.
-pub(super) struct OpenCall {
-    batch: Batch,
-    call: Call<Replies>,
-    waker: Option<Waker>,
-}
-
-impl OpenCall {
-    pub(super) fn deadline(&self) -> Time {
-        self.batch.deadline
-    }
-
-    pub(super) fn wake(&self) {
-        if let Some(waker) = &self.waker {
-            waker.wake_by_ref();
-        }
-    }
-}
-
-impl Future for OpenCall {
-    type Output = Answered;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answered> {
-        self.waker.get_or_insert_with(|| cx.waker().clone());
-        let outcome = ready!(self.call.as_mut().poll(cx));
-        let batch = std::mem::take(&mut self.batch);
-        Poll::Ready(Answered { batch, outcome })
+        // If Tokio's cooperative budget ran out between two calls, they could be sent out of order, and a release could
+        // overtake the command that it undoes (C3).
+        let call = unconstrained(node.call(payload, params));
+        call.map(|outcome| Answered { batch: self, outcome }).boxed()
     }
 }

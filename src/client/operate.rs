@@ -14,7 +14,7 @@ use crate::{
     error::{ClientStopped, LockError, NoQuorum, NodeError},
     holder,
     message::{Report, Used},
-    node::{Call, Node, punctual},
+    node::{Call, Node},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -121,7 +121,7 @@ struct Asked {
 impl Asked {
     async fn ask<T>(&self, call: impl Fn(&dyn Node, Time) -> Call<T>) -> Result<T, NodeError> {
         let deadline = self.clock.now().plus(self.timeout);
-        let ask = || punctual(self.clock, deadline, call(&*self.node, deadline));
+        let ask = || call(&*self.node, deadline);
         let answer = match ask().await {
             // The node had lost the script, which is now being reloaded.
             Err(NodeError::Late) => ask().await,

@@ -38,7 +38,7 @@ pub(super) struct Rows {
     pub(super) ticked: Time,
     /// The ticker's next scheduled wakeup; `None` while it is awake.
     pub(super) asleep_until: Option<Time>,
-    /// The time by which a healthy ticker runs again, because a request is due, a call times out, or it was woken.
+    /// The time by which a healthy ticker runs again, because its sleep ends or it was woken.
     pub(super) next_run_by: Time,
     pub(super) closed: bool,
     /// Whether requests end as soon as they enter.

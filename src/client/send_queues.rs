@@ -27,12 +27,11 @@ const MOST_ASKING: usize = 1_024;
 const CROWD: usize = 4;
 
 /// Which of a node's queues a call came from.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Lane {
     /// Renewals and keep-alives.
     Keeping,
     /// New requests and releases.
-    #[default]
     Asking,
 }
 
@@ -91,6 +90,11 @@ impl SendQueues {
             Some(Selected { node, lane, keys: &queues.next })
         });
         selected.collect()
+    }
+
+    /// Whether no request is queued for any node.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queues.iter().all(|queues| queues.keep.is_empty() && queues.ask.is_empty())
     }
 
     /// Whether so many commands are in flight that other callers are probably about to add more. Commands that are

@@ -31,16 +31,10 @@ pub(crate) use label::label;
 pub(crate) use node_clock::{NodeClock, READ_EVERY};
 pub(crate) use payload::Payload;
 
-use std::{
-    fmt,
-    future::{self, Future},
-    pin::Pin,
-    sync::Arc,
-    task::Poll,
-};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
     config::Config,
@@ -53,7 +47,7 @@ use crate::{
 
 /// A call in flight. A dropped call sends nothing more, but commands already sent may still run.
 ///
-/// A call has no timer: it notices that its deadline has passed only when it is polled. [`punctual`] polls it then.
+/// A call fails with [`NodeError::TimedOut`] at its deadline; see [`timeout_at`].
 pub(crate) type Call<T> = BoxFuture<'static, Result<Answer<T>, NodeError>>;
 
 /// One independent server.
@@ -136,36 +130,37 @@ pub(crate) struct Context {
     pub(crate) events: EventSender,
 }
 
-/// Awaits `call`, and times out if it is still pending when polled after `deadline`. The first poll never times out: if
-/// this process stalled past the deadline, the command is still sent, and the node promptly rejects it as late.
-pub(crate) fn unless_overdue<T>(
-    clock: Clock,
-    deadline: Time,
-    mut call: Pin<&mut impl Future<Output = Result<T, NodeError>>>,
-) -> impl Future<Output = Result<T, NodeError>> {
-    let mut sent = false;
-    future::poll_fn(move |cx| {
-        let is_first = !std::mem::replace(&mut sent, true);
-        match call.as_mut().poll(cx) {
-            Poll::Pending if !is_first && clock.now() >= deadline => {
-                Poll::Ready(Err(NodeError::TimedOut))
-            }
-            outcome => outcome,
-        }
-    })
-}
+/// A timeout that fires later than this does so because this process stalled, which says nothing about the node.
+const STALL: Duration = Duration::from_millis(3);
 
-/// Awaits `call`, and polls it at `deadline` so that it can time out.
-pub(crate) async fn punctual<T>(
+/// The least extra time for reading an answer that arrived during a stall.
+const CATCH_UP: Duration = Duration::from_millis(10);
+
+/// The total extra time for repeated stalls, since thousands of tasks may run before the connection's task.
+const MAX_CATCH_UP: Duration = Duration::from_millis(200);
+
+/// Awaits `call`, and fails with [`NodeError::TimedOut`] at `deadline`.
+///
+/// If this process stalls past the deadline, the answer may have arrived and only be unread. The call then gets a
+/// little more time, so that a stall does not fail requests that the nodes have answered (L1).
+pub(crate) async fn timeout_at<T>(
     clock: Clock,
-    deadline: Time,
-    mut call: Call<T>,
-) -> Result<Answer<T>, NodeError> {
+    mut deadline: Time,
+    call: impl Future<Output = Result<T, NodeError>>,
+) -> Result<T, NodeError> {
+    let mut call = pin!(call);
+    let mut spare = MAX_CATCH_UP;
     loop {
-        tokio::select! {
-            biased;
-            outcome = &mut call => return outcome,
-            () = clock.sleep_until(deadline) => {}
+        if let Ok(outcome) = timeout(deadline.since(clock.now()), &mut call).await {
+            return outcome;
         }
+        let now = clock.now();
+        let late = now.since(deadline);
+        if late <= STALL || spare.is_zero() {
+            return Err(NodeError::TimedOut);
+        }
+        let extra = late.max(CATCH_UP).min(spare);
+        spare -= extra;
+        deadline = now.plus(extra);
     }
 }

@@ -21,8 +21,8 @@ const MOST_LATE: u8 = 3;
 const ANSWERS_AT_ONCE: usize = 256;
 
 impl Ticker {
-    /// Handles the calls that have ended, and returns whether there were any.
-    pub(super) fn take_answers(&mut self) -> bool {
+    /// Handles the calls that have ended.
+    pub(super) fn take_answers(&mut self) {
         let mut taken = 0;
         while taken < ANSWERS_AT_ONCE
             && let Some(Some(answered)) = self.calls.next().now_or_never()
@@ -32,7 +32,6 @@ impl Ticker {
         }
         self.deliver();
         self.prompt_unheard();
-        taken > 0
     }
 
     /// Makes this client's first waiter poll in each line where it may have missed its turn.

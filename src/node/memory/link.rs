@@ -1,7 +1,6 @@
 //! A client's connection to a memory node, with simulated latency.
 
 use std::{
-    pin::pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -13,7 +12,7 @@ use super::{Condition, Header, Server, State};
 use crate::{
     error::NodeError,
     message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
-    node::{Call, Context, Node, Payload, node_clock::NodeClock, unless_overdue},
+    node::{Call, Context, Node, Payload, node_clock::NodeClock, timeout_at},
     resource::Resource,
     runtime::{clock::Clock, task},
     telemetry,
@@ -159,8 +158,8 @@ impl MemoryLink {
             act: Arc::new(act),
         };
         let call = async move {
-            let attempt = pin!(round.run());
-            unless_overdue(clock, deadline, attempt).await
+            let attempt = round.run();
+            timeout_at(clock, deadline, attempt).await
         };
         let name = self.server.name.clone();
         call.inspect_err(move |error| telemetry::call_failed(&name, error)).boxed()

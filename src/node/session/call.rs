@@ -1,7 +1,6 @@
 //! One call of a script over a session: encoding it, sending it, and reading its answer.
 
 use std::{
-    pin::pin,
     slice,
     sync::{Arc, atomic::Ordering},
 };
@@ -17,7 +16,7 @@ use crate::{
         dial::push,
         encode::{Encoded, Header, Script},
         reply::{self, envelope},
-        unless_overdue,
+        timeout_at,
     },
     telemetry,
     time::Time,
@@ -62,7 +61,7 @@ impl Session {
         deadline: Time,
     ) -> Result<Answer<T>, NodeError> {
         let sent = self.clock.now();
-        let error = match unless_overdue(self.clock, deadline, pin!(self.send(request))).await {
+        let error = match timeout_at(self.clock, deadline, self.send(request)).await {
             Ok(reply) => match self.read(sent, request, &reply) {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,

@@ -14,8 +14,8 @@ use crate::{
     holder::{ClientId, HolderId},
     message::{CallParams, Enqueue, Enqueued, Extend, Extended, Release, Released},
     node::{
-        Call, Context, EventSender, Node, NodeEvent, Source, address::Address, punctual,
-        redis::RedisNode, roster::Roster,
+        Call, Context, EventSender, Node, NodeEvent, Source, address::Address, redis::RedisNode,
+        roster::Roster,
     },
     resource::Resource,
     runtime::clock::Clock,
@@ -136,7 +136,7 @@ impl Rig {
         id: &HolderId,
     ) -> Result<Enqueued, NodeError> {
         let call = self.node.enqueue(&[self.ask(name, id)], params);
-        self.only(params, call).await
+        self.only(call).await
     }
 
     pub(super) async fn extend(
@@ -148,7 +148,7 @@ impl Rig {
         let request =
             Extend { resource: resource(name), id: id.clone(), ttl, token: 0, repair: false };
         let params = self.params();
-        self.only(params, self.node.extend(&[request], params)).await
+        self.only(self.node.extend(&[request], params)).await
     }
 
     pub(super) async fn release(&self, name: &str, id: &HolderId) -> Result<Released, NodeError> {
@@ -163,11 +163,11 @@ impl Rig {
         is_final: bool,
     ) -> Result<Released, NodeError> {
         let request = Release { resource: resource(name), id: id.clone(), is_final };
-        self.only(params, self.node.release(&[request], params)).await
+        self.only(self.node.release(&[request], params)).await
     }
 
-    async fn only<T: Copy>(&self, params: CallParams, call: Call<Vec<T>>) -> Result<T, NodeError> {
-        let answer = punctual(self.context.clock, params.deadline, call).await?;
+    async fn only<T: Copy>(&self, call: Call<Vec<T>>) -> Result<T, NodeError> {
+        let answer = call.await?;
         Ok(answer.value[0])
     }
 

@@ -1,7 +1,7 @@
 //! A client's end of the way to a node: the third implementation of the trait, beside the table in memory
 //! and the Redis server. What a call comes to is the same as there: an answer, a refusal, or silence.
 
-use std::{pin::pin, sync::Arc};
+use std::sync::Arc;
 
 use futures::FutureExt;
 
@@ -12,7 +12,7 @@ use super::{
 use crate::{
     error::NodeError,
     message::{self, Answer, CallParams, Command, Enqueue, Extend, Incarnation, Release, Report},
-    node::{Call, Node, Payload, unless_overdue},
+    node::{Call, Node, Payload, timeout_at},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -111,8 +111,8 @@ impl Wire {
             let started = wire.clock.now();
             let mut sent = None;
             let outcome = {
-                let attempt = pin!(wire.attempt(&ask, refused_after, read, &mut sent));
-                unless_overdue(wire.clock, deadline, attempt).await
+                let attempt = wire.attempt(&ask, refused_after, read, &mut sent);
+                timeout_at(wire.clock, deadline, attempt).await
             };
             if let (Err(NodeError::TimedOut), Some((epoch, number))) = (&outcome, sent) {
                 wire.sim
