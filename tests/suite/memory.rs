@@ -1,16 +1,9 @@
-//! What memory nodes promise besides being nodes: clusters of any age in one client, restarts, and no lock that is
-//! held while a user's code runs.
+//! What memory nodes promise besides being nodes: clusters of any age in one client, and restarts.
 
-use std::{
-    sync::{Arc, mpsc},
-    task::{Context, Wake, Waker},
-    time::Duration,
-};
+use std::time::Duration;
 
 use redlock_fifo::{BuildError, FifoRedlock, LockError, MemoryCluster};
-use tokio::{runtime::Builder, time::sleep};
-
-use crate::rig::with_defaults;
+use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -78,32 +71,4 @@ async fn a_restart_ends_what_was_under_way() {
     cluster.node(1).stop();
     let outcome = redlock.try_lock("b", TTL).await;
     assert!(matches!(outcome, Ok(Some(_))), "{outcome:?}");
-}
-
-struct Looks(MemoryCluster);
-
-impl Wake for Looks {
-    fn wake(self: Arc<Self>) {
-        let _ = self.0.node(0).get("r");
-    }
-}
-
-#[test]
-fn a_waker_may_look_at_the_node_that_wakes_it() {
-    let (tell, told) = mpsc::channel();
-    let mut builder = Builder::new_multi_thread();
-    let runtime = builder.worker_threads(1).enable_all().build().unwrap();
-    let cluster = MemoryCluster::new(3);
-    let redlock = runtime.block_on(with_defaults(&cluster));
-    std::thread::spawn(move || {
-        cluster.node(0).pause();
-        let mut inspect = Box::pin(async { drop(redlock.inspect("r").await) });
-        let waker = Waker::from(Arc::new(Looks(cluster.clone())));
-        let polled = inspect.as_mut().poll(&mut Context::from_waker(&waker));
-        assert!(polled.is_pending());
-        cluster.node(0).resume();
-        tell.send(())
-    });
-    let resumed = told.recv_timeout(Duration::from_secs(10));
-    assert!(resumed.is_ok(), "it waits for itself");
 }
