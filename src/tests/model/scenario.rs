@@ -1,6 +1,6 @@
 //! What is explored.
 
-use crate::{node::Lie, world::Budget};
+use super::{node::Lie, world::Budget};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Scenario {

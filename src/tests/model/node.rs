@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use super::world::{Asked, CLOCK};
 use crate::{
     message::{Command, Enqueued, Incarnation, Released, Reply},
-    table::{Header, Table},
+    node::table::{Header, Table},
     time::Time,
-    world::{Asked, CLOCK},
 };
 
 #[derive(Clone, Debug)]
@@ -86,7 +86,7 @@ impl Node {
         let micros = asked.incarnation.node_micros(now);
         let header = Header::of(micros, &asked.params, &self.incarnation(asked.incarnation.epoch));
         let repeats = lie == Lie::RepeatsItsCounter;
-        let mut publish = |told: &crate::table::Push| {
+        let mut publish = |told: &crate::node::table::Push| {
             if lie != Lie::TellsNobody {
                 pushes.push(Push {
                     channel: told.channel.clone(),

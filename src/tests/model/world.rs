@@ -9,12 +9,14 @@ use std::{
     time::Duration,
 };
 
-use crate::{
+use super::{
     client::{Client, Stage},
+    node::{Lie, Node, Push},
+};
+use crate::{
     config::Config,
     error::NodeError,
     message::{Answer, CallParams, Command, Incarnation, Reply},
-    node::{Lie, Node, Push},
     quorum::Quorum,
     request::Outgoing,
     request::servers,
@@ -74,7 +76,6 @@ pub(crate) struct Facts {
     pub(crate) passed: bool,
     pub(crate) lost: bool,
     pub(crate) spun: bool,
-    pub(crate) fenced: bool,
 }
 
 /// One connection.

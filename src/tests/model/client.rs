@@ -2,18 +2,19 @@
 
 use std::{sync::Arc, time::Duration};
 
+use uuid::Uuid;
+
+use super::node::Push;
 use crate::{
     config::Config,
     error::NodeError,
     event::Interest,
     holder::{ClientId, HolderId},
     message::{Answer, Reply},
-    node::Push,
     quorum::Quorum,
     request::servers::Servers,
     request::{Cx, End, HoldOptions, Outgoing, Request, Taken},
     resource::{Resource, Ttl},
-    runtime::rng::{Rng, draw_for},
     time::Time,
 };
 
@@ -55,21 +56,19 @@ pub(crate) struct Outcome {
 
 impl Client {
     pub(crate) fn new(config: &Config, nodes: usize, number: usize) -> Self {
-        draw_for(number);
         Self {
             stage: Stage::Idle,
             reads: false,
             request: None,
             servers: Servers::new(Quorum::of(nodes), config.grace(), config.cold_start_grace),
-            channel: ClientId::new(Rng.uuid(), "client").channel(),
+            channel: ClientId::new(uuid(number), "client").channel(),
             given_back: 0,
         }
     }
 
     /// Its user calls `lock`.
     pub(crate) fn start(&mut self, number: usize, config: &Arc<Config>, quorum: Quorum, now: Time) {
-        draw_for(number);
-        let id = HolderId::new(Rng.uuid(), &ClientId::new(Rng.uuid(), "client"), 0);
+        let id = HolderId::new(uuid(number), &ClientId::new(uuid(number), "client"), 0);
         let resource = Arc::new(Resource::new("", "r").expect("a name"));
         let ttl = Ttl::new(TTL).expect("a ttl");
         let room = config.fifo_queue_length;
@@ -155,6 +154,11 @@ impl Client {
             change(request, Cx { now, servers });
         }
     }
+}
+
+/// Follows from the client's number, so that equal states are equal.
+fn uuid(client: usize) -> Uuid {
+    Uuid::from_bytes([client as u8 + 1; 16])
 }
 
 /// Its user looks, as `lock` and the guard do whenever there is news.

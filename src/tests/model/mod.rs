@@ -1,17 +1,35 @@
-//! That every promise holds, and that each lie of a node breaks the one that it offends.
+//! Explores the state machine that ships, and checks that each lie of a node breaks the promise that it offends.
+//!
+//! What a client believes and asks is the crate's own code (`src/request`), and what a node answers is a memory node's.
+//! Only what lies between is made here: requests of different clients, or to different nodes, arrive in any order, and
+//! so do pushes. An answer is heard before anything else happens, but for a bounded number of slow ones. A bounded
+//! number of connections breaks, of requests is carried out after that, of nodes forgets all. Time goes on when nothing
+//! else can happen, and a bounded number of times when something is under way. Each scenario is explored to its end, or
+//! to a depth. `DEEP=1` explores further, which takes many minutes.
+
+mod client;
+mod explore;
+mod node;
+mod scenario;
+mod world;
 
 use std::collections::BTreeSet;
 
-use stateright::Model;
+use stateright::{HasDiscoveries, Model};
 
-use super::*;
-use crate::{node::Lie, scenario::Scenario, world::Budget};
+use self::{
+    explore::{Findings, explore, walk},
+    node::Lie,
+    scenario::{Scenario, scenarios, walks},
+};
 
-/// How many steps less are taken than by the program, which takes minutes.
-const SHALLOWER: usize = 3;
+/// How many states the walks of a scenario see at most.
+const WALKED: usize = 200_000;
 
-/// How many states the walks see where nothing lies.
-const HONEST: usize = 50_000;
+/// How many steps less than a scenario's depth are taken, and how many states the walks see where nothing lies.
+fn effort() -> (usize, usize) {
+    if std::env::var_os("DEEP").is_some() { (0, WALKED) } else { (3, 50_000) }
+}
 
 /// What was violated; what is only to be seen sometimes may lie beyond a bound.
 fn violated((violated, states): Findings) -> (Vec<(&'static str, String)>, usize) {
@@ -22,7 +40,7 @@ fn violated((violated, states): Findings) -> (Vec<(&'static str, String)>, usize
 #[test]
 fn every_promise_holds() {
     for mut scenario in scenarios() {
-        scenario.depth = scenario.depth.saturating_sub(SHALLOWER);
+        scenario.depth = scenario.depth.saturating_sub(effort().0);
         let name = scenario.name;
         let (violated, states) = violated(explore(scenario));
         println!("{name}: {states} states");
@@ -34,7 +52,7 @@ fn every_promise_holds() {
 fn every_promise_holds_to_the_end_of_random_walks() {
     for scenario in walks() {
         let name = scenario.name;
-        let (violated, states) = violated(walk(scenario, HONEST, HasDiscoveries::AnyFailures));
+        let (violated, states) = violated(walk(scenario, effort().1, HasDiscoveries::AnyFailures));
         assert!(violated.is_empty(), "{name}, {states} states: {violated:?}");
     }
 }

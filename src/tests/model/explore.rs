@@ -6,7 +6,7 @@ use stateright::{
     Checker, CheckerBuilder, Expectation, HasDiscoveries, Model, Property, UniformChooser,
 };
 
-use crate::{
+use super::{
     client::{Client, Stage},
     scenario::Scenario,
     world::World,
