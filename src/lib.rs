@@ -140,9 +140,6 @@ pub mod docs {
     #[doc = include_str!("docs/protocol.md")]
     pub mod protocol {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/wire.md")]
-    pub mod wire {}
-    #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/failures.md")]
     pub mod failures {}
     #[doc = include_str!("docs/links.md")]

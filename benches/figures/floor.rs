@@ -21,11 +21,9 @@ macro_rules! script {
     };
 }
 
-const ENQUEUE: &str =
-    script!("enqueue_uncontended", "basics", "enqueue_contended", "votes", "settle", "enqueue");
-const RELEASE: &str =
-    script!("release_uncontended", "basics", "release_contended", "votes", "settle", "release");
-const EXTEND: &str = script!("basics", "votes", "settle", "extend");
+const ENQUEUE: &str = script!("common", "enqueue");
+const RELEASE: &str = script!("common", "release");
+const EXTEND: &str = script!("common", "extend");
 const UNLOCK: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) end return 0";
 const TTL: u64 = 10_000;
@@ -99,13 +97,10 @@ impl Floor {
     /// The same for one of several requests.
     pub(crate) fn scripts_of(&self, resource: &str, request: u64) -> Commands {
         let id = self.id(request);
-        // These commands are reused, so their start does not move. Without a floor the counter stays below it, as a
-        // client's does, and the scripts take their usual path.
-        let (start, floor) = (counter().0, 0);
-        let mut lock = on_keys(&self.enqueue, &[resource]);
-        lock.arg(&id).arg(TTL).arg(DEADLINE).arg(floor).arg(format!("{start} {KEEP} 400 {LEASE}"));
-        let mut unlock = on_keys(&self.release, &[resource]);
-        unlock.arg(&id).arg(format!("{} {start} {floor} {KEEP} 400 0", start / 1000));
+        let mut lock = call(&self.enqueue, &[resource]);
+        lock.arg(&id).arg("").arg(TTL).arg("").arg(0);
+        let mut unlock = call(&self.release, &[resource]);
+        unlock.arg(&id);
         Commands { lock: lock.into(), unlock: unlock.into() }
     }
 
@@ -122,7 +117,6 @@ impl Floor {
     /// One call that keeps these places in one line.
     pub(crate) fn keep_alives(&self, places: Range<u64>) -> Arc<Cmd> {
         let mut run = call(&self.enqueue, &vec!["floor"; places.clone().count()]);
-        run.arg(LEASE);
         for place in places {
             run.arg(self.id(place)).arg((1 << 50) + place).arg(TTL).arg("").arg(0);
         }
@@ -131,7 +125,7 @@ impl Floor {
 
     fn id(&self, request: u64) -> String {
         let client = self.channel.rsplit(':').next().expect("twelve digits");
-        format!("{request:08x}-89ab-8cde-8f01-{client}:floor:1700000000000")
+        format!("{request:08x}-89ab-4cde-8f01-0123456789ab:push-{client}:floor:1700000000000")
     }
 
     /// The bare commands of any Redlock.
@@ -204,15 +198,12 @@ impl Floor {
 
 /// The call of a script, up to the values that all calls start with.
 fn call(sha: &str, resources: &[impl AsRef<str>]) -> Cmd {
-    let (mut run, (start, floor)) = (on_keys(sha, resources), counter());
-    run.arg(DEADLINE).arg(start).arg(floor).arg(KEEP).arg(400);
-    run
-}
-
-/// The start and the floor of a counter.
-fn counter() -> (u64, u64) {
+    // These commands are reused, so their start does not move. Without a floor the counter stays below it, as a
+    // client's does, and the scripts take their usual path.
     let start = UNIX_EPOCH.elapsed().expect("after 1970").as_micros() as u64;
-    (start, start - 60_000_000)
+    let mut run = on_keys(sha, resources);
+    run.arg(DEADLINE).arg(start).arg(0).arg(KEEP).arg(400).arg(LEASE);
+    run
 }
 
 fn on_keys(sha: &str, resources: &[impl AsRef<str>]) -> Cmd {

@@ -10,7 +10,7 @@ use crate::{
     client::send_queues::Lane,
     error::NodeError,
     message::{Answer, CallParams, Command, Release, Replies, Reply},
-    node::{Node, Payload},
+    node::Node,
     quorum::NodeIndex,
     request::Outgoing,
     time::Time,
@@ -39,7 +39,7 @@ pub(super) struct Answered {
 impl Answered {
     /// The outcome of the command at this position in the batch.
     pub(super) fn outcome_of(&self, position: usize) -> Result<Answer<Reply>, NodeError> {
-        self.outcome.as_ref().map_err(Clone::clone)?.at(position).ok_or(NodeError::Garbled)
+        self.outcome.as_ref().map_err(Clone::clone)?.at(position)
     }
 }
 
@@ -101,19 +101,14 @@ impl Batch {
     }
 
     /// Creates the call that sends this batch when polled.
-    pub(super) fn send(
-        self,
-        node: &dyn Node,
-        payload: &mut Payload,
-        params: CallParams,
-    ) -> BoxFuture<'static, Answered> {
-        payload.set(self.commands.iter().map(|(_, outgoing)| &outgoing.command));
+    pub(super) fn send(self, node: &dyn Node, params: CallParams) -> BoxFuture<'static, Answered> {
+        let commands: Vec<_> = self.commands.iter().map(|(_, it)| it.command.clone()).collect();
         let waiter_ttl =
             self.commands.first().map_or(params.waiter_ttl, |(_, first)| first.waiter_ttl);
         let params = CallParams { deadline: self.deadline, waiter_ttl, ..params };
         // If Tokio's cooperative budget ran out between two calls, they could be sent out of order, and a release could
         // overtake the command that it undoes (C3).
-        let call = unconstrained(node.call(payload, params));
+        let call = unconstrained(node.call(&commands, params));
         call.map(|outcome| Answered { batch: self, outcome }).boxed()
     }
 }

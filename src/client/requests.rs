@@ -269,11 +269,6 @@ impl Requests {
         self.state().overflow.get(name)?.first().copied()
     }
 
-    /// Shows every request to `look`, in no particular order.
-    pub(crate) fn scan(&self, mut look: impl FnMut(u64, &Request)) {
-        self.state().rows.iter().for_each(|(key, row)| look(*key, &row.request));
-    }
-
     /// The request with this uuid.
     pub(crate) fn find(&self, uuid: Uuid) -> Option<u64> {
         self.state().keys.get(&uuid).copied()

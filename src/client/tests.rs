@@ -14,7 +14,7 @@ use crate::{
     FifoRedlock, LockGuard, MemoryCluster,
     error::NodeError,
     message::{CallParams, Incarnation, Replies, Report, Used},
-    node::{Call, Node, Payload},
+    node::{Call, Node},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -231,7 +231,7 @@ impl Node for Stalling {
         "stalling"
     }
 
-    fn call(&self, _: &mut Payload, params: CallParams) -> Call<Replies> {
+    fn call(&self, _: &[crate::message::Command], params: CallParams) -> Call<Replies> {
         self.0.lock().unwrap().push(params.start);
         std::thread::sleep(millis(100));
         Box::pin(async { Err(NodeError::Down("stalling".into())) })

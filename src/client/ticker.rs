@@ -6,7 +6,6 @@
 //! A slow node never delays another. If the ticker stops early, every call to the client fails.
 
 use std::{
-    collections::BTreeSet,
     future,
     panic::{AssertUnwindSafe, resume_unwind},
     sync::Arc,
@@ -29,10 +28,9 @@ use crate::{
     error::ClientStopped,
     holder::ParsedId,
     message::CallParams,
-    node::{BATCH, Node, NodeEvent, Payload},
+    node::{BATCH, Node, NodeEvent},
     quorum::{NodeIndex, PerNode},
     request::servers::are_stale,
-    resource::Resource,
 };
 
 mod answers;
@@ -77,12 +75,8 @@ struct Ticker {
     send_queues: SendQueues,
     /// The calls in flight. A call is sent when it is first polled, which happens in the order of insertion (C3).
     calls: FuturesUnordered<BoxFuture<'static, Answered>>,
-    /// The commands of the last call, which the next node may get too.
-    payload: Payload,
     /// Outcomes that have not been delivered yet, at most one per node.
     answered: Vec<Answered>,
-    /// The resources whose release has just timed out.
-    unheard: BTreeSet<Arc<Resource>>,
     /// The last connection epoch of each node that was reported to the requests.
     epochs: Vec<u64>,
 }
@@ -98,9 +92,7 @@ impl Ticker {
             requests,
             nodes,
             calls: FuturesUnordered::new(),
-            payload: Payload::default(),
             answered: Vec::new(),
-            unheard: BTreeSet::new(),
         }
     }
 
@@ -164,7 +156,6 @@ impl Ticker {
         for ((node, lane), commands) in lanes.into_iter().zip(commands.drain(..)) {
             batch::of(node, lane, commands, sent).for_each(&mut send);
         }
-        self.payload.clear();
         !self.send_queues.is_empty()
     }
 
@@ -173,7 +164,7 @@ impl Ticker {
             return;
         };
         self.send_queues.sent(batch.node, batch.lane, batch.size());
-        self.calls.push(batch.send(&**node, &mut self.payload, params));
+        self.calls.push(batch.send(&**node, params));
     }
 
     /// Notifies every request of reconnected nodes. Compares epochs, because events may be lost.

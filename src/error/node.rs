@@ -2,9 +2,6 @@
 
 use std::{fmt, time::Duration};
 
-/// The error codes of a server that temporarily refuses all commands or all writes.
-const REFUSES_ALL: [&str; 5] = ["BUSY", "LOADING", "MASTERDOWN", "MISCONF", "NOREPLICAS"];
-
 /// Why a server cannot be a node with its present setup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -105,17 +102,6 @@ pub enum NodeError {
     /// The server can never be a node.
     #[error(transparent)]
     WrongServer(#[from] WrongServer),
-}
-
-impl NodeError {
-    /// Whether a single key in a batch could have caused this error.
-    pub(crate) fn may_be_of_one_key(&self) -> bool {
-        match self {
-            Self::NotALock | Self::Garbled => true,
-            Self::Refused(code) => !REFUSES_ALL.contains(&code.as_str()),
-            _ => false,
-        }
-    }
 }
 
 /// Fewer than a quorum of the nodes answered. Holds the nodes that had failed by then, each with its cause.

@@ -1,41 +1,32 @@
 //! Holder ids, the values stored in lock keys and queues.
 //!
-//! The format is `<uuid>:<client name>:<unix ms of the request>`, plus `:shared` for a shared request. The uuid
-//! identifies the request, and breaks ties between tickets at random. A version 8 uuid ends in twelve digits (the
-//! *node* of older UUID layouts) that name the client's channel for handoffs. A node that cannot push to the client
-//! gets version 4 instead, so that it does not treat the unsubscribed client as dead. The name and time are only for
-//! human readers.
+//! The format is `<uuid>:push-<client>:<client name>:<unix ms of the request>`, plus `:shared` for a shared request. The
+//! uuid identifies the request, and breaks ties between tickets at random. `<client>` is twelve hexadecimal digits that
+//! name the client's channel for handoffs. A node that cannot push to the client gets `poll` instead of `push`, so that
+//! it does not treat the unsubscribed client as dead. The name and time are only for human readers.
 
-use std::{fmt, ops::Range, sync::Arc};
+use std::{fmt, sync::Arc};
 
-use smallvec::SmallVec;
 use uuid::Uuid;
 
 /// The parts that all holder ids of one client share.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientId {
     name: Arc<str>,
-    /// Six bytes that name the client's channel.
-    node: [u8; 6],
+    /// Names the client's channel.
+    digits: Arc<str>,
 }
 
 impl ClientId {
     pub(crate) fn new(random: Uuid, name: &str) -> Self {
-        let [.., a, b, c, d, e, f] = *random.as_bytes();
-        Self { name: name.into(), node: [a, b, c, d, e, f] }
+        // The last six bytes of a uuid are all random.
+        let digits = format!("{:012x}", random.as_u128() & 0xffff_ffff_ffff);
+        Self { name: name.into(), digits: digits.into() }
     }
 
     /// The channel on which this client is notified of handoffs. It is the same on every node.
     pub(crate) fn channel(&self) -> String {
-        let [a, b, c, d, e, f] = self.node;
-        format!("{CHANNEL_PREFIX}{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}{f:02x}")
-    }
-
-    fn uuid(&self, random: Uuid) -> Uuid {
-        let mut bytes = *random.as_bytes();
-        bytes[6] = (bytes[6] & 0x0f) | 0x80;
-        bytes[10..].copy_from_slice(&self.node);
-        Uuid::from_bytes(bytes)
+        format!("{CHANNEL_PREFIX}{}", self.digits)
     }
 }
 
@@ -47,11 +38,8 @@ pub(crate) const SHARED: &str = "redlock-fifo:shared";
 
 const SHARED_SUFFIX: &str = ":shared";
 
-/// The index of the version digit in a hyphenated uuid.
-const VERSION: usize = 14;
-
-/// The digits of a hyphenated uuid that name the client's channel.
-const CLIENT: Range<usize> = 24..36;
+const PUSH: &str = ":push-";
+const POLL: &str = ":poll-";
 
 /// Identifies one request on the nodes.
 #[derive(Clone, PartialEq, Eq)]
@@ -62,14 +50,9 @@ pub(crate) struct HolderId {
 
 impl HolderId {
     /// The id of a new request.
-    pub(crate) fn new(random: Uuid, client: &ClientId, unix_millis: u64) -> Self {
-        let uuid = client.uuid(random);
-        let mut text = SmallVec::<[u8; 128]>::new();
-        text.extend_from_slice(uuid.hyphenated().encode_lower(&mut [0; 36]).as_bytes());
-        for part in [":", &client.name, ":", itoa::Buffer::new().format(unix_millis)] {
-            text.extend_from_slice(part.as_bytes());
-        }
-        Self { uuid, text: String::from_utf8_lossy(&text).into() }
+    pub(crate) fn new(uuid: Uuid, client: &ClientId, unix_millis: u64) -> Self {
+        let ClientId { name, digits } = client;
+        Self { uuid, text: format!("{uuid}{PUSH}{digits}:{name}:{unix_millis}").into() }
     }
 
     /// The same id for a request that shares the lock with other readers.
@@ -77,17 +60,9 @@ impl HolderId {
         Self { uuid: self.uuid, text: format!("{}{SHARED_SUFFIX}", self.text).into() }
     }
 
-    /// The id on a node that cannot push to the client: it names no channel.
+    /// The id on a node that cannot push to the client.
     pub(crate) fn without_channel(&self) -> Self {
-        let mut text = self.text.to_string();
-        text.replace_range(VERSION..=VERSION, "4");
-        Self { uuid: self.uuid, text: text.into() }
-    }
-
-    /// Whether a node would notify this request on `channel`.
-    pub(crate) fn has_channel(&self, channel: &str) -> bool {
-        self.text.get(VERSION..=VERSION) == Some("8")
-            && self.text.get(CLIENT) == channel.strip_prefix(CHANNEL_PREFIX)
+        Self { uuid: self.uuid, text: self.text.replacen(PUSH, POLL, 1).into() }
     }
 
     /// The uuid that identifies the request.
@@ -114,16 +89,16 @@ pub(crate) fn is_shared(id: &str) -> bool {
 
 /// Converts a request's id between the forms for nodes that can and cannot push. Returns `None` for a foreign id.
 pub(crate) fn sibling(id: &str) -> Option<String> {
-    let other = if ParsedId::of(id)?.channel().is_some() { "4" } else { "8" };
-    let mut sibling = id.to_owned();
-    sibling.replace_range(VERSION..=VERSION, other);
-    Some(sibling)
+    let (from, to) = if ParsedId::of(id)?.listens { (PUSH, POLL) } else { (POLL, PUSH) };
+    Some(id.replacen(from, to, 1))
 }
 
 /// A parsed holder id. Ids of other clients (redlock-py, redsync, …) do not parse, but still count as holders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ParsedId<'a> {
     pub(crate) uuid: Uuid,
+    /// Whether the node pushes to the client.
+    pub(crate) listens: bool,
     pub(crate) name: &'a str,
     pub(crate) unix_millis: u64,
 }
@@ -132,26 +107,24 @@ impl<'a> ParsedId<'a> {
     /// Parses `text`. Returns `None` if this crate did not write it.
     pub(crate) fn of(text: &'a str) -> Option<Self> {
         let (uuid, rest) = text.strip_suffix(SHARED_SUFFIX).unwrap_or(text).split_once(':')?;
+        let (client, rest) = rest.split_once(':')?;
         let (name, unix_millis) = rest.rsplit_once(':')?;
+        let listens = match client.split_once('-')? {
+            ("push", _) => true,
+            ("poll", _) => false,
+            _ => return None,
+        };
         Some(Self {
-            uuid: Uuid::try_parse(uuid).ok().filter(|_| uuid.len() == 36)?,
+            uuid: uuid.parse().ok()?,
+            listens,
             name,
             unix_millis: unix_millis.parse().ok()?,
         })
     }
 
-    /// The id without its version digit, which identifies a request across all nodes.
-    pub(crate) fn request(id: &'a str) -> (&'a str, &'a str) {
-        match Self::of(id) {
-            Some(_) => (&id[..VERSION], &id[VERSION + 1..]),
-            None => (id, ""),
-        }
-    }
-
-    /// The channel of the client that wrote this id, if it listens.
-    pub(crate) fn channel(&self) -> Option<String> {
-        let text = self.uuid.hyphenated().to_string();
-        (self.uuid.get_version_num() == 8).then(|| format!("{CHANNEL_PREFIX}{}", &text[CLIENT]))
+    /// The part of an id that identifies a request on all nodes: the uuid, or all of a foreign id.
+    pub(crate) fn request(id: &'a str) -> &'a str {
+        Self::of(id).and(id.split(':').next()).unwrap_or(id)
     }
 }
 
@@ -168,7 +141,7 @@ mod tests {
         assert_eq!(parts.uuid, id.uuid());
         assert_eq!(parts.name, "web-1:4242");
         assert_eq!(parts.unix_millis, 1_700_000_000_000);
-        assert_eq!(parts.channel(), Some(client.channel()));
+        assert!(parts.listens);
     }
 
     #[test]
@@ -176,7 +149,7 @@ mod tests {
         let client = ClientId::new(Rng.uuid(), "batch");
         let id = HolderId::new(Rng.uuid(), &client, 0);
         let unheard = id.without_channel();
-        assert_eq!(ParsedId::of(unheard.text()).expect("our own id").channel(), None);
+        assert!(!ParsedId::of(unheard.text()).expect("our own id").listens);
         assert_ne!(unheard, id);
         assert_eq!(ParsedId::request(unheard.text()), ParsedId::request(id.text()));
         assert_eq!(sibling(unheard.text()).as_deref(), Some(&**id.text()));

@@ -5,7 +5,6 @@ mod report;
 use std::{sync::Arc, time::Duration};
 
 pub(crate) use report::{MAX_REPORTED, Report, Used, Waiting};
-use smallvec::SmallVec;
 
 use crate::{error::NodeError, holder::HolderId, resource::Resource, time::Time};
 
@@ -283,8 +282,8 @@ pub(crate) enum Reply {
     Released(Released),
 }
 
-/// The replies to one call, which usually carries one command.
-pub(crate) type Replies = SmallVec<[Reply; 1]>;
+/// The replies to the commands of one call. A command can fail without failing the others.
+pub(crate) type Replies = Vec<Result<Reply, NodeError>>;
 
 impl Reply {
     pub(crate) fn enqueued(self) -> Option<Enqueued> {
@@ -310,6 +309,11 @@ impl Reply {
 }
 
 impl<T> Answer<T> {
+    pub(crate) fn map<U>(self, map: impl FnOnce(T) -> U) -> Answer<U> {
+        let Self { sent, incarnation, value } = self;
+        Answer { sent, incarnation, value: map(value) }
+    }
+
     /// Maps the value, or fails with `Garbled` if `read` returns `None`.
     pub(crate) fn read<U>(self, read: impl FnOnce(T) -> Option<U>) -> Result<Answer<U>, NodeError> {
         let Self { sent, incarnation, value } = self;
@@ -320,15 +324,11 @@ impl<T> Answer<T> {
 
 impl Answer<Replies> {
     /// The answer to the command at this position in the call.
-    pub(crate) fn at(&self, position: usize) -> Option<Answer<Reply>> {
-        let value = *self.value.get(position)?;
-        Some(Answer { sent: self.sent, incarnation: self.incarnation, value })
+    pub(crate) fn at(&self, position: usize) -> Result<Answer<Reply>, NodeError> {
+        let value = self.value.get(position).ok_or(NodeError::Garbled)?.clone()?;
+        Ok(Answer { sent: self.sent, incarnation: self.incarnation, value })
     }
 }
-
-/// A lower bound for counters, which start from the time in microseconds; no server's clock is before 2005. The bound
-/// keeps other numbers in an answer from being mistaken for a counter.
-pub(crate) const LEAST_COUNTER: u64 = 1 << 50;
 
 /// `span` in whole milliseconds, rounded up.
 pub(crate) fn millis_up(span: Duration) -> u64 {

@@ -1,224 +1,136 @@
-//! Encodes each batch as one `EVALSHA`, in the format that the headers of `scripts/*.lua` describe.
+//! Encodes each call as one `EVALSHA`, in the format that the headers of `scripts/*.lua` describe.
 
-use std::time::Duration;
+use std::sync::LazyLock;
 
-use redis::{Arg, Cmd, Value, cmd};
-use smallvec::SmallVec;
+use redis::{Cmd, cmd};
 
-use super::reply;
 use crate::{
-    holder::is_shared,
-    message::{Command, Enqueue, MAX_REPORTED, Release, Replies, Report, Used, millis_up},
+    message::{CallParams, Command, Incarnation, MAX_REPORTED, millis_up},
     resource::Resource,
 };
 
-/// How many scripts there are.
-pub(super) const SCRIPTS: usize = 7;
-
 /// The scripts that a node must know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Script {
+pub(crate) enum Script {
     Enqueue,
     Extend,
     Release,
     Inspect,
-    Handshake,
-    Resources,
     TakeAway,
+    Resources,
+    Handshake,
 }
 
 impl Script {
     /// All scripts, in the order of the enum: `script as usize` is the index.
-    pub(super) const ALL: [Self; SCRIPTS] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::Enqueue,
         Self::Extend,
         Self::Release,
         Self::Inspect,
-        Self::Handshake,
-        Self::Resources,
         Self::TakeAway,
+        Self::Resources,
+        Self::Handshake,
     ];
 
-    /// The command that loads the script, without its comments. It has to stay below 16 KiB: a server that wants a
-    /// password closes the connection on anything longer, instead of saying what it wants.
+    /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
+    /// connection on anything longer, instead of saying what it wants.
+    pub(super) fn code(self) -> String {
+        const COMMON: &str = include_str!("../scripts/common.lua");
+        let files: &[&str] = match self {
+            Self::Enqueue => &[COMMON, include_str!("../scripts/enqueue.lua")],
+            Self::Extend => &[COMMON, include_str!("../scripts/extend.lua")],
+            Self::Release => &[COMMON, include_str!("../scripts/release.lua")],
+            Self::Inspect => &[COMMON, include_str!("../scripts/inspect.lua")],
+            Self::TakeAway => &[COMMON, include_str!("../scripts/take_away.lua")],
+            Self::Resources => &[include_str!("../scripts/resources.lua")],
+            Self::Handshake => &[include_str!("../scripts/handshake.lua")],
+        };
+        let lines = files.iter().flat_map(|file| file.lines()).map(str::trim_start);
+        lines.filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n")
+    }
+
+    /// The name by which a server knows the script.
+    pub(super) fn hash(self) -> &'static str {
+        static HASHES: LazyLock<[String; 7]> = LazyLock::new(|| {
+            Script::ALL.map(|script| sha1_smol::Sha1::from(script.code()).digest().to_string())
+        });
+        &HASHES[self as usize]
+    }
+
+    /// The command that loads the script.
     pub(super) fn load(self) -> Cmd {
-        let code = self.text().lines().filter(|line| !line.trim_start().starts_with("--"));
         let mut load = cmd("SCRIPT");
-        load.arg("LOAD").arg(code.collect::<Vec<_>>().join("\n"));
+        load.arg("LOAD").arg(self.code());
         load
     }
 
-    fn text(self) -> &'static str {
-        macro_rules! files {
-            ($($name:literal),+) => {
-                concat!($(include_str!(concat!("../scripts/", $name, ".lua"))),+)
-            };
-        }
-        match self {
-            Self::Enqueue => files!(
-                "enqueue_uncontended",
-                "basics",
-                "enqueue_contended",
-                "votes",
-                "settle",
-                "enqueue"
-            ),
-            Self::Extend => files!("basics", "votes", "settle", "extend"),
-            Self::Release => files!(
-                "release_uncontended",
-                "basics",
-                "release_contended",
-                "votes",
-                "settle",
-                "release"
-            ),
-            Self::Inspect => files!("votes", "inspect"),
-            Self::Handshake => files!("handshake"),
-            Self::Resources => files!("resources"),
-            Self::TakeAway => files!("votes", "take_away"),
-        }
-    }
-}
-
-/// Builds the commands that run the scripts on one server.
-#[derive(Debug)]
-pub(super) struct Scripts {
-    names: [Box<str>; SCRIPTS],
-}
-
-impl Scripts {
-    /// The names of [`Script::ALL`], in that order.
-    pub(super) fn new(names: [Box<str>; SCRIPTS]) -> Self {
-        Self { names }
-    }
-
-    /// The command that runs `script` on `keys`; its arguments are still to come.
-    pub(super) fn run(&self, script: Script, keys: &[&str]) -> Cmd {
-        let mut run = Cmd::new();
-        self.begin(&mut run, script, keys.len()).arg(keys);
+    /// The command that runs the script on `keys`; its arguments are still to come.
+    pub(super) fn run(self, keys: &[&str]) -> Cmd {
+        // Room for the keys and the arguments, so that the buffers rarely grow.
+        let words = 10 + 3 * keys.len();
+        let mut run = Cmd::with_capacity(words, 32 * words);
+        run.arg("EVALSHA").arg(self.hash()).arg(keys.len()).arg(keys);
         run
     }
-
-    /// Resets `cmd` to `EVALSHA <sha> <keys>`.
-    fn begin<'a>(&self, cmd: &'a mut Cmd, script: Script, keys: usize) -> &'a mut Cmd {
-        cmd.clear();
-        cmd.arg("EVALSHA").arg(&*self.names[script as usize]).arg(keys)
-    }
 }
 
-/// The arguments that every mutating call starts with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
-    /// Milliseconds of the node's clock.
-    pub(super) deadline: u64,
-    pub(super) start: u64,
-    pub(super) floor: u64,
-    /// Milliseconds, as are the next.
-    pub(super) keep: u64,
-    pub(super) unheard: u64,
-    pub(super) waiter_ttl: u64,
-    /// Whether the connection is subscribed to the channel that the call's holder id names.
-    pub(super) listens: bool,
-}
-
-/// A command, and how to read its answer.
-pub(super) struct Encoded<T> {
+/// One call of a script, with its keys and arguments.
+#[derive(Clone, Debug)]
+pub(crate) struct Invocation {
     pub(super) cmd: Cmd,
-    script: Script,
-    /// How many answers must come back; `None` if any number is valid.
-    pub(super) answers: Option<usize>,
-    /// Whether the node answers nothing once the deadline has passed.
-    pub(super) has_deadline: bool,
-    /// Whether this is a short form, whose answer may be a bare number.
-    pub(super) is_short: bool,
-    /// The ttl of each enqueue. The answer for a free lock does not repeat it.
-    ttls: SmallVec<[Duration; 1]>,
-    decode: Decode<T>,
+    /// How many commands the call carries, and so how many answers must come back.
+    pub(super) commands: usize,
 }
 
-/// Reads the answers of a call, given the node's clock and the requested ttls.
-type Decode<T> = fn(u64, &[Value], &[Duration]) -> Option<T>;
+/// The arguments that `scripts/common.lua` reads, for a call that neither hands a vote on nor has a deadline.
+const NO_PARAMS: [u64; 6] = [0; 6];
 
-impl Encoded<Replies> {
-    /// Encodes commands of one kind, in the buffers of `cmd`.
-    pub(super) fn call(mut cmd: Cmd, scripts: &Scripts, header: Header, batch: &[Command]) -> Self {
-        let first = batch.first();
-        let enqueued: Decode<_> = |_, answers, ttls| reply::enqueued(answers, ttls);
-        let (script, decode): (_, Decode<_>) = match first {
-            Some(Command::Extend(_)) => (Script::Extend, |_, answers, _| reply::extended(answers)),
-            Some(Command::Release(_)) => {
-                (Script::Release, |_, answers, _| reply::released(answers))
-            }
-            _ => (Script::Enqueue, enqueued),
+impl Invocation {
+    /// Encodes commands of one kind, for the server of `incarnation`. `deadline` is in milliseconds of its clock.
+    pub(crate) fn batch(
+        batch: &[Command],
+        params: &CallParams,
+        incarnation: &Incarnation,
+        deadline: u64,
+    ) -> Self {
+        let (script, deadline) = match batch.first() {
+            Some(Command::Release(release)) if release.is_final => (Script::Release, 0),
+            Some(Command::Release(_)) => (Script::Release, deadline),
+            Some(Command::Extend(_)) => (Script::Extend, deadline),
+            Some(Command::Enqueue(_)) | None => (Script::Enqueue, deadline),
         };
-        let has_deadline = first.is_some_and(|command| !command.is_final_release());
-        scripts.begin(&mut cmd, script, 4 * batch.len());
-        for key in batch.iter().map(Command::resource).flat_map(Resource::keys) {
-            cmd.arg(key);
+        let keys: Vec<&str> =
+            batch.iter().map(Command::resource).flat_map(Resource::keys).collect();
+        let mut cmd = script.run(&keys);
+        cmd.arg(deadline).arg(params.start).arg(params.floor(incarnation));
+        cmd.arg(&[params.keep, params.unheard, params.waiter_ttl].map(millis_up));
+        for command in batch {
+            add(&mut cmd, command);
         }
-        let is_short = matches!(batch, [only] if add_short(&mut cmd, header, only));
-        if !is_short {
-            cmd.arg(if has_deadline { header.deadline } else { 0 });
-            cmd.arg(header.start).arg(header.floor).arg(header.keep).arg(header.unheard);
-            if script == Script::Enqueue {
-                cmd.arg(header.waiter_ttl);
-            }
-            batch.iter().for_each(|command| add(&mut cmd, command));
-        }
-        let ttls = batch.iter().map_while(|command| match command {
-            Command::Enqueue(ask) if script == Script::Enqueue => Some(ask.ttl),
-            _ => None,
-        });
-        Self {
-            cmd,
-            script,
-            answers: Some(batch.len()),
-            has_deadline,
-            is_short,
-            ttls: ttls.collect(),
-            decode,
-        }
+        Self { cmd, commands: batch.len() }
     }
 
-    /// Whether the call names its script as this server does. Servers agree on the names, unless one is faulty.
-    pub(super) fn is_known_to(&self, scripts: &Scripts) -> bool {
-        let name = scripts.names[self.script as usize].as_bytes();
-        matches!(self.cmd.args_iter().nth(1), Some(Arg::Simple(called)) if called == name)
+    pub(super) fn inspect(resource: &Resource) -> Self {
+        let mut cmd = Script::Inspect.run(&resource.keys());
+        cmd.arg(&NO_PARAMS).arg(MAX_REPORTED);
+        Self { cmd, commands: 1 }
+    }
+
+    pub(super) fn take_away(resource: &Resource, id: &str, at_once: bool) -> Self {
+        let mut cmd = Script::TakeAway.run(&resource.keys());
+        cmd.arg(&NO_PARAMS).arg(id).arg(u8::from(at_once));
+        Self { cmd, commands: 1 }
+    }
+
+    pub(super) fn resources(prefix: &str, cursor: u64) -> Self {
+        let mut cmd = Script::Resources.run(&[]);
+        cmd.arg(cursor).arg(prefix);
+        Self { cmd, commands: 1 }
     }
 }
 
-/// Adds the arguments for `scripts/*_uncontended.lua`. Returns false if the command cannot use those scripts.
-fn add_short(cmd: &mut Cmd, header: Header, command: &Command) -> bool {
-    let Header { deadline, start, floor, keep, unheard, waiter_ttl, listens } = header;
-    match command {
-        // Only the general forms can start a counter from the node's own clock.
-        _ if start == 0 => return false,
-        Command::Enqueue(Enqueue { id, ttl, room, number: None, gives_back: false, .. })
-            if !is_shared(id.text()) =>
-        {
-            cmd.arg(&**id.text()).arg(millis_up(*ttl)).arg(deadline).arg(floor);
-            add_joined(cmd, [start, keep, unheard, waiter_ttl].into_iter().chain(*room));
-        }
-        Command::Release(Release { id, is_final: true, .. }) => {
-            cmd.arg(&**id.text());
-            add_joined(cmd, [deadline, start, floor, keep, unheard, listens.into()]);
-        }
-        _ => return false,
-    }
-    true
-}
-
-/// Adds numbers as a single argument, because the server pays for each argument even if the script never reads it.
-fn add_joined(cmd: &mut Cmd, numbers: impl IntoIterator<Item = u64>) {
-    let mut text = SmallVec::<[u8; 128]>::new();
-    for number in numbers {
-        text.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-        text.push(b' ');
-    }
-    cmd.arg(text.trim_ascii_end());
-}
-
-/// The arguments of one command.
+/// Adds the arguments of one command.
 fn add(cmd: &mut Cmd, command: &Command) {
     match command {
         Command::Enqueue(ask) => {
@@ -229,72 +141,12 @@ fn add(cmd: &mut Cmd, command: &Command) {
             cmd.arg(u8::from(ask.gives_back));
         }
         Command::Extend(ask) => {
-            cmd.arg(&**ask.id.text())
-                .arg(millis_up(ask.ttl))
-                .arg(ask.token)
-                .arg(u8::from(ask.repair));
+            cmd.arg(&**ask.id.text()).arg(millis_up(ask.ttl));
+            cmd.arg(ask.token).arg(u8::from(ask.repair));
         }
         Command::Release(ask) => {
             cmd.arg(&**ask.id.text());
         }
-    }
-}
-
-impl Encoded<Report> {
-    pub(super) fn inspect(scripts: &Scripts, resource: &Resource) -> Self {
-        let mut cmd = scripts.run(Script::Inspect, &resource.keys());
-        cmd.arg(MAX_REPORTED);
-        Self::by_itself(Script::Inspect, cmd, None, |clock, answers, _| {
-            reply::report(clock, answers)
-        })
-    }
-}
-
-impl Encoded<Option<Used>> {
-    pub(super) fn resources(scripts: &Scripts, prefix: &str, from: u64) -> Self {
-        let mut cmd = scripts.run(Script::Resources, &[]);
-        cmd.arg(from).arg(prefix);
-        Self::by_itself(Script::Resources, cmd, None, |_, answers, _| reply::used(answers))
-    }
-}
-
-impl Encoded<bool> {
-    pub(super) fn take_away(
-        scripts: &Scripts,
-        resource: &Resource,
-        id: &str,
-        at_once: bool,
-    ) -> Self {
-        let [lock, _, waiters, _] = resource.keys();
-        let mut cmd = scripts.run(Script::TakeAway, &[lock, waiters]);
-        cmd.arg(id).arg(u8::from(at_once));
-        Self::by_itself(Script::TakeAway, cmd, Some(1), |_, answers, _| reply::taken_away(answers))
-    }
-}
-
-impl Encoded<u64> {}
-
-impl<T> Encoded<T> {
-    /// A command that is not part of a batch and has no deadline on the node.
-    fn by_itself(script: Script, cmd: Cmd, answers: Option<usize>, decode: Decode<T>) -> Self {
-        Self {
-            cmd,
-            script,
-            answers,
-            has_deadline: false,
-            is_short: false,
-            ttls: SmallVec::new(),
-            decode,
-        }
-    }
-
-    /// Whether this is the short form of a release, whose answer may be a message for another request.
-    pub(super) fn may_carry_message(&self) -> bool {
-        self.is_short && self.script == Script::Release
-    }
-
-    pub(super) fn decode(&self, clock: u64, answers: &[Value]) -> Option<T> {
-        (self.decode)(clock, answers, &self.ttls)
     }
 }
 
@@ -306,4 +158,13 @@ fn optional(cmd: &mut Cmd, value: Option<u64>) {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_script_is_short_enough_for_a_server_that_wants_a_password() {
+        for script in Script::ALL {
+            assert!(script.code().len() < 16 * 1024, "{script:?}");
+        }
+    }
+}

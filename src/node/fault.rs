@@ -28,6 +28,14 @@ pub(super) fn failure(error: &RedisError) -> NodeError {
     }
 }
 
+/// Classifies a command that failed inside a script. Redis 6 puts the place in front of some messages:
+/// `@user_script: 12: -OOM command not allowed …`.
+pub(super) fn in_script(message: &str) -> NodeError {
+    let placed = message.strip_prefix("@user_script: ").and_then(|rest| rest.split_once(": "));
+    let message = placed.map_or(message, |(_, message)| message.trim_start_matches('-'));
+    refusal(message.split(' ').next().unwrap_or_default(), "")
+}
+
 /// Why a connection could not be opened.
 pub(super) fn no_connection(error: &RedisError) -> NodeError {
     // This is the operating system's text about an address. It does not contain the login.
@@ -85,9 +93,6 @@ pub(super) fn lacking(right: &str) -> NodeError {
 }
 
 fn refusal(code: &str, detail: &str) -> NodeError {
-    if let Some(code) = within_script(code, detail) {
-        return refusal(code, "");
-    }
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
         "READONLY" => WrongServer::Replica.into(),
@@ -99,18 +104,6 @@ fn refusal(code: &str, detail: &str) -> NodeError {
         "WRONGTYPE" => NodeError::NotALock,
         _ => NodeError::Refused(clean(code).to_owned()),
     }
-}
-
-/// Extracts the code of an error inside a script, which Redis 6 wraps: `ERR Error running script (call to f_…):
-/// @user_script:1: @user_script: 1: -OOM command not allowed …`.
-fn within_script<'a>(code: &str, detail: &'a str) -> Option<&'a str> {
-    if code != "ERR" || !detail.starts_with("Error running script") {
-        return None;
-    }
-    let (_, message) = detail.rsplit_once("script:")?;
-    let (_, message) = message.split_once(": ")?;
-    let code = message.trim_start_matches('-').split(' ').next()?;
-    (clean(code) == code).then_some(code)
 }
 
 fn forbids_command(detail: &str) -> bool {
@@ -148,22 +141,6 @@ mod tests {
             ("WRONGPASS invalid pair", wrong(WrongServer::NeedsAuthentication)),
             ("READONLY You can't write", wrong(WrongServer::Replica)),
             ("ERR DB index is out of range", wrong(WrongServer::NoDatabase)),
-            (
-                "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: -READONLY You can't",
-                wrong(WrongServer::Replica),
-            ),
-            (
-                "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: -OOM command not",
-                code("OOM"),
-            ),
-            (
-                "ERR Error running script (call to f_1): @user_script:1: WRONGTYPE Operation against",
-                NodeError::NotALock,
-            ),
-            (
-                "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: The user can't",
-                code("ERR"),
-            ),
             (
                 "NOPERM this user has no permissions to run the 'evalsha' command",
                 lacking("evalsha"),

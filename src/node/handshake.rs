@@ -11,7 +11,7 @@ use redis::{Cmd, RedisResult, Value, cmd};
 use super::{
     Context,
     connection::Connection,
-    encode::{SCRIPTS, Script, Scripts},
+    encode::Script,
     fault,
     node_clock::{NodeClock, VAGUE},
     reply,
@@ -33,7 +33,6 @@ pub(super) struct ServerInfo {
     pub(super) run_id: Option<String>,
     pub(super) up_since: Time,
     pub(super) earliest_start: Time,
-    pub(super) scripts: Scripts,
     /// Shared with the roster, which compares the nodes' clocks.
     pub(super) node_clock: Arc<NodeClock>,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
@@ -58,8 +57,9 @@ pub(super) async fn shake(
         connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error))?;
     let received = context.clock.now();
     // Only operators read the name, so the server may refuse it.
-    replies.truncate(4 + SCRIPTS);
-    let Ok([server, replication, memory, time, loads @ ..]) = <[_; 4 + SCRIPTS]>::try_from(replies)
+    replies.truncate(4 + Script::ALL.len());
+    let Ok([server, replication, memory, time, loads @ ..]) =
+        <[_; 4 + Script::ALL.len()]>::try_from(replies)
     else {
         return Err(WrongServer::NotRedis.into());
     };
@@ -72,24 +72,17 @@ pub(super) async fn shake(
     } else {
         NodeClock::read(millis, sent, received)
     };
-    let mut names = Vec::with_capacity(Script::ALL.len());
     for load in loads {
-        let name = sha(&has(load, "script|load")?);
-        names.push(name.ok_or(WrongServer::NotRedis)?);
+        has(load, "script|load")?;
     }
-    let Ok(names) = <[Box<str>; SCRIPTS]>::try_from(names) else {
-        return Err(WrongServer::NotRedis.into());
-    };
-    let scripts = Scripts::new(names);
     let (probed, listens) =
-        join(probe(connection, context, &scripts), subscribe(connection, context, listen)).await;
+        join(probe(connection, context), subscribe(connection, context, listen)).await;
     probed?;
     let listens = listens?;
     Ok(ServerInfo {
         up_since: identity.up_since(received, into),
         earliest_start: identity.earliest_start(sent, received, into),
         run_id: identity.run_id,
-        scripts,
         node_clock: Arc::new(node_clock),
         eviction: Eviction::of(memory),
         listens,
@@ -105,14 +98,10 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
 }
 
 /// Runs `handshake.lua`, which tries every command that the scripts use.
-pub(super) async fn probe(
-    connection: &Connection,
-    context: &Context,
-    scripts: &Scripts,
-) -> Result<(), NodeError> {
+pub(super) async fn probe(connection: &Connection, context: &Context) -> Result<(), NodeError> {
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.config.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
-    let mut run = scripts.run(Script::Handshake, &keys.each_ref().map(String::as_str));
+    let mut run = Script::Handshake.run(&keys.each_ref().map(String::as_str));
     run.arg(&*context.channel);
     let mut reply = connection.request(&run).await;
     if matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {
@@ -176,11 +165,6 @@ async fn read_clock(connection: &Connection, context: &Context) -> Result<NodeCl
 
 fn has(reply: RedisResult<Value>, command: &str) -> Result<Value, NodeError> {
     reply.map_err(|error| fault::missing(&error, command))
-}
-
-fn sha(reply: &Value) -> Option<Box<str>> {
-    let text = reply::text(reply)?;
-    (text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| text.into())
 }
 
 fn is_word(text: &str) -> bool {

@@ -16,7 +16,6 @@ mod label;
 mod link;
 pub(crate) mod memory;
 mod node_clock;
-mod payload;
 pub(crate) mod redis;
 mod reply;
 pub(crate) mod roster;
@@ -29,7 +28,6 @@ pub(crate) use dial::Source;
 pub(crate) use label::label;
 #[cfg(test)]
 pub(crate) use node_clock::{NodeClock, READ_EVERY};
-pub(crate) use payload::Payload;
 
 use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
@@ -39,7 +37,7 @@ use tokio::{sync::mpsc, time::timeout};
 use crate::{
     config::Config,
     error::NodeError,
-    message::{Answer, CallParams, Incarnation, Replies, Report, Used},
+    message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -57,7 +55,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Carries out commands of one kind, with the script of that name: `scripts/enqueue.lua`, `extend.lua` or
     /// `release.lua`.
-    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<Replies>;
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies>;
 
     /// Reports the holder and the waiters; see `scripts/inspect.lua`.
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report>;

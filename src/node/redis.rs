@@ -6,14 +6,10 @@
 use std::{fmt, sync::Arc};
 
 use futures::{FutureExt, future};
+use redis::Value;
 
 use super::{
-    Call, Context, Node, Payload,
-    dial::Source,
-    encode::{Encoded, Scripts},
-    fault,
-    link::Link,
-    roster::Roster,
+    Call, Context, Node, dial::Source, encode::Invocation, link::Link, reply, roster::Roster,
     session::Session,
 };
 use crate::{
@@ -51,15 +47,17 @@ impl RedisNode {
     /// Sends a single command, without batching or a server-side deadline.
     fn ask<T: Send + 'static>(
         &self,
+        request: Invocation,
         deadline: Time,
-        encode: impl FnOnce(&Scripts) -> Encoded<T>,
+        parse: fn(&str, &[Value]) -> Option<T>,
     ) -> Call<T> {
         match self.link.session() {
             Err(error) => self.down(error),
-            Ok(session) => {
-                let request = encode(session.scripts());
-                Box::pin(async move { session.call(&request, deadline).await })
-            }
+            Ok(session) => Box::pin(async move {
+                let Answer { sent, incarnation, value } = session.call(&request, deadline).await?;
+                let value = reply::read(value.first().ok_or(NodeError::Garbled)?, parse)?;
+                Ok(Answer { sent, incarnation, value })
+            }),
         }
     }
 
@@ -74,18 +72,18 @@ impl Node for RedisNode {
         &self.name
     }
 
-    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<Replies> {
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
         let session = match self.link.session() {
             Ok(session) => session,
             Err(error) => return self.down(error),
         };
-        let request = session.encode(payload, &params);
-        let batch = payload.commands();
+        let request = session.encode(batch, &params);
         let waits = |it: &Command| matches!(it, Command::Enqueue(it) if it.number.is_some());
         let polls = batch.iter().any(waits);
         let deadline = params.deadline;
         Box::pin(async move {
             let answer = session.call(&request, deadline).await?;
+            let answer = answer.map(|answers| reply::replies(&answers));
             if polls {
                 note_votes(&session, &answer);
             }
@@ -94,16 +92,11 @@ impl Node for RedisNode {
     }
 
     fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report> {
-        self.ask(deadline, |scripts| Encoded::inspect(scripts, resource))
+        self.ask(Invocation::inspect(resource), deadline, reply::report)
     }
 
     fn resources(&self, prefix: &str, from: u64, deadline: Time) -> Call<Used> {
-        let found = self.ask(deadline, |scripts| Encoded::resources(scripts, prefix, from));
-        let allowed = |answer: Answer<Option<Used>>| match answer {
-            Answer { value: None, .. } => Err(fault::lacking("scan")),
-            answer => answer.read(|value| value),
-        };
-        found.map(move |answer| answer.and_then(allowed)).boxed()
+        self.ask(Invocation::resources(prefix, from), deadline, reply::page)
     }
 
     fn take_away(
@@ -113,7 +106,7 @@ impl Node for RedisNode {
         at_once: bool,
         deadline: Time,
     ) -> Call<bool> {
-        self.ask(deadline, |scripts| Encoded::take_away(scripts, resource, id, at_once))
+        self.ask(Invocation::take_away(resource, id, at_once), deadline, reply::taken_away)
     }
 
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
@@ -130,7 +123,7 @@ impl fmt::Debug for RedisNode {
 /// Notes if a waiter had to ask for a vote that the server should have pushed.
 fn note_votes(session: &Session, answer: &Answer<Replies>) {
     let is_vote = |reply: &Reply| matches!(reply, Reply::Enqueued(Enqueued::Voted { .. }));
-    if answer.incarnation.pushes && answer.value.iter().any(is_vote) {
+    if answer.incarnation.pushes && answer.value.iter().flatten().any(is_vote) {
         session.health().vote_polled();
     }
 }

@@ -15,10 +15,9 @@ use redis::{RedisError, cmd};
 use tokio::time::timeout;
 
 use super::{
-    Context, EventSender,
+    Context,
     connection::Connection,
     dial::Dialled,
-    encode::Scripts,
     fault,
     handshake::{self, ServerInfo},
     health::Health,
@@ -52,8 +51,6 @@ pub(super) struct Session {
     forgotten: AtomicBool,
     clock: Clock,
     node_timeout: Duration,
-    channel: Arc<str>,
-    events: EventSender,
 }
 
 impl Session {
@@ -76,8 +73,6 @@ impl Session {
             forgotten: AtomicBool::new(false),
             clock: context.clock,
             node_timeout: context.config.node_timeout,
-            channel: context.channel.clone(),
-            events: context.events.clone(),
         }
     }
 
@@ -93,10 +88,6 @@ impl Session {
     /// What the handshake found.
     pub(super) fn found(&self) -> &ServerInfo {
         &self.found
-    }
-
-    pub(super) fn scripts(&self) -> &Scripts {
-        &self.found.scripts
     }
 
     /// The connection as the core sees it.
@@ -136,7 +127,7 @@ impl Session {
 
     /// Checks again that the user may run every command. Returns `None` if the check is inconclusive.
     pub(super) async fn probe(&self, context: &Context) -> Option<Result<(), NodeError>> {
-        let probe = handshake::probe(&self.connection, context, &self.found.scripts);
+        let probe = handshake::probe(&self.connection, context);
         match timeout(self.node_timeout, probe).await {
             Ok(Ok(())) => Some(Ok(())),
             Ok(Err(problem @ NodeError::WrongServer(_))) => Some(Err(problem)),
@@ -155,7 +146,13 @@ impl Session {
             self.health.heard(self.clock.now());
         }
         let failure = fault::failure(error);
-        match &failure {
+        self.judge(&failure);
+        failure
+    }
+
+    /// Ends the session if `failure` shows that its connection is of no more use.
+    fn judge(&self, failure: &NodeError) {
+        match failure {
             NodeError::Broken => self.health.lose("the connection broke"),
             NodeError::Garbled => self.health.lose("an answer was not understood"),
             // Name the cause now, because the next handshake may miss it by chance.
@@ -166,7 +163,6 @@ impl Session {
             NodeError::WrongServer(_) => self.health.lose("the server can no longer be used"),
             _ => {}
         }
-        failure
     }
 
     fn unanswered(&self, started: Time) {

@@ -71,9 +71,9 @@ impl Request {
         Some(outgoing)
     }
 
-    /// Records that a command is resent after `error`. Returns false if it is no longer wanted and must not be sent.
+    /// Records that a command is resent because `error` kept it from running. Returns false if it is no longer wanted
+    /// and must not be sent.
     pub(crate) fn resend(&mut self, outgoing: &Outgoing, error: &NodeError, cx: Cx<'_>) -> bool {
-        let may_have_run_partly = *error != NodeError::Late;
         if let Some(node) = self.nodes.get_mut(outgoing.node) {
             node.give_back_ended(outgoing.serial, Some(error));
         }
@@ -81,17 +81,11 @@ impl Request {
             if let Some(node) = self.nodes.get_mut(outgoing.node)
                 && node.end(outgoing.serial, cx.now, true)
             {
-                node.fail(if may_have_run_partly { NodeError::Garbled } else { NodeError::Late });
+                node.fail(error.clone());
             }
             return false;
         }
         self.note_sent(outgoing, cx.servers.incarnation(outgoing.node), cx.now);
-        if let Command::Release(_) = outgoing.command
-            && let Some(node) = self.nodes.get_mut(outgoing.node)
-            && may_have_run_partly
-        {
-            node.may_have_released();
-        }
         true
     }
 

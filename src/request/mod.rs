@@ -284,11 +284,6 @@ impl Request {
         self.nodes.iter().any(open)
     }
 
-    /// The ticket number, while the request waits in line.
-    pub(crate) fn waits_with(&self) -> Option<u64> {
-        self.number.filter(|_| matches!(self.phase, Phase::Waiting))
-    }
-
     pub(crate) fn waits_for_room(&self) -> bool {
         matches!(self.phase, Phase::NoRoom) && !self.is_try_lock()
     }

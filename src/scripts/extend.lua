@@ -1,52 +1,52 @@
--- Prolongs a lease and raises the counter to its fencing token.
+-- Prolongs a holder's vote, and raises the counter to its fencing token. A vote is never shortened.
 --
--- A lease is never shortened, and only a repair creates a vote. A repair restores the vote on a node that forgot it or
--- gave it to a waiter. If another request has the vote, the holder queues with number 0 to get it next (L5). That
--- request is prompted to poll, so that it gives the vote back at once. A ttl of 0 only checks the vote. The repair of a
--- shared lease joins the other readers, even if a writer is waiting.
+-- Only a repair creates a vote. It restores the vote on a node that forgot it or gave it to a waiter.
 --
--- group:  id, ttl ms, fencing token, 1 for a repair
--- answer: the counter if the lease stands; {ms left of the lock key} in line for a repair; 0 the vote is not here
+-- KEYS, ARGV  as in common.lua; each command has these arguments:
+--   id
+--   ttl        ms; 0 only checks the vote
+--   token      the fencing token
+--   is_repair  1 for a repair
+-- answer
+--   {'stands', counter}
+--   {'in line', PTTL of the lock key}  another request has the vote, and the repair is first in line for it
+--   {'gone'}                           the vote is not here
+--
 -- Upholds S2, S4, L5.
 
-local function extend(lock, queue, waiters, seq, id, ttl, token, repair)
-  -- Since Redis 7, PEXPIRE can refuse to shorten a key's life, so the usual renewal needs no PTTL.
-  local found = redis.REDIS_VERSION_NUM and ttl ~= '0' and redis.call('MGET', lock, seq)
-  if found and found[1] == id and redis.call('PEXPIRE', lock, ttl, 'GT') == 1 then
-    return count(seq, token, found[2])
+-- Puts the holder first in line, with number 0, and prompts the requests that have votes. They learn that they are
+-- outranked, and give the votes back (L5).
+local function ask_back(lock, holder, id, ttl)
+  -- A write that needs no memory.
+  redis.call('ZREM', lock.waiters, '')
+  keep_place(lock, holder, id, 0, ttl, redis.call('ZCARD', lock.queue))
+  local others = { holder }
+  if holder == SHARED then
+    others = redis.call('ZRANGEBYSCORE', lock.waiters, '-inf', -now - 1, 'LIMIT', 0, line_budget())
   end
-  ttl = tonumber(ttl)
-  local holder = holder_of(lock, waiters)
-  if prolong(lock, waiters, holder, id, ttl) then return count(seq, token) end
-  if not repair then
-    settle(lock, queue, waiters, seq, holder)
-    return 0
-  end
-  -- A reader whose vote was taken away must wait until that has run out, as a writer must.
-  if shared_end(waiters, holder, 'taken away:' .. id) then return { redis.call('PTTL', lock) } end
-  -- The first write needs no memory, so that a lease is also repaired when that is full (L6).
-  redis.call('ZREM', waiters, is_open(holder, id) and id or '')
-  if not is_open(holder, id) then
-    local waiting = redis.call('ZCARD', queue)
-    redis.call('ZADD', queue, 0, id)
-    keep_place(queue, waiters, holder, id, ttl, waiting)
-    local others = holder == SHARED and redis.call('ZRANGEBYSCORE', waiters, '-inf', -now - 1, 'LIMIT', 0, line_budget())
-    for _, other in ipairs(others or { holder }) do
-      budget = budget - 1
-      tell(other, 0, 0)
-    end
-    return { redis.call('PTTL', lock) }
-  end
-  redis.call('ZREM', queue, id)
-  -- A lease may start on the vote of a late repair, and must not repeat a newer token (S2, S7).
-  if not holder then count(seq) end
-  give(lock, waiters, holder, id, ttl)
-  return count(seq, token)
+  budget = budget - #others
+  for _, other in ipairs(others) do prompt(other) end
+  return { 'in line', redis.call('PTTL', lock.key) }
 end
 
-for g = 0, #KEYS / 4 - 1 do
-  local k, a = 4 * g, 5 + 4 * g
-  answers[g + 2] = extend(KEYS[k + 1], KEYS[k + 2], KEYS[k + 3], KEYS[k + 4], ARGV[a + 1],
-    ARGV[a + 2], tonumber(ARGV[a + 3]), ARGV[a + 4] == '1')
+local function extend(lock, id, ttl, token, is_repair)
+  ttl, token, is_repair = tonumber(ttl), tonumber(token), is_repair == '1'
+  local holder = holder_of(lock)
+  if prolong_vote(lock, holder, id, ttl) then return { 'stands', count_to(lock, token) } end
+  if not is_repair then
+    hand_off(lock, holder)
+    return { 'gone' }
+  end
+
+  -- A reader whose vote was taken away must wait until that vote has run out, as a writer must.
+  if shared_end(lock, holder, 'taken away:' .. id) then return { 'in line', redis.call('PTTL', lock.key) } end
+  -- A reader joins the other readers even if a writer is waiting.
+  if not is_open_to(holder, id) then return ask_back(lock, holder, id, ttl) end
+  remove_place(lock, id)
+  -- A lease may start on the vote of a late repair, and must not repeat a newer token (S2, S7).
+  if not holder then count(lock) end
+  give_vote(lock, holder, id, ttl)
+  return { 'stands', count_to(lock, token) }
 end
-return answers
+
+return run_batch(extend, 4)

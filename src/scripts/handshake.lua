@@ -8,9 +8,9 @@
 local calls = {
   { 'GET', KEYS[1] }, { 'SET', KEYS[1], '', 'XX', 'PX', 1 }, { 'PTTL', KEYS[1] }, { 'PEXPIRE', KEYS[1], 1 },
   { 'DEL', KEYS[1] }, { 'INCR', KEYS[1] }, { 'DEL', KEYS[1] }, { 'ZADD', KEYS[2], 'XX', 0, '' }, { 'ZREM', KEYS[2], '' },
-  { 'ZCARD', KEYS[2] }, { 'ZPOPMIN', KEYS[2] }, { 'ZRANGE', KEYS[2], 0, 0 }, { 'ZRANK', KEYS[2], '' },
+  { 'ZCARD', KEYS[2] }, { 'ZRANGE', KEYS[2], 0, 0 }, { 'ZRANK', KEYS[2], '' },
   { 'ZRANGEBYSCORE', KEYS[2], 0, 0 }, { 'ZSCORE', KEYS[2], '' }, { 'ZREMRANGEBYSCORE', KEYS[2], 0, 0 }, { 'TIME' },
-  { 'MGET', KEYS[1] }, { 'PUBLISH', ARGV[1], '' },
+  { 'PUBLISH', ARGV[1], '' },
 }
 for _, call in ipairs(calls) do
   local answer = redis.pcall(unpack(call))

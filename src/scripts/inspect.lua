@@ -1,23 +1,38 @@
 -- Reports the holder and the waiters. Changes nothing.
 --
--- KEYS: lock, queue, waiters, seq
--- ARGV[1] the maximum number of waiters, and of readers, to list
--- answer: {ms clock, holder or '', ms left of it, seq or 0, waiters in all, then id, number and ms clock
---          when the waiter ttl ends of each waiter in order}
--- While readers hold the lock, the holder is a list: the id and the ms left of each, the longest first.
+-- KEYS, ARGV  as in common.lua; the one command has one argument:
+--   most  how many readers, and how many waiters, to list at most
+-- answer
+--   {'report', clock in ms, value of the lock key or '', its PTTL, counter or 0, waiters in all, readers, line}
+--   readers  {id, ms left of its vote} for each, the longest first
+--   line     {id, number, ms at which its place ends} for each, in order
 
--- Truncate the value, since another client's may be of any length. Our own ids are always shorter.
-local holder = string.sub(redis.call('GET', KEYS[1]) or '', 1, 1024)
-if holder == SHARED and last_end(KEYS[3]) > now then
-  holder = redis.call('ZRANGEBYSCORE', KEYS[3], '-inf', -now - 1, 'WITHSCORES', 'LIMIT', 0, ARGV[1])
-  for i = 2, #holder, 2 do holder[i] = -tonumber(holder[i]) - now end
+-- Another client's value may be of any length. Our own ids are always shorter than this.
+local LONGEST_VALUE = 1024
+
+local function list_readers(lock, most)
+  local readers = {}
+  for i, id in ipairs(redis.call('ZRANGEBYSCORE', lock.waiters, '-inf', -now - 1, 'LIMIT', 0, most)) do
+    readers[i] = { id, -tonumber(redis.call('ZSCORE', lock.waiters, id)) - now }
+  end
+  return readers
 end
-local answer = { now, holder, redis.call('PTTL', KEYS[1]),
-  tonumber(redis.call('GET', KEYS[4])) or 0, redis.call('ZCARD', KEYS[2]) }
-local line = redis.call('ZRANGE', KEYS[2], 0, ARGV[1] - 1, 'WITHSCORES')
-for i = 1, #line, 2 do
-  answer[#answer + 1] = line[i]
-  answer[#answer + 1] = tonumber(line[i + 1])
-  answer[#answer + 1] = tonumber(redis.call('ZSCORE', KEYS[3], line[i])) or 0
+
+local function list_line(lock, most)
+  local line = {}
+  for i, id in ipairs(redis.call('ZRANGE', lock.queue, 0, most - 1)) do
+    local number, ends = redis.call('ZSCORE', lock.queue, id), redis.call('ZSCORE', lock.waiters, id)
+    line[i] = { id, tonumber(number), tonumber(ends or 0) }
+  end
+  return line
 end
-return answer
+
+local function inspect(lock, most)
+  local holder = string.sub(redis.call('GET', lock.key) or '', 1, LONGEST_VALUE)
+  local counter = tonumber(redis.call('GET', lock.counter) or 0) or 0
+  local readers = holder == SHARED and list_readers(lock, most) or {}
+  local left, waiting = redis.call('PTTL', lock.key), redis.call('ZCARD', lock.queue)
+  return { 'report', now, holder, left, counter, waiting, readers, list_line(lock, most) }
+end
+
+return run_batch(inspect, 1)

@@ -1,29 +1,20 @@
--- Removes a request's vote or ticket.
+-- Removes a request's vote or place, and passes the lock on.
 --
--- In this form, a final release has no deadline (ARGV[1] is 0), because it is harmless however late it runs. If the
--- request may rejoin the line, the release has a deadline, so that it cannot remove a newer vote or ticket.
+-- The release of a request that has ended has no deadline, because it is harmless however late it runs. If the request
+-- may rejoin the line, the release has a deadline, so that it cannot remove a newer vote or place.
 --
--- group:  id
--- answer: 2 a vote, 1 a ticket, 0 nothing was here
+-- KEYS, ARGV  as in common.lua; each command has one argument:
+--   id
+-- answer
+--   {'vote'}, {'ticket'} or {'nothing'}: what the request had here
+--
 -- Upholds S4, C1, C3.
 
-local function release(lock, queue, waiters, seq, id)
-  local holder = ARGV.head and id or holder_of(lock, waiters)
-  if holder == id then
-    local head = ARGV.head or redis.call('ZPOPMIN', queue)
-    ARGV.head = head[1] and head
-    if not (head[1] and settle(lock, queue, waiters, seq, false)) then redis.call('DEL', lock) end
-    return 2
-  end
-  local had = shared_end(waiters, holder, id) and 2 or redis.call('ZREM', queue, id)
-  redis.call('ZREM', waiters, id)
-  if had == 2 then holder = sync_shared_key(lock, waiters) end
-  settle(lock, queue, waiters, seq, holder)
-  return had
+local function release(lock, id)
+  local had_vote, holder = remove_vote(lock, holder_of(lock), id)
+  local had_place = not had_vote and remove_place(lock, id)
+  hand_off(lock, holder)
+  return { had_vote and 'vote' or had_place and 'ticket' or 'nothing' }
 end
 
-for g = 0, #KEYS / 4 - 1 do
-  local k = 4 * g
-  answers[g + 2] = release(KEYS[k + 1], KEYS[k + 2], KEYS[k + 3], KEYS[k + 4], ARGV[6 + g])
-end
-return answers
+return run_batch(release, 1)

@@ -33,7 +33,7 @@ fn votes_from_the_future() -> Manner {
             ("TIME", _) => time(now),
             (_, Some(Script::Enqueue)) => {
                 let start = call.counter_start();
-                groups(&format!("*4\r\n:1\r\n:{start}\r\n:9000\r\n:0\r\n"))
+                groups(&format!("*4\r\n+voted\r\n:{start}\r\n:9000\r\n:0\r\n"))
             }
             _ => return None,
         };

@@ -11,9 +11,8 @@ use test_support::Server;
 use crate::clients::{PATIENCE, builder, client, residue, servers, until};
 
 /// What the scripts call; the servers count that too, and it is no round trip.
-const WITHIN_SCRIPTS: [&str; 18] = [
+const WITHIN_SCRIPTS: &[&str] = &[
     "get",
-    "mget",
     "set",
     "del",
     "pttl",
@@ -21,7 +20,6 @@ const WITHIN_SCRIPTS: [&str; 18] = [
     "zadd",
     "zrem",
     "zcard",
-    "zpopmin",
     "zrange",
     "zrank",
     "zrangebyscore",

@@ -206,8 +206,8 @@ async fn a_waiter_that_died_long_ago_costs_nothing() {
 /// The uuid of the request that holds each of these resources.
 fn holders(server: &Server, resources: &[String]) -> Vec<String> {
     let holder = |resource: &String| server.text(&["GET", resource]);
-    let uuid = |id: String| id.split(':').next().expect("a uuid").to_owned();
-    resources.iter().map(holder).map(uuid).collect()
+    let uuid_and_client = |id: String| id.split(':').take(2).collect::<Vec<_>>().join(":");
+    resources.iter().map(holder).map(uuid_and_client).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -228,7 +228,8 @@ async fn s4_holder_ids_of_all_processes_differ() {
     resources.push("own".to_owned());
     let mut holders = holders(&servers[0], &resources);
     // The channel of each client, on which it hears of its votes.
-    let mut channels: Vec<_> = holders.iter().map(|uuid| uuid[24..].to_owned()).collect();
+    let mut channels: Vec<_> =
+        holders.iter().map(|id| id.split(':').nth(1).unwrap().to_owned()).collect();
     let requests = holders.len();
     holders.sort();
     holders.dedup();

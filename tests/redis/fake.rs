@@ -43,9 +43,21 @@ pub(crate) enum Script {
     Extend,
     Release,
     Inspect,
-    Handshake,
-    Resources,
     TakeAway,
+    Resources,
+    Handshake,
+}
+
+impl Script {
+    const ALL: [Self; 7] = [
+        Self::Enqueue,
+        Self::Extend,
+        Self::Release,
+        Self::Inspect,
+        Self::TakeAway,
+        Self::Resources,
+        Self::Handshake,
+    ];
 }
 
 /// A command as it came.
@@ -69,25 +81,20 @@ impl Call {
     /// The holder ids that it names, one for each group of keys.
     pub(crate) fn ids(&self) -> Vec<&str> {
         let keys: usize = self.words.get(2).map_or(0, |keys| keys.parse().unwrap());
-        let (first, step) = match self.script {
-            // The short forms.
-            Some(Script::Enqueue | Script::Release) if self.words.len() <= 3 + keys + 5 => (0, 5),
-            Some(Script::Enqueue) => (6, 5),
-            Some(Script::Extend) => (5, 4),
-            Some(Script::Release) => (5, 1),
+        let step = match self.script {
+            Some(Script::Enqueue) => 5,
+            Some(Script::Extend) => 4,
+            Some(Script::Release) => 1,
             _ => return Vec::new(),
         };
-        let ids = self.words.iter().skip(3 + keys + first).step_by(step);
+        let ids = self.words.iter().skip(3 + keys + 6).step_by(step);
         ids.map(String::as_str).collect()
     }
 
     /// The value from which an enqueue would start a counter.
     pub(crate) fn counter_start(&self) -> u64 {
         let keys: usize = self.words[2].parse().unwrap();
-        match &self.words[3 + keys..] {
-            [_, _, _, _, short] => short.split(' ').next().unwrap().parse().unwrap(),
-            general => general[1].parse().unwrap(),
-        }
+        self.words[3 + keys + 1].parse().unwrap()
     }
 
     /// An answer with the same value for each group.
@@ -139,7 +146,7 @@ impl Fake {
                     place: all.connections.fetch_add(1, Ordering::Relaxed),
                     requests: 0,
                     stream: BufReader::new(stream),
-                    loaded: 0,
+                    loaded: Vec::new(),
                     channel: String::new(),
                     run_id: run_id.clone(),
                     manner: manner.clone(),
@@ -177,7 +184,8 @@ struct Connection {
     place: usize,
     requests: usize,
     stream: BufReader<TcpStream>,
-    loaded: usize,
+    /// The hashes of the scripts, in the order in which they were loaded.
+    loaded: Vec<String>,
     channel: String,
     run_id: String,
     manner: Manner,
@@ -228,15 +236,8 @@ impl Connection {
             self.stream.read_exact(&mut word).await.ok()?;
             words.push(String::from_utf8_lossy(&word[..length]).into_owned());
         }
-        let script = (words[0] == "EVALSHA").then(|| match words[1].as_bytes().last() {
-            Some(b'0') => Script::Enqueue,
-            Some(b'1') => Script::Extend,
-            Some(b'2') => Script::Release,
-            Some(b'3') => Script::Inspect,
-            Some(b'4') => Script::Handshake,
-            Some(b'5') => Script::Resources,
-            _ => Script::TakeAway,
-        });
+        let known = self.loaded.iter().position(|hash| words.get(1) == Some(hash));
+        let script = known.map(|place| Script::ALL[place]);
         let call = Call { words, script, connection: self.place, channel: self.channel.clone() };
         if call.is_request() {
             self.requests += 1;
@@ -268,8 +269,9 @@ impl Connection {
                 format!("*2\r\n{}{}", bulk(&seconds.to_string()), bulk(&micros.to_string()))
             }
             "SCRIPT" => {
-                self.loaded += 1;
-                bulk(&format!("{:040}", (self.loaded - 1) % 7))
+                let hash = sha1_smol::Sha1::from(&call.words[2]).digest().to_string();
+                self.loaded.push(hash.clone());
+                bulk(&hash)
             }
             "SUBSCRIBE" => {
                 self.channel.clone_from(&call.words[1]);
@@ -278,9 +280,12 @@ impl Connection {
             "EVALSHA" => match call.script {
                 Some(Script::Handshake) => bulk(""),
                 Some(Script::Inspect) => {
-                    format!("*5\r\n:{}\r\n$0\r\n\r\n:-2\r\n:0\r\n:0\r\n", now_millis())
+                    let now = now_millis();
+                    format!(
+                        "*2\r\n:{now}\r\n*8\r\n+report\r\n:{now}\r\n$0\r\n\r\n:-2\r\n:0\r\n:0\r\n*0\r\n*0\r\n"
+                    )
                 }
-                _ => return call.envelope(":0\r\n"),
+                _ => return call.envelope("*1\r\n+nothing\r\n"),
             },
             _ => "+OK\r\n".to_owned(),
         };

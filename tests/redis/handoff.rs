@@ -87,7 +87,6 @@ async fn a_waiter_over_connection_managers_asks_for_its_turn() {
     comes_with_a_poll(&servers, waiting).await;
 }
 
-/// Within one client, the vote comes with the answer to the release, and a call that has timed out gets no answer.
 #[tokio::test]
 async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_timed_out() {
     let (servers, hour) = (servers(1), Duration::from_secs(3600));

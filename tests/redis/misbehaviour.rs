@@ -87,33 +87,33 @@ const REPLIES: [&[u8]; 44] = [
 /// Answers in the right frame, with something wrong in them; `NOW` stands for the clock.
 const ANSWERS: [&str; 25] = [
     // A vote that is over, and numbers out of their range.
-    "*2 :NOW *4 :1 :5 :0 :0",
-    "*2 :NOW *4 :1 :5 :-1 :0",
-    "*2 :NOW *4 :1 :5 :-9223372036854775808 :0",
-    "*2 :NOW *4 :1 :5 :9223372036854775807 :0",
-    "*2 :NOW *4 :1 :-1 :9000 :0",
-    "*2 :NOW *4 :1 :9007199254740992 :9000 :0",
-    "*2 :NOW *4 :1 :9223372036854775807 :9000 :0",
-    "*2 :NOW *4 :1 :5 :9000 :2",
-    "*2 :NOW *4 :1 :5 :9000 :-1",
-    "*2 :-1 *4 :1 :5 :9000 :0",
-    "*2 :9223372036854775807 *4 :1 :5 :9000 :0",
-    "*2 :NOW *5 :2 :-1 :0 :NOW :9000",
-    "*2 :NOW *5 :2 :9223372036854775807 :0 :NOW :9000",
-    "*2 :NOW *5 :2 :5 :-1 :NOW :9000",
-    "*2 :NOW *5 :2 :5 :0 :-1 :9000",
-    "*2 :NOW *5 :2 :5 :0 :NOW :-3",
+    "*2 :NOW *4 +voted :5 :0 :0",
+    "*2 :NOW *4 +voted :5 :-1 :0",
+    "*2 :NOW *4 +voted :5 :-9223372036854775808 :0",
+    "*2 :NOW *4 +voted :5 :9223372036854775807 :0",
+    "*2 :NOW *4 +voted :-1 :9000 :0",
+    "*2 :NOW *4 +voted :9007199254740992 :9000 :0",
+    "*2 :NOW *4 +voted :9223372036854775807 :9000 :0",
+    "*2 :NOW *4 +voted :5 :9000 :2",
+    "*2 :NOW *4 +voted :5 :9000 :-1",
+    "*2 :-1 *4 +voted :5 :9000 :0",
+    "*2 :9223372036854775807 *4 +voted :5 :9000 :0",
+    "*2 :NOW *6 +waiting :-1 :0 :NOW :9000 :4",
+    "*2 :NOW *6 +waiting :9223372036854775807 :0 :NOW :9000 :4",
+    "*2 :NOW *6 +waiting :5 :-1 :NOW :9000 :4",
+    "*2 :NOW *6 +waiting :5 :0 :-1 :9000 :4",
+    "*2 :NOW *6 +waiting :5 :0 :NOW :-3 :4",
     // Wrong types.
-    "*2 :NOW *4 :1 +5 :9000 :0",
-    "*2 :NOW *4 :1 ,5 :9000 :0",
+    "*2 :NOW *4 +voted +5 :9000 :0",
+    "*2 :NOW *4 +voted ,5 :9000 :0",
     "*2 :NOW *4 #t :5 :9000 #f",
-    "*2 +NOW *4 :1 :5 :9000 :0",
-    "*2 :NOW ~4 :1 :5 :9000 :0",
+    "*2 +NOW *4 +voted :5 :9000 :0",
+    "*2 :NOW ~4 +voted :5 :9000 :0",
     // Too many, too few, too deep.
-    "*2 :NOW *3 :1 :5 :9000",
-    "*3 :NOW *4 :1 :5 :9000 :0 *4 :1 :5 :9000 :0",
+    "*2 :NOW *3 +voted :5 :9000",
+    "*3 :NOW *4 +voted :5 :9000 :0 *4 +voted :5 :9000 :0",
     "*1 :NOW",
-    "*2 :NOW *1 *4 :1 :5 :9000 :0",
+    "*2 :NOW *1 *4 +voted :5 :9000 :0",
 ];
 
 /// All of them, each with a name.
@@ -182,7 +182,7 @@ fn pushy() -> Vec<(String, Manner)> {
         ("of another lease", |call, ends| told(call, &format!("{} 5 ID", ends + 999_999))),
         ("of a lease that is over", |call, _| told(call, "1 5 ID")),
         ("for nobody", |call, ends| {
-            told(call, &format!("{ends} 5 00000000-0000-8000-8000-000000000000:x:1"))
+            told(call, &format!("{ends} 5 00000000-0000-4000-8000-000000000000:push-0:x:1"))
         }),
         ("for nonsense", |call, ends| told(call, &format!("{ends} 5 \u{0}\u{1}"))),
         ("on another channel", |call, ends| {
@@ -197,7 +197,7 @@ fn pushy() -> Vec<(String, Manner)> {
     let waits = |forge: Forge| {
         requests(move |call| {
             let (number, ends) = (asked_number(call), now_millis() + 5000);
-            let answer = format!("*6\r\n:2\r\n:{number}\r\n:0\r\n:{ends}\r\n:9000\r\n:4\r\n");
+            let answer = format!("*6\r\n+waiting\r\n:{number}\r\n:0\r\n:{ends}\r\n:9000\r\n:4\r\n");
             let push = Act::Send(forge(call, ends));
             match call.script {
                 Some(Script::Enqueue) => {
@@ -205,9 +205,11 @@ fn pushy() -> Vec<(String, Manner)> {
                 }
                 // Whoever took the push for a vote would fence it next.
                 Some(Script::Extend) => {
-                    vec![Act::Send(call.envelope(&format!(":{}\r\n", 1_u64 << 50)))]
+                    vec![Act::Send(
+                        call.envelope(&format!("*2\r\n+stands\r\n:{}\r\n", 1_u64 << 50)),
+                    )]
                 }
-                _ => vec![Act::Send(call.envelope(":0\r\n"))],
+                _ => vec![Act::Send(call.envelope("*1\r\n+nothing\r\n"))],
             }
         })
     };
@@ -240,7 +242,7 @@ pub(crate) fn requests(answer: impl Fn(&Call) -> Vec<Act> + Send + Sync + 'stati
 
 /// What would be a vote.
 fn vote(call: &Call) -> Vec<u8> {
-    call.envelope("*4\r\n:1\r\n:5\r\n:9000\r\n:0\r\n")
+    call.envelope("*4\r\n+voted\r\n:5\r\n:9000\r\n:0\r\n")
 }
 
 /// A message of a vote, on the channel where such come; `ID` stands for the waiter's.

@@ -124,13 +124,9 @@ fn refusal(server: &Server) -> Option<String> {
     code.filter(|code| !code.is_empty()).map(str::to_owned)
 }
 
-/// How many calls of a script have failed so far.
-fn refused(server: &Server) -> u64 {
-    let told = server.text(&["INFO", "commandstats"]);
-    let line = told.lines().find(|line| line.starts_with("cmdstat_evalsha:"));
-    let count =
-        line.and_then(|line| line.split(',').find_map(|it| it.strip_prefix("failed_calls=")));
-    count.map_or(0, |count| count.trim().parse().expect("a number"))
+/// How many scripts the server has been asked to run so far.
+fn calls(server: &Server) -> u64 {
+    server.commandstats()["evalsha"]
 }
 
 async fn client(servers: &[Server]) -> FifoRedlock {
@@ -225,10 +221,10 @@ async fn a_node_that_refuses_every_write_is_asked_in_batches() {
     let guards: Vec<_> =
         join_all(locks).await.into_iter().map(|lock| lock.expect("free")).collect();
     Cause::Misconf.befall(&servers[2]).await;
-    let before = refused(&servers[2]);
+    let before = calls(&servers[2]);
     sleep(TTL).await;
-    let calls = refused(&servers[2]) - before;
-    assert!(calls > 0 && calls < LEASES, "{calls} refused calls in {TTL:?}");
+    let refused = calls(&servers[2]) - before;
+    assert!(refused > 0 && refused < LEASES, "{refused} refused calls in {TTL:?}");
     assert!(guards.iter().all(|guard| guard.is_held()), "L6");
 }
 
@@ -365,7 +361,7 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
             );
         }
         drop(dropped);
-        let count = || servers.iter().map(refused);
+        let count = || servers.iter().map(calls);
         let before: Vec<_> = count().collect();
         until("all have refused again and again", || {
             count().zip(&before).all(|(now, before)| now > before + 6)

@@ -46,7 +46,6 @@ mod standing;
 mod telemetry;
 mod turns;
 mod verdicts;
-mod wire;
 
 /// The nodes that the behaviours run on here.
 type Kind = redlock_fifo::MemoryCluster;

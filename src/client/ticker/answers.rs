@@ -1,14 +1,11 @@
 //! What the ticker does when a call has ended: it resends the call, or delivers the outcome to its requests.
 
-use std::collections::BTreeMap;
-
 use futures::{FutureExt, StreamExt};
 
 use super::Ticker;
 use crate::{
     client::batch::{Answered, Batch, side_by_side},
     error::NodeError,
-    request::{Cx, Request},
     telemetry,
     time::Time,
 };
@@ -31,30 +28,11 @@ impl Ticker {
             taken += 1;
         }
         self.deliver();
-        self.prompt_unheard();
-    }
-
-    /// Makes this client's first waiter poll in each line where it may have missed its turn.
-    fn prompt_unheard(&mut self) {
-        if self.unheard.is_empty() {
-            return;
-        }
-        let (unheard, mut first) = (std::mem::take(&mut self.unheard), BTreeMap::new());
-        self.requests.scan(|key, request| {
-            if let Some(number) = request.waits_with()
-                && let Some(resource) = unheard.get(request.resource())
-            {
-                let first = first.entry(resource).or_insert((number, key));
-                *first = (number, key).min(*first);
-            }
-        });
-        let first = first.into_values().map(|(_, key)| (key, ()));
-        self.requests.each(first, |request, _, ()| request.mark_all_due());
     }
 
     /// Collects a batch's outcome for [`deliver`](Self::deliver). The batch is resent if it did not run because of a
-    /// misjudged clock or a missing script. If one bad key may have failed the batch, its commands are resent
-    /// individually, so that the other leases survive. Commands that are no longer wanted are skipped, because their
+    /// misjudged clock or a missing script. A server refuses a whole batch if the user may not access one of its keys;
+    /// the commands are then resent individually, so that the other leases survive. Commands that are no longer wanted are skipped, because their
     /// release may already have run (C3).
     pub(super) fn on_answered(&mut self, answered: Answered) {
         let Answered { batch, outcome } = &answered;
@@ -69,14 +47,12 @@ impl Ticker {
             Err(NodeError::Late) if batch.late < MOST_LATE => {
                 self.resend(answered.batch, &NodeError::Late, size, now);
             }
-            Err(error) if size > 1 && error.may_be_of_one_key() => {
+            Err(error @ NodeError::Refused(code)) if size > 1 && code == "NOPERM" => {
                 let error = error.clone();
                 self.resend(answered.batch, &error, 1, now);
             }
             _ => {
-                if let Err(error) = outcome {
-                    self.on_failed(batch, error);
-                }
+                self.report(&answered);
                 self.answered.push(answered);
             }
         }
@@ -107,21 +83,17 @@ impl Ticker {
         }
     }
 
-    /// Handles a failure that is final for the batch.
-    fn on_failed(&mut self, batch: &Batch, error: &NodeError) {
-        let (nodes, node) = (&self.nodes, batch.node);
-        match (error, &batch.commands[..]) {
-            (NodeError::Late, _) => telemetry::node_failed(nodes.name(node), error),
-            (NodeError::Refused(code), _) => {
-                telemetry::refuses(nodes.name(node), code, &nodes.limits, nodes.clock.now());
-            }
-            // The answer to an unbatched release may have announced a vote for this client's next waiter. The timeout
-            // discarded that answer, so the waiter must poll.
-            (NodeError::TimedOut, [(key, only)]) if only.command.is_final_release() => {
-                let unheard = |request: &Request, _: Cx<'_>| {
-                    (!request.is_released_on_quorum()).then(|| request.resource().clone())
-                };
-                self.unheard.extend(self.requests.look(*key, unheard).flatten());
+    /// Reports a call that stays late, and a node that refuses commands. The node reports other failures itself.
+    fn report(&self, Answered { batch, outcome }: &Answered) {
+        let (nodes, node) = (&self.nodes, self.nodes.name(batch.node));
+        let failure = match outcome {
+            Ok(answer) => answer.value.iter().find_map(|reply| reply.as_ref().err()),
+            Err(error) => Some(error),
+        };
+        match failure {
+            Some(late @ NodeError::Late) => telemetry::node_failed(node, late),
+            Some(NodeError::Refused(code)) => {
+                telemetry::refuses(node, code, &nodes.limits, nodes.clock.now());
             }
             _ => {}
         }

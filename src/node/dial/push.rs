@@ -7,11 +7,8 @@ use redis::{PushInfo, PushKind, aio::SendError};
 use crate::node::{
     Context, EventSender, NodeEvent,
     health::Health,
-    reply::{digits, text},
+    reply::{self, text},
 };
-
-/// The longest holder id accepted in a push.
-const MAX_ID: usize = 512;
 
 /// Returns the push handler. It runs on the connection's task, so it must never block or panic.
 pub(super) fn listener(
@@ -33,7 +30,7 @@ pub(super) fn listener(
 }
 
 /// Passes a message on to the client.
-pub(in crate::node) fn deliver(event: NodeEvent, health: &Health, events: &EventSender) {
+fn deliver(event: NodeEvent, health: &Health, events: &EventSender) {
     // Until the client knows of this connection, it would attribute a push to the previous one (S5).
     if health.is_open() {
         health.vote_pushed();
@@ -42,14 +39,7 @@ pub(in crate::node) fn deliver(event: NodeEvent, health: &Health, events: &Event
 }
 
 fn event(context: &Context, push: &PushInfo) -> Option<NodeEvent> {
-    vote(message(&context.channel, push)?)
-}
-
-/// Parses a message about a vote.
-pub(in crate::node) fn vote(payload: &str) -> Option<NodeEvent> {
-    let (waiter_end, seq, id) = told(payload)?;
-    let id = id.to_owned();
-    Some(NodeEvent::Voted { id, waiter_end, seq })
+    reply::push(message(&context.channel, push)?)
 }
 
 /// Returns the payload if `push` is a message on `channel`.
@@ -59,18 +49,6 @@ fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
     };
     if text(on)? == channel { text(payload) } else { None }
 }
-
-/// Parses a payload into the end of the waiter ttl, the counter and the holder id.
-fn told(payload: &str) -> Option<(u64, u64, &str)> {
-    let mut parts = payload.splitn(3, ' ');
-    let waiter_end = digits(parts.next()?)?;
-    let seq = digits(parts.next()?)?;
-    let id = parts.next().filter(|id| (1..=MAX_ID).contains(&id.len()))?;
-    Some((waiter_end, seq, id))
-}
-
-#[cfg(test)]
-mod fuzz;
 
 #[cfg(test)]
 mod tests {
@@ -95,16 +73,5 @@ mod tests {
         let unreadable = Value::BulkString(vec![b'1', b' ', 0xff]);
         let data = vec![bulk("c"), unreadable];
         assert_eq!(message("c", &PushInfo { kind: PushKind::Message, data }), None);
-    }
-
-    #[test]
-    fn a_push_is_read_strictly() {
-        assert_eq!(told("12 34 an id"), Some((12, 34, "an id")));
-        let long = format!("1 2 {}", "x".repeat(MAX_ID + 1));
-        for payload in
-            ["", "1 2", "1 2 ", "+1 2 x", "-1 2 x", "1  2", "9007199254740992 2 x", &long]
-        {
-            assert_eq!(told(payload), None, "{payload}");
-        }
     }
 }

@@ -12,7 +12,7 @@ use super::{Condition, Header, Server, State};
 use crate::{
     error::NodeError,
     message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
-    node::{Call, Context, Node, Payload, node_clock::NodeClock, timeout_at},
+    node::{Call, Context, Node, node_clock::NodeClock, timeout_at},
     resource::Resource,
     runtime::{clock::Clock, task},
     telemetry,
@@ -76,8 +76,7 @@ impl Node for MemoryLink {
         &self.server.name
     }
 
-    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<Replies> {
-        let batch = payload.commands();
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
         let harmless = batch.first().is_some_and(Command::is_final_release);
         let refused_after = (!harmless).then_some(params.deadline);
         let batch = batch.to_vec();

@@ -154,8 +154,6 @@ impl State {
     /// Runs a batch, and publishes any votes that it hands to other requests.
     pub(super) fn each(&mut self, header: Header, batch: &[Command]) -> Replies {
         let Self { table, clients, deaf, .. } = self;
-        let short_deadline = header.short_deadline.filter(|_| batch.len() == 1);
-        let header = Header { short_deadline, ..header };
         let mut publish = |push: &Push| {
             let listening = clients.iter().filter(|(channel, _)| **channel == *push.channel);
             let heard = listening
@@ -171,6 +169,6 @@ impl State {
                 .count();
             Some(heard > 0)
         };
-        batch.iter().map(|command| table.carry_out(header, command, &mut publish)).collect()
+        batch.iter().map(|command| Ok(table.carry_out(header, command, &mut publish))).collect()
     }
 }

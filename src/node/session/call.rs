@@ -1,68 +1,39 @@
 //! One call of a script over a session: encoding it, sending it, and reading its answer.
 
-use std::{
-    slice,
-    sync::{Arc, atomic::Ordering},
-};
+use std::sync::atomic::Ordering;
 
 use redis::{Cmd, RedisResult, Value};
 
 use super::Session;
 use crate::{
     error::NodeError,
-    message::{Answer, CallParams, Command, Release, Replies, millis_up},
+    message::{Answer, CallParams, Command},
     node::{
-        Payload,
-        dial::push,
-        encode::{Encoded, Header, Script},
-        reply::{self, envelope},
-        timeout_at,
+        encode::{Invocation, Script},
+        reply, timeout_at,
     },
     telemetry,
     time::Time,
 };
 
-/// By how many milliseconds a deadline may be early, so that several nodes can get the same call. Short timeouts get
-/// less, because a command that is refused as late costs another round trip (L6).
-const SLACK: u64 = 4;
-
 impl Session {
-    /// Encodes a call with these parameters.
-    pub(in crate::node) fn encode(
-        &self,
-        payload: &mut Payload,
-        params: &CallParams,
-    ) -> Arc<Encoded<Replies>> {
+    /// Encodes a batch for this server and its clock.
+    pub(in crate::node) fn encode(&self, batch: &[Command], params: &CallParams) -> Invocation {
         let now = self.clock.now();
-        let listens = |release: &Release| self.pushes && release.id.has_channel(&self.channel);
-        let header = Header {
-            deadline: self.found.node_clock.deadline(params.deadline, self.node_timeout, now),
-            start: params.start,
-            floor: params.floor(&self.incarnation()),
-            keep: millis_up(params.keep),
-            unheard: millis_up(params.unheard),
-            waiter_ttl: millis_up(params.waiter_ttl),
-            listens: matches!(payload.commands(), [Command::Release(only)] if listens(only)),
-        };
-        let timeout = millis_up(params.deadline.since(now));
-        let slack = match payload.commands().first().is_some_and(Command::is_final_release) {
-            // The node never refuses a final release. Its deadline only serves as an estimate of the clock.
-            true => timeout / 8,
-            false => SLACK.min(timeout / 64),
-        };
-        payload.encode(self.scripts(), header, slack)
+        let deadline = self.found.node_clock.deadline(params.deadline, self.node_timeout, now);
+        Invocation::batch(batch, params, &self.incarnation(), deadline)
     }
 
     /// Sends a call. If the server has forgotten the script or sees the deadline as passed, nothing runs and the call
     /// fails with `Late`; the caller may resend it. A dropped call sends nothing more.
-    pub(in crate::node) async fn call<T>(
+    pub(in crate::node) async fn call(
         &self,
-        request: &Encoded<T>,
+        request: &Invocation,
         deadline: Time,
-    ) -> Result<Answer<T>, NodeError> {
+    ) -> Result<Answer<Vec<Value>>, NodeError> {
         let sent = self.clock.now();
         let error = match timeout_at(self.clock, deadline, self.send(request)).await {
-            Ok(reply) => match self.read(sent, request, &reply) {
+            Ok(reply) => match self.read(sent, request, reply) {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             },
@@ -76,7 +47,7 @@ impl Session {
     }
 
     /// Sends the command. After `NOSCRIPT`, nothing has run, and the next call reloads all scripts.
-    async fn send<T>(&self, request: &Encoded<T>) -> Result<Value, NodeError> {
+    async fn send(&self, request: &Invocation) -> Result<Value, NodeError> {
         let forgotten = self.forgotten.swap(false, Ordering::Relaxed);
         let reply = if forgotten {
             // Box this rare path, so that it does not enlarge the future of every call.
@@ -107,48 +78,21 @@ impl Session {
         })
     }
 
-    fn read<T>(
+    fn read(
         &self,
         sent: Time,
-        request: &Encoded<T>,
-        reply: &Value,
-    ) -> Result<Answer<T>, NodeError> {
-        if request.may_carry_message()
-            && self.pushes
-            && let Some(vote) = reply::text(reply).and_then(push::vote)
-        {
-            push::deliver(vote, &self.health, &self.events);
-            return self.read(sent, request, &Value::Int(reply::VOTE_RELEASED));
-        }
-        if request.is_short
-            && matches!(reply, Value::Int(reply::VOTE_RELEASED..))
-            && let Some(value) = request.decode(0, slice::from_ref(reply))
-        {
-            let incarnation = self.incarnation();
-            return Ok(Answer { sent, incarnation, value });
-        }
-        if reply::is_counter(reply) {
-            // An unusable counter affects only this resource, so keep the session.
-            return Err(NodeError::Garbled);
-        }
-        let Some((millis, answers)) = envelope(reply) else {
-            // Even the envelope is wrong. This may be another call's answer, so later answers may be shifted too.
-            self.health.lose("an answer was not understood");
-            return Err(NodeError::Garbled);
-        };
+        request: &Invocation,
+        reply: Value,
+    ) -> Result<Answer<Vec<Value>>, NodeError> {
         let (clock, received) = (&self.found.node_clock, self.clock.now());
-        clock.learn(millis, sent, received);
-        if request.has_deadline && answers.is_empty() {
-            clock.correct(millis, sent, received);
-            return Err(NodeError::Late);
+        let answers = reply::answers(reply, request.commands, clock, sent, received);
+        // A reply of the wrong shape may be another call's, so later replies may be shifted too.
+        let answers = answers.inspect_err(|error| self.judge(error))?;
+        if let Some(error) = answers.iter().find_map(reply::failure) {
+            self.judge(&error);
+            telemetry::node_failed(&self.name, &error);
         }
-        if request.answers.is_some_and(|expected| expected != answers.len()) {
-            self.health.lose("an answer was not understood");
-            return Err(NodeError::Garbled);
-        }
-        let value = request.decode(millis, answers).ok_or(NodeError::Garbled)?;
-        let incarnation = self.incarnation();
-        Ok(Answer { sent, incarnation, value })
+        Ok(Answer { sent, incarnation: self.incarnation(), value: answers })
     }
 
     fn heard(&self, reply: RedisResult<Value>) -> Result<Value, NodeError> {

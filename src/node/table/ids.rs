@@ -13,5 +13,6 @@ pub(super) fn tell(id: &Arc<str>, waiter_end: u64, seq: u64, publish: Publish<'_
 
 /// The channel of a waiter's client; `None` if the client polls.
 pub(super) fn channel(id: &str) -> Option<String> {
-    ParsedId::of(id)?.channel()
+    ParsedId::of(id).filter(|id| id.listens)?;
+    Some(format!("redlock-fifo:{}", id.split(':').nth(1)?.strip_prefix("push-")?))
 }

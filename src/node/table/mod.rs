@@ -30,8 +30,6 @@ pub(crate) struct Header {
     pub(crate) keep: u64,
     pub(crate) unheard: u64,
     pub(crate) waiter_ttl: u64,
-    /// The deadline on the node's clock; `None` if the call cannot use a short form.
-    pub(crate) short_deadline: Option<u64>,
 }
 
 impl Header {
@@ -44,8 +42,6 @@ impl Header {
             keep: millis_up(params.keep),
             unheard: millis_up(params.unheard),
             waiter_ttl: millis_up(params.waiter_ttl),
-            short_deadline: (params.start > 0)
-                .then(|| incarnation.node_micros(params.deadline) / 1000),
         }
     }
 

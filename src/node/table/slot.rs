@@ -11,11 +11,8 @@ use super::{
     ids::{channel, tell},
     votes::Votes,
 };
-use crate::{
-    holder::is_shared,
-    message::{
-        Enqueue, Enqueued, Extend, Extended, MAX_REPORTED, Released, Report, Waiting, millis_up,
-    },
+use crate::message::{
+    Enqueue, Enqueued, Extend, Extended, MAX_REPORTED, Released, Report, Waiting, millis_up,
 };
 
 /// The longest that a vote from the queue lasts, in milliseconds.
@@ -72,7 +69,7 @@ impl Slot {
         self.drop_dead(header.now());
         let mine = self.waiters.get(id).map(|waiter| waiter.number);
         // A repeated first round keeps the number it already has.
-        let asked = ask.number.or(mine.filter(|_| self.votes.is_open()));
+        let asked = ask.number.or(mine);
         if asked.is_none() {
             self.settle(header, None, publish);
             // Check the queue too: a live waiter may be behind more dead ones than one call drops (F4).
@@ -85,12 +82,12 @@ impl Slot {
             let waiting = self.queue.len() as u64;
             // A request outside the line that gives back must leave the freed place to the next request (L1).
             let no_room = ask.gives_back || ask.room.is_some_and(|room| waiting >= room);
-            if no_room && mine.is_none() {
+            if no_room {
                 return Enqueued::Full { waiting, holder_ttl: self.holder_ttl(header.now()) };
             }
         }
         let seq = self.count(header, asked);
-        let number = asked.or(mine).unwrap_or(seq);
+        let number = asked.unwrap_or(seq);
         self.record(header.now(), id, number, header.waiter_ttl);
         self.settle(header, Some((id, own)), publish);
         if self.votes.end_of(id).is_some() {
@@ -156,28 +153,8 @@ impl Slot {
         } else {
             Released::Nothing
         };
-        let before = self.seq;
-        if had != Released::Vote || is_shared(id) || !self.wastes_vote(header, publish) {
-            // The general form reuses a counter that the short form has raised.
-            let raised = std::mem::replace(&mut self.seq, before);
-            self.settle(header, None, publish);
-            self.seq = self.seq.max(raised);
-        }
+        self.settle(header, None, publish);
         had
-    }
-
-    /// Imitates a late short-form `release`, which does not read the clock. If the first waiter's place expired after
-    /// the deadline but before now, that waiter is notified and removed. Returns whether that happened.
-    fn wastes_vote(&mut self, header: Header, publish: Publish<'_>) -> bool {
-        let Some(((head, ends), deadline)) = self.head().zip(header.short_deadline) else {
-            return false;
-        };
-        let seems_alive = deadline < ends && ends <= header.now();
-        let is_notified = !is_shared(&head) && channel(&head).is_some();
-        let heard = seems_alive
-            && is_notified
-            && tell(&head, ends, self.count(header, None), publish) == Some(true);
-        heard && self.forget(&head)
     }
 
     pub(super) fn has_counter(&self) -> bool {

@@ -134,11 +134,6 @@ impl NodeState {
         true
     }
 
-    /// Records that an unanswered release may have run.
-    pub(crate) fn may_have_released(&mut self) {
-        self.release.get_or_insert_default().perhaps = true;
-    }
-
     /// When the next release is due; `None` if none is needed or one is in flight.
     pub(crate) fn release_due(&self) -> Option<Time> {
         if self.is_releasing() || self.is_released() {

@@ -6,7 +6,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use crate::{
     config::Config,
-    message::{CallParams, Incarnation, LEAST_COUNTER},
+    message::{CallParams, Incarnation},
     quorum::{NodeIndex, PerNode, Quorum},
     request::servers::grace::Grace,
     time::Time,
@@ -71,7 +71,7 @@ pub(crate) fn params(
         deadline: now,
         waiter_ttl: config.fifo_ephemeral_ttl,
         unheard: unheard.max(SHORTEST_UNHEARD),
-        start: clock.map_or(0, |clock| (clock + START_LEAD + extra).max(LEAST_COUNTER)),
+        start: clock.map_or(0, |clock| clock + START_LEAD + extra),
         extra,
         at: now,
         last_start,

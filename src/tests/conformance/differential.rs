@@ -115,7 +115,6 @@ impl Act {
         };
         let more =
             More { unheard: chance.pick(&[500, 1500, 2500]), distrust: chance.below(10) == 0 };
-        // Only a single command can take a short form.
         let batch = chance.pick(&[1, 1, 1, 2, 3, 4]);
         match chance.below(20) {
             0..=9 => {
@@ -168,7 +167,7 @@ impl Pair {
         ])
     }
 
-    /// Empties both. Only calls that name what counters `start` from have a form of their own for a free lock.
+    /// Empties both. Their counters will begin at `start`.
     fn restart(&mut self, start: u64) {
         for subject in &mut self.0 {
             subject.start = start;
@@ -262,9 +261,7 @@ async fn ask(subject: &mut Subject, act: &Act) -> String {
                     is_final: one.repair,
                 })
                 .collect();
-            // The short form passes the vote only to places that outlast the deadline, and most of them do.
             let params = subject.params(Duration::from_secs(5), more);
-            let params = CallParams { deadline: subject.subject.after(1400), ..params };
             let answers: Vec<Released> =
                 node.release(&asks, params).await.expect("carried out").value;
             format!("{answers:?}")

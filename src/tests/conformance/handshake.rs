@@ -19,8 +19,8 @@ use crate::{
 };
 
 /// Everything that the scripts and the connection need, and nothing else.
-const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +mget +incr +set +del +pttl +pexpire +zadd +zrem \
-    +zcard +zpopmin +zrange +zrank +zrangebyscore +zremrangebyscore +zscore +publish +subscribe";
+const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +incr +set +del +pttl +pexpire +zadd +zrem \
+    +zcard +zrange +zrank +zrangebyscore +zremrangebyscore +zscore +publish +subscribe";
 
 /// A server with a user `ann`, and the URL to log in as her.
 fn with_user(rules: &str) -> (Server, String) {

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use super::rig::{Rig, TTL, resource, until};
 use crate::{
+    error::NodeError,
     holder::{ClientId, HolderId},
-    message::{CallParams, Enqueue, Enqueued, Extended, Release, Released},
+    message::{CallParams, Command, Enqueue, Enqueued, Extended, Release, Released, Reply},
     node::{Node, NodeEvent},
     runtime::rng::Rng,
 };
@@ -129,25 +130,23 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
         now - std::mem::replace(&mut before, now)
     };
     rig.enqueue("r", &holder).await.expect("carried out");
-    assert_eq!(spent(), 4, "a free lock");
+    assert_eq!(spent(), 5, "a free lock");
     let waiting = rig.enqueue("r", &waiter).await;
     assert!(matches!(waiting, Ok(Enqueued::Waiting { .. })), "{waiting:?}");
     assert!(spent() <= 10, "the first request for a held lock");
     other.enqueue("r", &stranger).await.expect("carried out");
-    assert!(spent() <= 10, "the first request behind a waiter");
-    // Redis 6 cannot make `PEXPIRE` refuse to shorten a lease.
-    let extension = if server.is_redis_6() { 5 } else { 3 };
-    for (from, to, handoff) in [(&holder, &waiter, 6), (&waiter, &stranger, 8)] {
+    assert!(spent() <= 12, "the first request behind a waiter");
+    for (from, to) in [(&holder, &waiter), (&waiter, &stranger)] {
         assert_eq!(rig.release("r", from).await, Ok(Released::Vote));
-        assert_eq!(spent(), handoff, "a handoff within one client, then one to another");
+        assert_eq!(spent(), 11, "a handoff within one client, then one to another");
         let told = if to == &waiter { &mut rig } else { &mut other };
         assert_eq!(told.event().await, NodeEvent::Up);
         assert!(matches!(told.event().await, NodeEvent::Voted { id, .. } if id == **to.text()));
         told.extend("r", to, TTL).await.expect("carried out");
-        assert_eq!(spent(), extension, "the extension that follows, unless it is released before");
+        assert_eq!(spent(), 5, "the extension that follows, unless it is released before");
     }
     assert_eq!(other.release("r", &stranger).await, Ok(Released::Vote));
-    assert_eq!(spent(), 3, "a release that nobody waits for");
+    assert_eq!(spent(), 4, "a release that nobody waits for");
 }
 
 /// Otherwise, nodes that disagree about a subscription would give different counters, and the lease would need fencing.
@@ -165,29 +164,10 @@ async fn a_handoff_that_nobody_hears_counts_once() {
 }
 
 #[tokio::test]
-async fn each_further_keep_alive_in_one_line_runs_three_commands() {
-    let server = Server::start();
-    let rig = Rig::open(&server.url()).up().await;
-    rig.enqueue("r", &rig.id()).await.expect("carried out");
-    let mut batch: Vec<_> = (0..100).map(|_| rig.ask("r", &rig.id())).collect();
-    let places = rig.node.enqueue(&batch, rig.params()).await.expect("carried out").value;
-    for (ask, place) in batch.iter_mut().zip(places) {
-        ask.number = Some(place.counter());
-    }
-    let commands = async |batch: &[Enqueue]| {
-        server.command(&["CONFIG", "RESETSTAT"]);
-        rig.node.enqueue(batch, rig.params()).await.expect("carried out");
-        server.commandstats().values().sum::<u64>()
-    };
-    assert_eq!(commands(&batch).await - commands(&batch[..1]).await, 3 * 99);
-}
-
-#[tokio::test]
-async fn s2_both_forms_keep_a_counter_until_the_clock_has_passed_it() {
+async fn s2_a_counter_is_kept_until_the_clock_has_passed_it() {
     let (server, key) = (Server::start(), "{r}:redlock-fifo:seq");
     let (rig, start) = (Rig::open(&server.url()).up().await, 1 << 50);
     let hour_ahead = (start + 3_600_000_000_u64).to_string();
-    // A reader takes the general form.
     for id in [rig.id(), rig.id().shared()] {
         server.command(&["FLUSHALL"]);
         server.command(&["SET", key, &hour_ahead, "EX", "100"]);
@@ -219,13 +199,15 @@ async fn s2_a_handoff_starts_a_missing_counter_from_the_clock_of_the_node_if_the
     assert!(server.text(&["GET", key]).parse::<u64>().expect("a counter") > token - 1_000_000);
 }
 
-/// The client sends the commands of a failed batch again, and a vote left behind would then hide the damage.
 #[tokio::test]
-async fn a_batch_that_fails_on_a_damaged_counter_leaves_that_lock_free() {
+async fn a_command_that_fails_leaves_no_vote_and_spares_the_rest_of_its_batch() {
     let server = Server::start();
     let rig = Rig::open(&server.url()).up().await;
     server.command(&["SET", "{r}:redlock-fifo:seq", "junk"]);
-    let batch = ["r", "s"].map(|name| rig.ask(name, &rig.id()));
-    rig.node.enqueue(&batch, rig.params()).await.expect_err("refused");
+    server.command(&["RPUSH", "s", "x"]);
+    let batch = ["r", "s", "t"].map(|name| Command::Enqueue(rig.ask(name, &rig.id())));
+    let replies = rig.node.call(&batch, rig.params()).await.expect("answered").value;
+    assert_eq!(replies[..2], [Err(NodeError::Refused("ERR".into())), Err(NodeError::NotALock)]);
+    assert!(matches!(replies[2], Ok(Reply::Enqueued(Enqueued::Voted { .. }))));
     assert_eq!(server.number(&["EXISTS", "r"]), 0);
 }

@@ -17,7 +17,7 @@ on_both!(
     a_release_twice_or_of_another_is_harmless,
     a_waiter_leaves,
     a_dead_head_is_passed_over,
-    f3_a_late_release_leaves_the_lock_to_the_next_poll,
+    s1_a_late_release_passes_no_vote_to_a_place_that_has_ended,
     a_late_release_that_nobody_hears_counts_once,
     a_vote_that_nobody_heard_of_is_short,
     the_waiters_of_a_process_that_does_not_hear_end_together,
@@ -95,15 +95,11 @@ async fn a_late_release_that_nobody_hears_counts_once(s: Subject) {
     assert_eq!(s.inspect().await.seq, Some(number + 1));
 }
 
-async fn f3_a_late_release_leaves_the_lock_to_the_next_poll(s: Subject) {
-    let (living, newcomer) = (s.id(), s.id());
-    let number = Some(release_late(&s, &s.id(), &living).await);
-    assert_eq!((s.holder().await, s.line().await), (None, vec![living.text().to_string()]));
-    assert!(matches!(s.enqueue(&s.ask(&newcomer)).await, Enqueued::Waiting { .. }), "F4");
-    assert!(matches!(
-        s.enqueue(&Enqueue { number, ..s.ask(&living) }).await,
-        Enqueued::Voted { .. }
-    ));
+/// A release that did not read the clock would announce a vote that has already expired.
+async fn s1_a_late_release_passes_no_vote_to_a_place_that_has_ended(s: Subject) {
+    let living = s.id();
+    release_late(&s, &s.id(), &living).await;
+    assert_eq!((s.holder().await, s.line().await), (Some(living.text().to_string()), vec![]));
 }
 
 /// A client of the same kind that is gone: its channel has no listener.

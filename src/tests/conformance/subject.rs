@@ -44,30 +44,34 @@ pub(super) trait Scripts {
 impl<N: Node + ?Sized> Scripts for N {
     fn enqueue(&self, batch: &[Enqueue], params: CallParams) -> Call<Vec<Enqueued>> {
         read(
-            self.call(&mut batch.iter().cloned().map(Command::Enqueue).collect(), params),
+            self.call(&batch.iter().cloned().map(Command::Enqueue).collect::<Vec<_>>(), params),
             Reply::enqueued,
         )
     }
 
     fn extend(&self, batch: &[Extend], params: CallParams) -> Call<Vec<Extended>> {
         read(
-            self.call(&mut batch.iter().cloned().map(Command::Extend).collect(), params),
+            self.call(&batch.iter().cloned().map(Command::Extend).collect::<Vec<_>>(), params),
             Reply::extended,
         )
     }
 
     fn release(&self, batch: &[Release], params: CallParams) -> Call<Vec<Released>> {
         read(
-            self.call(&mut batch.iter().cloned().map(Command::Release).collect(), params),
+            self.call(&batch.iter().cloned().map(Command::Release).collect::<Vec<_>>(), params),
             Reply::released,
         )
     }
 }
 
-/// A call whose answers are all of one kind.
+/// A call whose answers are all of one kind. It fails if one of its commands does.
 fn read<T: 'static>(call: Call<Replies>, read: fn(Reply) -> Option<T>) -> Call<Vec<T>> {
-    let all = move |replies: Replies| replies.into_iter().map(read).collect::<Option<_>>();
-    call.map(move |outcome| outcome.and_then(|answer| answer.read(all))).boxed()
+    let all = move |answer: Answer<Replies>| {
+        let one = |position| Ok(answer.at(position)?.read(read)?.value);
+        let all: Result<_, NodeError> = (0..answer.value.len()).map(one).collect();
+        all.map(|all| answer.map(|_| all))
+    };
+    call.map(move |outcome| outcome.and_then(all)).boxed()
 }
 
 /// One node and one client of it.

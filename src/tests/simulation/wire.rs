@@ -12,7 +12,7 @@ use super::{
 use crate::{
     error::NodeError,
     message::{self, Answer, CallParams, Command, Enqueue, Extend, Incarnation, Release, Report},
-    node::{Call, Node, Payload, timeout_at},
+    node::{Call, Node, timeout_at},
     resource::Resource,
     runtime::clock::Clock,
     time::Time,
@@ -32,8 +32,7 @@ impl Node for Wire {
         &self.name
     }
 
-    fn call(&self, payload: &mut Payload, params: CallParams) -> Call<message::Replies> {
-        let batch = payload.commands();
+    fn call(&self, batch: &[Command], params: CallParams) -> Call<message::Replies> {
         let ask = match batch {
             [Command::Release(_), ..] => Ask::Release(of(batch, release), params),
             [Command::Extend(_), ..] => Ask::Extend(of(batch, extend), params),
@@ -43,9 +42,15 @@ impl Node for Wire {
         let refused_after = (!harmless).then_some(params.deadline);
         self.ask(ask, params.deadline, refused_after, |reply| {
             Some(match reply {
-                Reply::Enqueued(all) => all.into_iter().map(message::Reply::Enqueued).collect(),
-                Reply::Extended(all) => all.into_iter().map(message::Reply::Extended).collect(),
-                Reply::Released(all) => all.into_iter().map(message::Reply::Released).collect(),
+                Reply::Enqueued(all) => {
+                    all.into_iter().map(message::Reply::Enqueued).map(Ok).collect()
+                }
+                Reply::Extended(all) => {
+                    all.into_iter().map(message::Reply::Extended).map(Ok).collect()
+                }
+                Reply::Released(all) => {
+                    all.into_iter().map(message::Reply::Released).map(Ok).collect()
+                }
                 Reply::Report(_) => return None,
             })
         })
