@@ -7,8 +7,10 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // FifoRedlock::connect(["redis://a", "redis://b", "redis://c"]).await? on real servers
-//! let redlock = FifoRedlock::in_memory(3);
+//! # let redlock = FifoRedlock::in_memory(3);
+//! # if false {
+//! let redlock = FifoRedlock::connect(["redis://a", "redis://b", "redis://c"]).await?;
+//! # }
 //! let invoice = redlock.lock("invoice:42", Duration::from_secs(10));
 //! // Waits in line, and stops the work if the lock is lost.
 //! invoice.run(async |guard| send_invoice(guard.fencing_token()).await).await??;
@@ -59,6 +61,7 @@
 //!
 //! - `cli` (off by default) builds `redlock-fifo`, a [tool for operators](docs::operating).
 //! - `metrics` (off by default) reports [metrics](docs::observability) through the `metrics` facade.
+//! - `test-util` (off by default) adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C compiler.
 //! - `tls` (off by default) enables [`rediss://` URLs](docs::tuning#tls), using rustls.
 //!
 //! # Runtimes
@@ -101,6 +104,7 @@ pub use error::{
 };
 pub use guard::{LockGuard, Lost, MultiGuard, Permit};
 pub use inspection::{Holder, Inspection, NodeInspection, Resources, TakeAway, TakenAway, Waiter};
+#[cfg(feature = "test-util")]
 pub use node::memory::{MemoryCluster, MemoryNode};
 pub use redlock::FifoRedlock;
 

@@ -7,13 +7,13 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
     acquire::{LockRequest, Ticket},
-    builder::{self, FifoRedlockBuilder},
+    builder::FifoRedlockBuilder,
     client::Client,
-    config::Config,
     error::{BuildError, LockError},
     guard::LockGuard,
-    node::memory::MemoryCluster,
 };
+#[cfg(feature = "test-util")]
+use crate::{builder::memory::to_memory, config::Config, node::memory::MemoryCluster};
 
 /// A client of the lock: cheap to clone, shared by all tasks of a service.
 ///
@@ -96,9 +96,10 @@ impl FifoRedlock {
     /// # Ok(())
     /// # }
     /// ```
+    #[cfg(feature = "test-util")]
     pub fn in_memory(nodes: usize) -> Self {
         assert!(nodes > 0, "a lock needs at least one node");
-        Self::new(builder::to_memory(&[MemoryCluster::new(nodes)], Config::default()))
+        Self::new(to_memory(&[MemoryCluster::new(nodes)], Config::default()))
     }
 
     /// Asks for the lock on `resource`, in order of arrival. Await the returned request to get the guard.

@@ -111,6 +111,16 @@ fn tag(key: &str) -> Option<&str> {
     (!tag.is_empty()).then_some(tag)
 }
 
+/// The lock key that is held or waited for if `key` exists. Counters are meant to outlive both, and give `None`.
+#[cfg(feature = "test-util")]
+pub(crate) fn lock_in_use(key: &str) -> Option<&str> {
+    let [queue, others @ ..] = SUFFIXES;
+    match key.strip_suffix(queue) {
+        Some(stem) => Some(tag(stem).filter(|tag| tag.len() + 2 == stem.len()).unwrap_or(stem)),
+        None => Some(key).filter(|key| !others.iter().any(|suffix| key.ends_with(suffix))),
+    }
+}
+
 /// Whether `prefix` itself contains a hash tag.
 pub(crate) fn has_tag(prefix: &str) -> bool {
     tag(prefix).is_some()

@@ -13,8 +13,7 @@ use crate::{
     error::{BuildError, NoQuorum, NodeError, NodeFailure},
     holder::ClientId,
     node::{
-        Context, EventSender, Node, Source, label, memory::MemoryCluster, redis::RedisNode,
-        roster::Roster,
+        Context, EventSender, Node, NodeEvent, Source, label, redis::RedisNode, roster::Roster,
     },
     quorum::Quorum,
     runtime::{clock::Clock, rng::Rng},
@@ -22,21 +21,6 @@ use crate::{
 
 /// The capacity of the node event channel. Excess events are dropped, and polling makes up for them.
 const EVENTS: usize = 16 * 1024;
-
-/// Connects to real nodes or memory nodes, and returns once a quorum has completed the handshake.
-pub(crate) async fn connect(
-    servers: Vec<Result<Source, BuildError>>,
-    memory: Vec<MemoryCluster>,
-    config: Config,
-) -> Result<Client, BuildError> {
-    config.validate()?;
-    match (memory.is_empty(), servers.is_empty()) {
-        (false, false) => Err(BuildError::MixedNodes),
-        (true, false) => on_servers(servers.into_iter().collect::<Result<_, _>>()?, config).await,
-        _ if memory.iter().all(MemoryCluster::is_empty) => Err(BuildError::NoNodes),
-        _ => on_memory(&memory, config),
-    }
-}
 
 /// A client on the nodes of the simulation.
 #[cfg(test)]
@@ -53,44 +37,11 @@ pub(crate) fn to_nodes(
     shared.finish(list, Quorum::of(nodes))
 }
 
-fn on_memory(clusters: &[MemoryCluster], config: Config) -> Result<Client, BuildError> {
-    for (second, cluster) in clusters.iter().enumerate() {
-        let twin =
-            clusters[..second].iter().position(|other| other.is_same(cluster) && !other.is_empty());
-        if let Some(first) = twin {
-            let places = |end: usize| clusters[..end].iter().map(MemoryCluster::len).sum();
-            return Err(BuildError::SameAddress {
-                first: places(first),
-                second: places(second),
-                address: cluster.node(0).name().to_owned(),
-            });
-        }
+/// Connects to real nodes, and returns once a quorum has completed the handshake.
+pub(super) async fn on_servers(sources: Vec<Source>, config: Config) -> Result<Client, BuildError> {
+    if sources.is_empty() {
+        return Err(BuildError::NoNodes);
     }
-    let client = to_memory(clusters, config);
-    let down = |(index, node): (usize, &Arc<dyn Node>)| Some((index, node.incarnation().err()?));
-    let failures: Vec<_> = client.nodes.list.iter().enumerate().filter_map(down).collect();
-    if client.nodes.quorum.possible_without(failures.len()) {
-        return Ok(client);
-    }
-    Err(BuildError::NoQuorum(client.nodes.no_quorum(failures, 0)))
-}
-
-pub(crate) fn to_memory(clusters: &[MemoryCluster], config: Config) -> Client {
-    // Use the earliest clock, so that no node started before the clock's origin.
-    let clocks = clusters.iter().map(MemoryCluster::clock);
-    let clock = clocks.reduce(Clock::earlier).unwrap_or_else(Clock::tokio);
-    let shared = Shared::new(config, clock);
-    let mut list: Vec<Arc<dyn Node>> = Vec::new();
-    for cluster in clusters {
-        for index in 0..cluster.len() {
-            list.extend(cluster.link(index, shared.context(list.len())));
-        }
-    }
-    let quorum = Quorum::of(list.len());
-    shared.finish(list, quorum)
-}
-
-async fn on_servers(sources: Vec<Source>, config: Config) -> Result<Client, BuildError> {
     refuse_twins(&sources)?;
     #[cfg(feature = "tls")]
     tls::validate(&config.tls, sources.iter().any(Source::is_encrypted))?;
@@ -164,18 +115,18 @@ async fn greet(nodes: &[Arc<RedisNode>], quorum: usize, shared: &Shared) -> Resu
 }
 
 /// What the nodes of a client share while the client is being made.
-struct Shared {
+pub(super) struct Shared {
     config: Arc<Config>,
     clock: Clock,
     id: ClientId,
     channel: Arc<str>,
     label: Arc<str>,
-    sender: mpsc::Sender<(usize, crate::node::NodeEvent)>,
-    receiver: mpsc::Receiver<(usize, crate::node::NodeEvent)>,
+    sender: mpsc::Sender<(usize, NodeEvent)>,
+    receiver: mpsc::Receiver<(usize, NodeEvent)>,
 }
 
 impl Shared {
-    fn new(config: Config, clock: Clock) -> Self {
+    pub(super) fn new(config: Config, clock: Clock) -> Self {
         let (sender, receiver) = mpsc::channel(EVENTS);
         let name = config.client_name.clone().unwrap_or_else(default_name);
         let id = ClientId::new(Rng.uuid(), &name);
@@ -191,7 +142,7 @@ impl Shared {
         }
     }
 
-    fn context(&self, index: usize) -> Context {
+    pub(super) fn context(&self, index: usize) -> Context {
         Context {
             clock: self.clock,
             config: self.config.clone(),
@@ -201,7 +152,7 @@ impl Shared {
         }
     }
 
-    fn finish(self, list: Vec<Arc<dyn Node>>, quorum: Quorum) -> Client {
+    pub(super) fn finish(self, list: Vec<Arc<dyn Node>>, quorum: Quorum) -> Client {
         let nodes = Nodes::new(list, quorum, self.config, self.clock, self.id);
         Client::new(Arc::new(nodes), self.receiver)
     }

@@ -1,15 +1,17 @@
 //! The builder: nodes, settings, connect.
 
 mod connect;
-
-pub(crate) use connect::to_memory;
+#[cfg(feature = "test-util")]
+pub(crate) mod memory;
 
 use std::{fmt, time::Duration};
 
+#[cfg(feature = "test-util")]
+use crate::node::memory::MemoryCluster;
 use crate::{
     config::{Config, secret::Secret},
     error::BuildError,
-    node::{Source, address::Address, memory::MemoryCluster},
+    node::{Source, address::Address},
     redlock::FifoRedlock,
 };
 #[cfg(test)]
@@ -45,6 +47,7 @@ use crate::{
 pub struct FifoRedlockBuilder {
     /// The real nodes. `connect` reports the first invalid URL.
     servers: Vec<Result<Source, BuildError>>,
+    #[cfg(feature = "test-util")]
     memory: Vec<MemoryCluster>,
     config: Config,
 }
@@ -74,6 +77,7 @@ impl FifoRedlockBuilder {
     }
 
     /// Adds all nodes of `cluster`, which other clients can share. Cannot be mixed with real nodes.
+    #[cfg(feature = "test-util")]
     pub fn memory(mut self, cluster: &MemoryCluster) -> Self {
         self.memory.push(cluster.clone());
         self
@@ -288,8 +292,16 @@ impl FifoRedlockBuilder {
     ///
     /// If polled outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
-        let client = connect::connect(self.servers, self.memory, self.config).await?;
-        Ok(FifoRedlock::new(client))
+        self.config.validate()?;
+        #[cfg(feature = "test-util")]
+        if !self.memory.is_empty() {
+            if !self.servers.is_empty() {
+                return Err(BuildError::MixedNodes);
+            }
+            return memory::on_memory(&self.memory, self.config).map(FifoRedlock::new);
+        }
+        let servers = self.servers.into_iter().collect::<Result<_, _>>()?;
+        connect::on_servers(servers, self.config).await.map(FifoRedlock::new)
     }
 
     /// Builds a client on arbitrary nodes, for the simulation.
@@ -308,8 +320,8 @@ impl fmt::Debug for FifoRedlockBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The URLs may hold passwords.
         f.debug_struct("FifoRedlockBuilder")
-            .field("nodes", &(self.servers.len() + self.memory.len()))
+            .field("servers", &self.servers.len())
             .field("config", &self.config)
-            .finish()
+            .finish_non_exhaustive()
     }
 }

@@ -13,9 +13,8 @@ use super::*;
 use crate::{
     FifoRedlock, LockGuard, MemoryCluster,
     error::NodeError,
-    message::{CallParams, Incarnation, Replies, Report, Used},
-    node::{Call, Node},
-    resource::Resource,
+    message::{CallParams, Command, Incarnation, Replies},
+    node::{Call, Node, encode::Invocation},
     runtime::clock::Clock,
     time::Time,
 };
@@ -231,21 +230,13 @@ impl Node for Stalling {
         "stalling"
     }
 
-    fn call(&self, _: &[crate::message::Command], params: CallParams) -> Call<Replies> {
+    fn call(&self, _: &[Command], params: CallParams) -> Call<Replies> {
         self.0.lock().unwrap().push(params.start);
         std::thread::sleep(millis(100));
         Box::pin(async { Err(NodeError::Down("stalling".into())) })
     }
 
-    fn inspect(&self, _: &Arc<Resource>, _: Time) -> Call<Report> {
-        unreachable!()
-    }
-
-    fn resources(&self, _: &str, _: u64, _: Time) -> Call<Used> {
-        unreachable!()
-    }
-
-    fn take_away(&self, _: &Arc<Resource>, _: &str, _: bool, _: Time) -> Call<bool> {
+    fn query(&self, _: Invocation, _: Time) -> Call<Vec<redis::Value>> {
         unreachable!()
     }
 

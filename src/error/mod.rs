@@ -36,6 +36,7 @@ pub enum BuildError {
     },
     /// Memory nodes were mixed with real ones. The two kinds use different clocks.
     #[error("memory nodes and real nodes cannot be mixed")]
+    #[cfg(feature = "test-util")]
     MixedNodes,
     /// A setting is out of its range or contradicts another.
     #[error("setting `{setting}` {reason}")]

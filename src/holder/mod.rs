@@ -33,9 +33,6 @@ impl ClientId {
 /// The prefix of every channel, so that an ACL can allow just these.
 pub(crate) const CHANNEL_PREFIX: &str = "redlock-fifo:";
 
-/// The value of a lock key while readers have its votes.
-pub(crate) const SHARED: &str = "redlock-fifo:shared";
-
 const SHARED_SUFFIX: &str = ":shared";
 
 const PUSH: &str = ":push-";

@@ -80,7 +80,7 @@ impl Script {
 pub(crate) struct Invocation {
     pub(super) cmd: Cmd,
     /// How many commands the call carries, and so how many answers must come back.
-    pub(super) commands: usize,
+    pub(crate) commands: usize,
 }
 
 /// The arguments that `scripts/common.lua` reads, for a call that neither hands a vote on nor has a deadline.
@@ -94,12 +94,13 @@ impl Invocation {
         incarnation: &Incarnation,
         deadline: u64,
     ) -> Self {
-        let (script, deadline) = match batch.first() {
-            Some(Command::Release(release)) if release.is_final => (Script::Release, 0),
-            Some(Command::Release(_)) => (Script::Release, deadline),
-            Some(Command::Extend(_)) => (Script::Extend, deadline),
-            Some(Command::Enqueue(_)) | None => (Script::Enqueue, deadline),
+        let script = match batch.first() {
+            Some(Command::Enqueue(_)) | None => Script::Enqueue,
+            Some(Command::Extend(_)) => Script::Extend,
+            Some(Command::Release(_)) => Script::Release,
         };
+        let deadline =
+            if batch.first().is_some_and(Command::is_final_release) { 0 } else { deadline };
         let keys: Vec<&str> =
             batch.iter().map(Command::resource).flat_map(Resource::keys).collect();
         let mut cmd = script.run(&keys);

@@ -1,18 +1,21 @@
 //! Memory nodes: servers that live in this process.
 //!
-//! A memory node is a full implementation of a node, for tests, examples and single-process programs. It has the
-//! semantics of the scripts (`table`), and can fail like a real server. It can be stopped, restarted empty, paused,
-//! slowed, flushed or made to lose pushes, and its clock can be stepped.
+//! A memory node runs the crate's own scripts ([`lua`]) on keys in a plain map ([`store`]), so it follows the same rules
+//! as a real server. It can also fail like one: it can be stopped, restarted empty, paused, slowed, flushed or made to
+//! lose pushes, and its clock can be stepped.
 
 mod link;
+pub(crate) mod lua;
 mod server;
+pub(crate) mod store;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
-use super::{Context, Node, table::Header};
-use crate::{message::millis_up, runtime::clock::Clock};
+use super::{Context, Node};
+use crate::{message::millis_up, resource, runtime::clock::Clock};
 use link::MemoryLink;
-use server::{Condition, Server, State};
+use server::{Condition, Server};
+use store::Store;
 
 /// A set of servers in this process, which several clients can share.
 ///
@@ -137,7 +140,7 @@ impl MemoryNode {
     pub fn restart(&self) {
         let mut state = self.0.state();
         let held_back = std::mem::take(&mut state.held_back);
-        state.table.clear();
+        state.store = Store::default();
         state.run += 1;
         state.started = self.0.clock.now();
         state.connect();
@@ -173,7 +176,7 @@ impl MemoryNode {
 
     /// Forgets all keys on a running node, as `FLUSHALL` does.
     pub fn flush(&self) {
-        self.0.state().table.clear();
+        self.0.state().store = Store::default();
     }
 
     /// Makes each call take `latency`, half of it on the way to the node. Defaults to none.
@@ -194,42 +197,41 @@ impl MemoryNode {
 
     /// `SET resource value NX PX ttl`, the bare command of other Redlock clients. True if it was set.
     pub fn set_nx(&self, resource: &str, value: &str, ttl: Duration) -> bool {
-        let mut state = self.0.state();
-        let header = state.plain_header(self.0.clock);
-        state.table.set_nx(header, resource, value, millis_up(ttl))
+        let set = ["SET", resource, value, "NX", "PX", &millis_up(ttl).to_string()];
+        self.with_store(|store, now| store.command(now, &set) == Ok(redis::Value::Okay))
     }
 
     /// The value of the key `resource`: the holder id of the request that has this node's vote.
     pub fn get(&self, resource: &str) -> Option<String> {
-        let mut state = self.0.state();
-        let header = state.plain_header(self.0.clock);
-        let report = state.table.inspect(header, resource);
-        report.holder.map(|(id, _)| id)
+        self.with_store(|store, now| store.get(now, resource).ok()?.map(str::to_owned))
     }
 
     /// The time until the key `resource` expires; `None` if there is no such key.
     pub fn ttl(&self, resource: &str) -> Option<Duration> {
-        let mut state = self.0.state();
-        let header = state.plain_header(self.0.clock);
-        let report = state.table.inspect(header, resource);
-        report.holder.and_then(|(_, left)| left)
+        let left = self.with_store(|store, now| store.ttl(now, resource));
+        left.try_into().ok().map(Duration::from_millis)
     }
 
     /// `DEL resource`.
     pub fn delete(&self, resource: &str) {
-        self.0.state().table.delete(resource);
+        self.with_store(|store, _| store.delete(resource));
     }
 
     /// The resources that are locked or waited for on this node.
     pub fn used(&self) -> Vec<String> {
-        let mut state = self.0.state();
-        let micros = state.micros(self.0.clock);
-        state.table.residue(micros)
+        self.with_store(|store, now| locks_in_use(store, now))
     }
 
     /// How many calls this node has handled, including those rejected as late.
     pub fn calls(&self) -> u64 {
         self.0.state().calls
+    }
+
+    /// Runs `act` on the node's keys, with the node's clock in milliseconds.
+    fn with_store<T>(&self, act: impl FnOnce(&mut Store, i64) -> T) -> T {
+        let mut state = self.0.state();
+        let now = state.micros(self.0.clock) / 1000;
+        act(&mut state.store, now as i64)
     }
 }
 
@@ -237,4 +239,10 @@ impl fmt::Debug for MemoryNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("MemoryNode").field(&self.0.name).finish()
     }
+}
+
+/// The lock keys that have a holder or a line, in order.
+pub(crate) fn locks_in_use(store: &Store, now: i64) -> Vec<String> {
+    let locks: BTreeSet<&str> = store.keys(now).filter_map(resource::lock_in_use).collect();
+    locks.into_iter().map(str::to_owned).collect()
 }

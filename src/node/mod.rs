@@ -1,26 +1,26 @@
 //! A node: one independent server that has one vote.
 //!
 //! Each call runs one script on a batch of commands of one kind. Batching lets a client keep all its leases and places
-//! alive with a few calls per interval. Two kinds of node implement the trait with the same semantics: a Redis server
-//! ([`redis`]) and a table in this process ([`memory`]). The conformance tests run on both.
+//! alive with a few calls per interval. Two kinds of node implement the trait, and run the same scripts: a Redis server
+//! ([`redis`]) and, for tests, a store in this process (`memory`). The conformance tests run on both.
 
 pub(crate) mod address;
 mod checks;
 mod connection;
 mod dial;
-mod encode;
+pub(crate) mod encode;
 mod fault;
 mod handshake;
 pub(crate) mod health;
 mod label;
 mod link;
+#[cfg(feature = "test-util")]
 pub(crate) mod memory;
 mod node_clock;
 pub(crate) mod redis;
-mod reply;
+pub(crate) mod reply;
 pub(crate) mod roster;
 mod session;
-pub(crate) mod table;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 
@@ -31,9 +31,11 @@ pub(crate) use node_clock::{NodeClock, READ_EVERY};
 
 use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
+use ::redis::Value;
 use futures::future::BoxFuture;
 use tokio::{sync::mpsc, time::timeout};
 
+use self::encode::Invocation;
 use crate::{
     config::Config,
     error::NodeError,
@@ -57,24 +59,45 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// `release.lua`.
     fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies>;
 
+    /// Runs a script that an operator has asked for, and returns its answers. The node checks no deadline.
+    fn query(&self, query: Invocation, deadline: Time) -> Call<Vec<Value>>;
+
     /// Reports the holder and the waiters; see `scripts/inspect.lua`.
-    fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report>;
+    fn inspect(&self, resource: &Resource, deadline: Time) -> Call<Report> {
+        parsed(self.query(Invocation::inspect(resource), deadline), reply::report)
+    }
 
     /// Returns one page of the lock keys in use under `prefix`; see `scripts/resources.lua`. `from` is 0 for the first
     /// page, and then the cursor from the previous answer.
-    fn resources(&self, prefix: &str, from: u64, deadline: Time) -> Call<Used>;
+    fn resources(&self, prefix: &str, from: u64, deadline: Time) -> Call<Used> {
+        parsed(self.query(Invocation::resources(prefix, from), deadline), reply::page)
+    }
 
     /// Takes the vote away from holder `id`, and returns whether that holder had it; see `scripts/take_away.lua`.
     fn take_away(
         &self,
-        resource: &Arc<Resource>,
+        resource: &Resource,
         id: &str,
         at_once: bool,
         deadline: Time,
-    ) -> Call<bool>;
+    ) -> Call<bool> {
+        parsed(
+            self.query(Invocation::take_away(resource, id, at_once), deadline),
+            reply::taken_away,
+        )
+    }
 
     /// Returns the current connection, or the reason why there is none.
     fn incarnation(&self) -> Result<Incarnation, NodeError>;
+}
+
+/// Parses the only answer of a query.
+fn parsed<T: 'static>(query: Call<Vec<Value>>, parse: fn(&str, &[Value]) -> Option<T>) -> Call<T> {
+    Box::pin(async move {
+        let Answer { sent, incarnation, value } = query.await?;
+        let value = reply::read(value.first().ok_or(NodeError::Garbled)?, parse)?;
+        Ok(Answer { sent, incarnation, value })
+    })
 }
 
 /// How many commands one call carries: enough to make batches pay, few enough for the server to serve others in

@@ -43,6 +43,7 @@ impl NodeClock {
     }
 
     /// A clock that is known exactly; see [`known`](Self::known).
+    #[cfg(feature = "test-util")]
     pub(crate) fn exact(offset: i64, now: Time) -> Self {
         Self(Mutex::new(Reading { offset, doubt: 0, at: now }))
     }

@@ -14,8 +14,7 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    message::{Answer, CallParams, Command, Enqueued, Incarnation, Replies, Reply, Report, Used},
-    resource::Resource,
+    message::{Answer, CallParams, Command, Enqueued, Incarnation, Replies, Reply},
     telemetry,
     time::Time,
 };
@@ -42,23 +41,6 @@ impl RedisNode {
     /// This method is cancel safe: it only observes the supervisor.
     pub(crate) async fn greeted(&self) -> Result<(), NodeError> {
         self.link.greeted().await
-    }
-
-    /// Sends a single command, without batching or a server-side deadline.
-    fn ask<T: Send + 'static>(
-        &self,
-        request: Invocation,
-        deadline: Time,
-        parse: fn(&str, &[Value]) -> Option<T>,
-    ) -> Call<T> {
-        match self.link.session() {
-            Err(error) => self.down(error),
-            Ok(session) => Box::pin(async move {
-                let Answer { sent, incarnation, value } = session.call(&request, deadline).await?;
-                let value = reply::read(value.first().ok_or(NodeError::Garbled)?, parse)?;
-                Ok(Answer { sent, incarnation, value })
-            }),
-        }
     }
 
     fn down<T: Send + 'static>(&self, error: NodeError) -> Call<T> {
@@ -91,22 +73,11 @@ impl Node for RedisNode {
         })
     }
 
-    fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report> {
-        self.ask(Invocation::inspect(resource), deadline, reply::report)
-    }
-
-    fn resources(&self, prefix: &str, from: u64, deadline: Time) -> Call<Used> {
-        self.ask(Invocation::resources(prefix, from), deadline, reply::page)
-    }
-
-    fn take_away(
-        &self,
-        resource: &Arc<Resource>,
-        id: &str,
-        at_once: bool,
-        deadline: Time,
-    ) -> Call<bool> {
-        self.ask(Invocation::take_away(resource, id, at_once), deadline, reply::taken_away)
+    fn query(&self, query: Invocation, deadline: Time) -> Call<Vec<Value>> {
+        match self.link.session() {
+            Ok(session) => Box::pin(async move { session.call(&query, deadline).await }),
+            Err(error) => self.down(error),
+        }
     }
 
     fn incarnation(&self) -> Result<Incarnation, NodeError> {

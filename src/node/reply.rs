@@ -27,11 +27,7 @@ pub(crate) fn answers(
     sent: Time,
     received: Time,
 ) -> Result<Vec<Value>, NodeError> {
-    let Value::Array(mut answers) = reply else {
-        return Err(NodeError::Garbled);
-    };
-    let millis = answers.first().and_then(number).ok_or(NodeError::Garbled)?;
-    answers.remove(0);
+    let (millis, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
     if answers.is_empty() {
         clock.learn(millis, sent, received);
         clock.correct(millis, sent, received);
@@ -42,6 +38,16 @@ pub(crate) fn answers(
     }
     clock.learn(millis, sent, received);
     Ok(answers)
+}
+
+/// Splits a script's reply into the node's clock, in milliseconds, and the answers. A late call has no answers.
+pub(crate) fn envelope(reply: Value) -> Option<(u64, Vec<Value>)> {
+    let Value::Array(mut answers) = reply else {
+        return None;
+    };
+    let millis = number(answers.first()?)?;
+    answers.remove(0);
+    Some((millis, answers))
 }
 
 /// Why a command has failed, if its answer says so.

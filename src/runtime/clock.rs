@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+#[cfg(feature = "test-util")]
+use tokio::time::Instant;
+use tokio::time::sleep;
 
 use crate::time::Time;
 
@@ -16,16 +18,19 @@ pub(crate) enum Clock {
     /// For real nodes: monotonic, and running while the machine is suspended.
     Boot,
     /// For memory nodes: tokio's clock, which tests can pause.
+    #[cfg(feature = "test-util")]
     Tokio { origin: Instant },
 }
 
 impl Clock {
     /// A clock that follows tokio's and starts now.
+    #[cfg(feature = "test-util")]
     pub(crate) fn tokio() -> Self {
         Self::Tokio { origin: instant_now() }
     }
 
     /// Returns whichever of two tokio clocks has the earlier origin.
+    #[cfg(feature = "test-util")]
     pub(crate) fn earlier(self, other: Self) -> Self {
         match (self, other) {
             (Self::Tokio { origin: one }, Self::Tokio { origin: two }) if two < one => other,
@@ -36,6 +41,7 @@ impl Clock {
     pub(crate) fn now(&self) -> Time {
         match self {
             Self::Boot => Time::ORIGIN.plus(boot_time()),
+            #[cfg(feature = "test-util")]
             Self::Tokio { origin } => {
                 Time::ORIGIN.plus(instant_now().saturating_duration_since(*origin))
             }
@@ -56,6 +62,7 @@ impl Clock {
     pub(crate) fn unix_millis(&self) -> u64 {
         match self {
             Self::Boot => unix_millis(),
+            #[cfg(feature = "test-util")]
             Self::Tokio { .. } => {
                 MEMORY_EPOCH_MILLIS
                     + u64::try_from(self.now().since(Time::default()).as_millis())
@@ -66,9 +73,11 @@ impl Clock {
 }
 
 /// The start of the memory nodes' wall clock, in 2023. It is fixed so that runs under a paused clock are reproducible.
+#[cfg(feature = "test-util")]
 pub(crate) const MEMORY_EPOCH_MILLIS: u64 = 1_700_000_000_000;
 
 #[allow(clippy::disallowed_methods)]
+#[cfg(feature = "test-util")]
 fn instant_now() -> Instant {
     Instant::now()
 }

@@ -3,3 +3,6 @@
 mod conformance;
 mod model;
 mod simulation;
+
+/// The value of a lock key while readers have its votes.
+const SHARED: &str = "redlock-fifo:shared";

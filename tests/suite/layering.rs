@@ -42,7 +42,7 @@ fn sources() -> Vec<(String, String)> {
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
                 // Tests may use what they like.
-                if name.ends_with("tests.rs") || name.contains("/tests/") {
+                if name.ends_with("tests.rs") || name.contains("tests/") {
                     continue;
                 }
                 let text = fs::read_to_string(&path).unwrap();
@@ -102,11 +102,9 @@ fn imports_run_downward_only() {
 }
 
 #[test]
-fn only_the_redis_nodes_name_the_driver() {
+fn only_the_nodes_name_the_driver() {
     for (file, text) in sources() {
-        let allowed = (file.starts_with("node/")
-            && !["node/memory", "node/table/"].iter().any(|kind| file.starts_with(kind)))
-            || file == "builder/mod.rs";
+        let allowed = file.starts_with("node/") || file == "builder/mod.rs";
         let names = text.contains("use redis::") || text.contains("redis::aio");
         assert!(allowed || !names, "{file} names the driver");
     }

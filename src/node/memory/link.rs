@@ -6,14 +6,14 @@ use std::{
 };
 
 use futures::{FutureExt, TryFutureExt};
+use redis::Value;
 use tokio::sync::oneshot;
 
-use super::{Condition, Header, Server, State};
+use super::server::{Condition, Server, State};
 use crate::{
     error::NodeError,
-    message::{Answer, CallParams, Command, Incarnation, Replies, Report, Used},
-    node::{Call, Context, Node, node_clock::NodeClock, timeout_at},
-    resource::Resource,
+    message::{Answer, CallParams, Command, Incarnation, Replies},
+    node::{Call, Context, Node, encode::Invocation, node_clock::NodeClock, reply, timeout_at},
     runtime::{clock::Clock, task},
     telemetry,
     time::Time,
@@ -77,36 +77,24 @@ impl Node for MemoryLink {
     }
 
     fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
-        let harmless = batch.first().is_some_and(Command::is_final_release);
-        let refused_after = (!harmless).then_some(params.deadline);
-        let batch = batch.to_vec();
-        let all = move |state: &mut State, header| state.each(header, &batch);
-        self.ask(Some(params), params.deadline, refused_after, all)
+        let incarnation = self.server.state().incarnation(self.node_clock.known(), self.lag());
+        let deadline = incarnation.node_micros(params.deadline).div_ceil(1000);
+        let call =
+            self.query(Invocation::batch(batch, &params, &incarnation, deadline), params.deadline);
+        call.map_ok(|answer| answer.map(|answers| reply::replies(&answers))).boxed()
     }
 
-    fn inspect(&self, resource: &Arc<Resource>, deadline: Time) -> Call<Report> {
-        let resource = resource.clone();
-        self.ask(None, deadline, None, move |state, header| {
-            state.table.inspect(header, resource.lock_key())
-        })
-    }
-
-    fn resources(&self, prefix: &str, _from: u64, deadline: Time) -> Call<Used> {
-        let prefix = prefix.to_owned();
-        self.ask(None, deadline, None, move |state, header| state.table.resources(header, &prefix))
-    }
-
-    fn take_away(
-        &self,
-        resource: &Arc<Resource>,
-        id: &str,
-        at_once: bool,
-        deadline: Time,
-    ) -> Call<bool> {
-        let (resource, id) = (resource.clone(), id.to_owned());
-        self.ask(None, deadline, None, move |state, header| {
-            state.table.take_away(header, resource.lock_key(), &id, at_once)
-        })
+    fn query(&self, invocation: Invocation, deadline: Time) -> Call<Vec<Value>> {
+        let clock = self.context.clock;
+        let round = Round {
+            server: self.server.clone(),
+            node_clock: self.node_clock.clone(),
+            way: self.way.clone(),
+            clock,
+        };
+        let call = async move { timeout_at(clock, deadline, round.run(invocation)).await };
+        let name = self.server.name.clone();
+        call.inspect_err(move |error| telemetry::call_failed(&name, error)).boxed()
     }
 
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
@@ -138,106 +126,47 @@ impl MemoryLink {
     fn lag(&self) -> Duration {
         self.server.lag(self.context.clock)
     }
-
-    fn ask<T: Send + 'static>(
-        &self,
-        params: Option<CallParams>,
-        deadline: Time,
-        refused_after: Option<Time>,
-        act: impl Fn(&mut State, Header) -> T + Send + Sync + 'static,
-    ) -> Call<T> {
-        let clock = self.context.clock;
-        let round = Round {
-            server: self.server.clone(),
-            node_clock: self.node_clock.clone(),
-            way: self.way.clone(),
-            clock,
-            params,
-            refused_after,
-            act: Arc::new(act),
-        };
-        let call = async move {
-            let attempt = round.run();
-            timeout_at(clock, deadline, attempt).await
-        };
-        let name = self.server.name.clone();
-        call.inspect_err(move |error| telemetry::call_failed(&name, error)).boxed()
-    }
 }
 
-/// One request's round trip to the node.
-struct Round<F> {
+/// One call's round trip to the node.
+struct Round {
     server: Arc<Server>,
     node_clock: Arc<NodeClock>,
     way: Arc<Way>,
     clock: Clock,
-    params: Option<CallParams>,
-    refused_after: Option<Time>,
-    act: Arc<F>,
 }
 
-impl<T, F> Round<F>
-where
-    T: Send + 'static,
-    F: Fn(&mut State, Header) -> T + Send + Sync + 'static,
-{
-    async fn run(&self) -> Result<Answer<T>, NodeError> {
-        let sent = self.clock.now();
+/// The connection on which a call was answered, and the script's reply.
+type Outcome = Result<(Incarnation, Value), NodeError>;
+
+impl Round {
+    async fn run(&self, invocation: Invocation) -> Result<Answer<Vec<Value>>, NodeError> {
+        let (sent, commands) = (self.clock.now(), invocation.commands);
         let (epoch, run, latency) = {
             let state = self.server.state();
             (state.epoch, state.run, state.latency)
         };
         let (answer, answered) = oneshot::channel();
-        let arrival = self.arrival(run, answer);
-        if self.params.is_some() {
-            self.way.send(self.clock, epoch, latency / 2, arrival);
-        } else {
-            // Operator calls bypass the ordered delivery, so they block no other call, whichever runtime they use.
-            if !latency.is_zero() {
-                self.clock.sleep_until(sent.plus(latency / 2)).await;
-            }
-            arrival();
-        }
-        let (incarnation, clock, value) = answered.await.map_err(|_| NodeError::Broken)??;
-        let back = latency / 2;
-        if !back.is_zero() {
-            self.clock.sleep_until(self.clock.now().plus(back)).await;
-        }
-        let received = self.clock.now();
-        self.node_clock.learn(clock, sent, received);
-        let value = value.ok_or_else(|| {
-            self.node_clock.correct(clock, sent, received);
-            NodeError::Late
-        })?;
+        self.way.send(self.clock, epoch, latency / 2, self.arrival(invocation, run, answer));
+        let (incarnation, reply) = answered.await.map_err(|_| NodeError::Broken)??;
+        self.clock.sleep_until(self.clock.now().plus(latency / 2)).await;
+        let value = reply::answers(reply, commands, &self.node_clock, sent, self.clock.now())?;
         Ok(Answer { sent, incarnation, value })
     }
 
-    /// Returns a closure that runs the request on arrival, or queues it if the node is paused. A request sent before a
+    /// Returns a closure that runs the call on arrival, or queues it if the node is paused. A call sent before a
     /// restart fails.
     fn arrival(
         &self,
+        invocation: Invocation,
         run: u64,
-        answer: oneshot::Sender<Result<Outcome<T>, NodeError>>,
+        answer: oneshot::Sender<Outcome>,
     ) -> impl FnOnce() + Send + 'static {
-        let known = self.node_clock.known();
-        let (act, params) = (self.act.clone(), self.params);
-        let (clock, lag) = (self.server.clock, self.server.lag(self.clock));
-        let refused_after = self.refused_after;
-        let job = move |state: &mut State| -> Outcome<T> {
-            state.calls += 1;
-            let incarnation = state.incarnation(known, lag);
-            let now = state.micros(clock) / 1000;
-            let limit = refused_after.map(|time| incarnation.node_micros(time).div_ceil(1000));
-            if limit.is_some_and(|limit| now > limit) {
-                return (incarnation, now, None);
-            }
-            let header = match &params {
-                Some(params) => Header::of(state.micros(clock), params, &incarnation),
-                None => state.plain_header(clock),
-            };
-            (incarnation, now, Some(act(state, header)))
+        let (known, lag) = (self.node_clock.known(), self.server.lag(self.clock));
+        let (server, clock) = (self.server.clone(), self.server.clock);
+        let job = move |state: &mut State| {
+            (state.incarnation(known, lag), state.eval(&invocation, clock))
         };
-        let server = self.server.clone();
         move || {
             let mut state = server.state();
             let outcome = match state.condition {
@@ -258,9 +187,6 @@ where
         }
     }
 }
-
-/// The connection, the node's clock in milliseconds, and the answer unless the request was late.
-type Outcome<T> = (Incarnation, u64, Option<T>);
 
 fn stopped() -> NodeError {
     NodeError::Down("stopped".into())

@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
+use redis::Value;
+
+use super::{lua, store::Store};
 use crate::{
-    message::{Command, Incarnation, Replies},
-    node::{
-        Context, EventSender, NodeEvent,
-        table::{Header, Push, Table},
-    },
+    message::Incarnation,
+    node::{Context, EventSender, NodeEvent, encode::Invocation, reply},
     runtime::clock::{Clock, MEMORY_EPOCH_MILLIS},
     time::Time,
 };
@@ -24,7 +24,7 @@ pub(super) struct Server {
 
 pub(super) struct State {
     pub(super) condition: Condition,
-    pub(super) table: Table,
+    pub(super) store: Store,
     pub(super) epoch: u64,
     pub(super) run: u64,
     pub(super) started: Time,
@@ -56,7 +56,7 @@ impl Server {
             clock,
             state: Mutex::new(State {
                 condition: Condition::Running,
-                table: Table::default(),
+                store: Store::default(),
                 epoch: 1,
                 run: (index as u64) << 32 | 1,
                 started: clock.now(),
@@ -146,29 +146,18 @@ impl State {
         (self.offset(), Duration::ZERO)
     }
 
-    /// The header for a call without commands.
-    pub(super) fn plain_header(&self, clock: Clock) -> Header {
-        Header { micros: self.micros(clock), ..Header::default() }
-    }
-
-    /// Runs a batch, and publishes any votes that it hands to other requests.
-    pub(super) fn each(&mut self, header: Header, batch: &[Command]) -> Replies {
-        let Self { table, clients, deaf, .. } = self;
-        let mut publish = |push: &Push| {
-            let listening = clients.iter().filter(|(channel, _)| **channel == *push.channel);
-            let heard = listening
-                .map(|(_, events)| {
-                    if !*deaf {
-                        events.tell(NodeEvent::Voted {
-                            id: push.id.to_string(),
-                            waiter_end: push.waiter_end,
-                            seq: push.seq,
-                        });
-                    }
-                })
-                .count();
-            Some(heard > 0)
-        };
-        batch.iter().map(|command| Ok(table.carry_out(header, command, &mut publish))).collect()
+    /// Runs a script, and delivers the messages that it publishes.
+    pub(super) fn eval(&mut self, invocation: &Invocation, clock: Clock) -> Value {
+        self.calls += 1;
+        let (micros, clients) = (self.micros(clock), &self.clients);
+        let subscribers = |channel: &str| clients.iter().filter(|(it, _)| **it == *channel).count();
+        let (reply, messages) = lua::run(invocation, &mut self.store, micros, subscribers);
+        for message in messages.iter().filter(|_| !self.deaf) {
+            let client = clients.iter().find(|(channel, _)| **channel == *message.channel);
+            if let Some(((_, events), event)) = client.zip(reply::push(&message.payload)) {
+                events.tell(event);
+            }
+        }
+        reply
     }
 }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use super::subject::{LEASE, Scripts, Subject, TTL, on_both};
 use crate::{
-    holder::{HolderId, SHARED},
+    holder::HolderId,
     message::{Enqueue, Enqueued, Extended, Released},
+    tests::SHARED,
 };
 
 on_both!(

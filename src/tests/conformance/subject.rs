@@ -90,14 +90,7 @@ enum Kind {
 
 impl Subject {
     pub(super) fn memory() -> Self {
-        Self::memory_as(ClientId::new(Rng.uuid(), "subject"))
-    }
-
-    pub(super) async fn redis() -> Self {
-        Self::redis_as(ClientId::new(Rng.uuid(), "subject")).await
-    }
-
-    pub(super) fn memory_as(signature: ClientId) -> Self {
+        let signature = ClientId::new(Rng.uuid(), "subject");
         let cluster = MemoryCluster::new(1);
         let (context, events) = context(cluster.clock(), &signature);
         Self {
@@ -109,7 +102,8 @@ impl Subject {
         }
     }
 
-    pub(super) async fn redis_as(signature: ClientId) -> Self {
+    pub(super) async fn redis() -> Self {
+        let signature = ClientId::new(Rng.uuid(), "subject");
         let server = Server::start();
         let (context, events) = context(Clock::Boot, &signature);
         let address = Address::parse(0, &server.url()).expect("a url");
@@ -229,11 +223,6 @@ impl Subject {
                 return (id, waiter_end, seq);
             }
         }
-    }
-
-    /// What was told so far.
-    pub(super) fn told_so_far(&mut self) -> Vec<NodeEvent> {
-        std::iter::from_fn(|| self.events.try_recv().ok().map(|(_, event)| event)).collect()
     }
 
     /// Lets time pass.

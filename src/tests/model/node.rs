@@ -1,17 +1,22 @@
-//! A node: the memory nodes' table, and what a restart does to it.
+//! A node: a memory node's store under the real scripts, and what a restart does to it.
 
-use std::{sync::Arc, time::Duration};
+use std::{slice, time::Duration};
 
 use super::world::{Asked, CLOCK};
 use crate::{
     message::{Command, Enqueued, Incarnation, Released, Reply},
-    node::table::{Header, Table},
+    node::{
+        NodeEvent,
+        encode::Invocation,
+        memory::{locks_in_use, lua, store::Store},
+        reply,
+    },
     time::Time,
 };
 
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
-    table: Table,
+    store: Store,
     run: u64,
     up_since: Time,
 }
@@ -20,7 +25,7 @@ pub(crate) struct Node {
 #[derive(Clone, Debug)]
 pub(crate) struct Push {
     pub(crate) channel: String,
-    pub(crate) id: Arc<str>,
+    pub(crate) id: String,
     pub(crate) waiter_end: u64,
     pub(crate) seq: u64,
 }
@@ -48,7 +53,7 @@ pub(crate) enum Lie {
 
 impl Node {
     pub(crate) fn new() -> Self {
-        Self { table: Table::default(), run: 1, up_since: Time::ORIGIN }
+        Self { store: Store::default(), run: 1, up_since: Time::ORIGIN }
     }
 
     /// A connection to this node.
@@ -66,12 +71,12 @@ impl Node {
 
     /// Restarts, and has forgotten all.
     pub(crate) fn forget(&mut self, now: Time) {
-        self.table = Table::default();
+        self.store = Store::default();
         self.run += 1;
         self.up_since = now;
     }
 
-    /// Carries a outgoing out; `None` if it comes too late.
+    /// Carries a command out; `None` if it comes too late.
     pub(crate) fn carry_out(
         &mut self,
         asked: &Asked,
@@ -79,24 +84,6 @@ impl Node {
         lie: Lie,
         pushes: &mut Vec<Push>,
     ) -> Option<Reply> {
-        let any_time = asked.outgoing.command.is_final_release();
-        if now > asked.deadline && !any_time && lie != Lie::CarriesOutLate {
-            return None;
-        }
-        let micros = asked.incarnation.node_micros(now);
-        let header = Header::of(micros, &asked.params, &self.incarnation(asked.incarnation.epoch));
-        let repeats = lie == Lie::RepeatsItsCounter;
-        let mut publish = |told: &crate::node::table::Push| {
-            if lie != Lie::TellsNobody {
-                pushes.push(Push {
-                    channel: told.channel.clone(),
-                    id: told.id.clone(),
-                    waiter_end: told.waiter_end,
-                    seq: if repeats { REPEATED } else { told.seq },
-                });
-            }
-            Some(true)
-        };
         let command = match &asked.outgoing.command {
             Command::Release(_) if lie == Lie::KeepsWhatIsReleased => {
                 return Some(Reply::Released(Released::Vote));
@@ -110,9 +97,31 @@ impl Node {
             command => command.clone(),
         };
         if lie == Lie::GivesItsVoteTwice && matches!(command, Command::Enqueue(_)) {
-            self.table.delete(command.resource().lock_key());
+            self.store.delete(command.resource().lock_key());
         }
-        let reply = self.table.carry_out(header, &command, &mut publish);
+        let deadline = asked.incarnation.node_micros(asked.deadline) / 1000;
+        let deadline = if lie == Lie::CarriesOutLate { 0 } else { deadline };
+        let incarnation = self.incarnation(asked.incarnation.epoch);
+        let call =
+            Invocation::batch(slice::from_ref(&command), &asked.params, &incarnation, deadline);
+        let (answer, messages) =
+            lua::run(&call, &mut self.store, incarnation.node_micros(now), |_| 1);
+        let repeats = lie == Lie::RepeatsItsCounter;
+        for lua::Message { channel, payload } in
+            messages.into_iter().filter(|_| lie != Lie::TellsNobody)
+        {
+            let Some(NodeEvent::Voted { id, waiter_end, seq }) = reply::push(&payload) else {
+                panic!("a script published {payload}");
+            };
+            pushes.push(Push {
+                channel,
+                id,
+                waiter_end,
+                seq: if repeats { REPEATED } else { seq },
+            });
+        }
+        let (_, answers) = reply::envelope(answer).expect("a reply of the right shape");
+        let reply = reply::replies(&answers).pop()?.expect("no script fails");
         Some(match reply {
             Reply::Enqueued(Enqueued::Voted { left, outranked, .. }) if repeats => {
                 Reply::Enqueued(Enqueued::Voted { seq: REPEATED, left, outranked })
@@ -124,6 +133,6 @@ impl Node {
     /// Whether anything is left on it but counters.
     pub(crate) fn is_clean(&self, now: Time) -> bool {
         let micros = self.incarnation(0).node_micros(now);
-        self.table.clone().residue(micros).is_empty()
+        locks_in_use(&self.store, (micros / 1000) as i64).is_empty()
     }
 }

@@ -16,7 +16,7 @@ use super::{
     server::Condition,
     world::{Sim, World},
 };
-use crate::node::table::{Header, Table};
+use crate::node::memory::store::Store;
 
 /// How many states of each node are kept.
 const SNAPSHOTS: usize = 24;
@@ -46,14 +46,14 @@ pub(super) async fn meddle(sim: Sim, mut chance: Chance, end: Ms) {
 /// Somebody deletes the lock key of a resource on a node.
 pub(super) fn delete(world: &mut World, node: usize, resource: usize) {
     world.fault(MEDDLED, format!("node {node}, the key of r{resource}"));
-    world.servers[node].table.delete(&format!("r{resource}"));
+    world.servers[node].store.delete(&format!("r{resource}"));
     meddled(world, node);
 }
 
 /// Somebody flushes a node.
 fn flush(world: &mut World, node: usize) {
     world.fault(MEDDLED, format!("node {node}, all keys"));
-    world.servers[node].table.clear();
+    world.servers[node].store = Store::default();
     meddled(world, node);
 }
 
@@ -287,9 +287,9 @@ pub(super) enum Memory {
 }
 
 /// Kills a node, and starts it again at once with that memory.
-pub(super) fn restart_with(world: &mut World, node: usize, table: Table, on: String) {
+pub(super) fn restart_with(world: &mut World, node: usize, store: Store, on: String) {
     crash(world, node, 0, Memory::Old, on);
-    world.servers[node].left_behind = Some((table, Memory::Old));
+    world.servers[node].left_behind = Some((store, Memory::Old));
 }
 
 /// Kills a node, and starts it again after `down`.
@@ -301,10 +301,10 @@ pub(super) fn crash(world: &mut World, node: usize, down: Ms, memory: Memory, on
         Memory::Old => Some(world.chance.below(kept as u64) as usize),
     };
     let server = &mut world.servers[node];
-    let table = snapshot.and_then(|place| server.snapshots.get(place));
-    let table = table.cloned().unwrap_or_default();
+    let store = snapshot.and_then(|place| server.snapshots.get(place));
+    let store = store.cloned().unwrap_or_default();
     server.condition = Condition::Down;
-    server.table = Table::default();
+    server.store = Store::default();
     server.backlog.clear();
     server.listeners.clear();
     if down > 0 {
@@ -318,13 +318,13 @@ pub(super) fn crash(world: &mut World, node: usize, down: Ms, memory: Memory, on
         }
     }
     world.review_node(node);
-    world.servers[node].left_behind = Some((table, memory));
+    world.servers[node].left_behind = Some((store, memory));
     world.after(down, move |world| start(world, node));
 }
 
 /// A node that is down comes back, if nobody has started it yet.
 fn start(world: &mut World, node: usize) {
-    let Some((table, memory)) = world.servers[node].left_behind.take() else {
+    let Some((store, memory)) = world.servers[node].left_behind.take() else {
         return;
     };
     let fault = match memory {
@@ -334,7 +334,7 @@ fn start(world: &mut World, node: usize) {
     };
     world.fault(fault, format!("node {node}"));
     let now = world.now();
-    world.servers[node].start(table, now);
+    world.servers[node].start(store, now);
     world.look_at_all(node);
     world.servers[node].restored = world.servers[node].standing(now).into_iter().collect();
     world.review_node(node);
@@ -397,7 +397,7 @@ fn exceed(world: &mut World, chance: &mut Chance, fault: &'static str) {
             let all = chance.is(30);
             for node in (0..nodes as usize).filter(|other| all || *other == node) {
                 world.fault(fault, format!("node {node}"));
-                world.servers[node].table.clear();
+                world.servers[node].store = Store::default();
                 world.look_at_all(node);
             }
         }
@@ -418,12 +418,9 @@ fn exceed(world: &mut World, chance: &mut Chance, fault: &'static str) {
             let now = world.now();
             for node in 0..nodes as usize {
                 let server = &mut world.servers[node];
-                let header = Header {
-                    micros: server.micros(now),
-                    ..Header::default()
-                };
+                let set = ["SET", "r0", "foreign", "NX", "PX", "300"];
                 if server.condition == Condition::Running
-                    && server.table.set_nx(header, "r0", "foreign", 300)
+                    && server.command(now, &set) == redis::Value::Okay
                 {
                     world.fault(fault, format!("node {node}"));
                     world.look(node, None, 0, Some(0));
@@ -460,14 +457,14 @@ pub(super) async fn remember(sim: Sim) {
         sim.with(|world| {
             for server in &mut world.servers {
                 if server.condition == Condition::Running {
-                    let table = server.table.clone();
-                    server.snapshots.push(table);
+                    let store = server.store.clone();
+                    server.snapshots.push(store);
                     // The older they are, the farther they are apart.
                     if server.snapshots.len() > SNAPSHOTS {
                         let kept = std::mem::take(&mut server.snapshots).into_iter().enumerate();
                         let kept =
                             kept.filter(|(place, _)| place % 2 == 0 || *place > SNAPSHOTS / 2);
-                        server.snapshots = kept.map(|(_, table)| table).collect();
+                        server.snapshots = kept.map(|(_, store)| store).collect();
                     }
                 }
             }

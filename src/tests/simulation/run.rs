@@ -442,8 +442,7 @@ impl Stage {
             let mut left = Vec::new();
             for (node, server) in world.servers.iter_mut().enumerate() {
                 left.extend(server.standing(now).into_iter().map(|call| (node, call)));
-                let micros = server.micros(now);
-                if !server.table.residue(micros).is_empty() {
+                if !server.used(now).is_empty() {
                     left.push((node, 0));
                 }
             }

@@ -1,10 +1,12 @@
-//! A simulated node: the memory nodes' table under a clock of its own, and what can befall it.
+//! A simulated node: a memory node's store and the real scripts under a clock of its own, and what can befall it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
+
+use redis::Value;
 
 use super::{
     chance::call_of,
@@ -14,48 +16,34 @@ use super::{
     world::World,
 };
 use crate::{
-    message::{
-        self, CallParams, Command, Enqueue, Enqueued, Extend, Extended, Incarnation, Release,
-        Released, Report,
-    },
+    message::{CallParams, Command, Enqueue, Enqueued, Extend, Incarnation, Release, Reply},
     node::{
-        EventSender, NodeEvent,
-        table::{Header, Push, Table},
+        EventSender,
+        encode::Invocation,
+        memory::{locks_in_use, lua, store::Store},
+        reply,
     },
     resource::Resource,
     runtime::clock::MEMORY_EPOCH_MILLIS,
+    tests::SHARED,
     time::Time,
 };
 
 /// What is asked of a node.
 #[derive(Clone, Debug)]
 pub(super) enum Ask {
-    Enqueue(Vec<Enqueue>, CallParams),
-    Extend(Vec<Extend>, CallParams),
-    Release(Vec<Release>, CallParams),
-    Inspect(Arc<Resource>),
+    Batch(Vec<Command>, CallParams),
+    Query(Invocation),
 }
 
 impl Ask {
     /// How many requests it carries.
     pub(super) fn size(&self) -> u64 {
-        let size = match self {
-            Self::Enqueue(batch, _) => batch.len(),
-            Self::Extend(batch, _) => batch.len(),
-            Self::Release(batch, _) => batch.len(),
-            Self::Inspect(_) => 1,
-        };
-        size as u64
+        match self {
+            Self::Batch(batch, _) => batch.len() as u64,
+            Self::Query(_) => 1,
+        }
     }
-}
-
-/// What it answers.
-#[derive(Debug)]
-pub(super) enum Reply {
-    Enqueued(Vec<Enqueued>),
-    Extended(Vec<Extended>),
-    Released(Vec<Released>),
-    Report(Report),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +63,7 @@ pub(super) struct Listener {
 }
 
 pub(super) struct Server {
-    pub(super) table: Table,
+    pub(super) store: Store,
     pub(super) condition: Condition,
     /// Rises with every start.
     pub(super) run: u64,
@@ -93,9 +81,9 @@ pub(super) struct Server {
     pub(super) backlog: Vec<super::world::Action>,
     pub(super) listeners: Vec<Listener>,
     /// What it will know when it comes back.
-    pub(super) left_behind: Option<(Table, Memory)>,
+    pub(super) left_behind: Option<(Store, Memory)>,
     /// What it knew before, the latest last.
-    pub(super) snapshots: Vec<Table>,
+    pub(super) snapshots: Vec<Store>,
     seen: BTreeMap<usize, Seen>,
     /// The keys that it had and forgot, by resource and call.
     lost: BTreeMap<(usize, u16), u64>,
@@ -119,7 +107,7 @@ struct Seen {
 impl Server {
     pub(super) fn new(node: usize, rate: i64, ahead: i64) -> Self {
         let mut server = Self {
-            table: Table::default(),
+            store: Store::default(),
             condition: Condition::Running,
             run: (node as u64) << 32 | 1,
             started: 0,
@@ -131,7 +119,7 @@ impl Server {
             backlog: Vec::new(),
             listeners: Vec::new(),
             left_behind: None,
-            snapshots: vec![Table::default()],
+            snapshots: vec![Store::default()],
             seen: BTreeMap::new(),
             lost: BTreeMap::new(),
             restored: BTreeSet::new(),
@@ -158,9 +146,9 @@ impl Server {
         (self.millis(now) / 1000).saturating_sub(self.started_at)
     }
 
-    /// Starts it again, with `table` as its memory.
-    pub(super) fn start(&mut self, table: Table, now: Ms) {
-        self.table = table;
+    /// Starts it again, with `store` as its memory.
+    pub(super) fn start(&mut self, store: Store, now: Ms) {
+        self.store = store;
         self.condition = Condition::Running;
         self.run += 1;
         self.started = now;
@@ -221,19 +209,54 @@ impl Server {
         line.filter(move |(_, (_, end))| *end > now).map(|(call, _)| *call)
     }
 
-    fn header(&self, params: &CallParams, now: Ms) -> Header {
-        let micros = self.micros(now);
-        // As a client knows it: uptime counts whole seconds, and one is taken off.
-        let incarnation = Incarnation {
+    /// Runs a command that the node's own scripts do not send.
+    pub(super) fn command(&mut self, now: Ms, words: &[&str]) -> Value {
+        self.store.command(self.millis(now) as i64, words).unwrap()
+    }
+
+    /// The resources that are locked or waited for.
+    pub(super) fn used(&self, now: Ms) -> Vec<String> {
+        locks_in_use(&self.store, self.millis(now) as i64)
+    }
+
+    /// The node as a client knows it: uptime counts whole seconds, and one is taken off.
+    fn incarnation(&self, now: Ms) -> Incarnation {
+        Incarnation {
             epoch: 1,
             run: self.run,
             up_since: Time::ORIGIN.plus(Duration::from_millis(self.started + 1000)),
             earliest_start: Time::ORIGIN,
-            clock_offset: micros as i64 - now as i64 * 1000,
+            clock_offset: self.micros(now) as i64 - now as i64 * 1000,
             clock_uncertainty: Duration::ZERO,
             pushes: true,
-        };
-        Header::of(micros, params, &incarnation)
+        }
+    }
+
+    /// What stands on the node for a resource. This reads the keys, so that no bug in a script can hide itself.
+    fn see(&self, key: &str, resource: usize, now: Ms) -> Seen {
+        let (keys, millis) = (Resource::new("", key).unwrap(), self.millis(now) as i64);
+        let ([lock, queue, waiters, _], store) = (keys.keys(), &self.store);
+        let (holder, waiters) =
+            (store.get(millis, lock).unwrap(), store.members(millis, waiters).unwrap());
+        let key_ends = millis + store.ttl(millis, lock);
+        let readers = waiters.iter().filter(|(score, _)| holder == Some(SHARED) && -score > millis);
+        let readers: Vec<_> = readers.map(|(score, id)| (&**id, -score)).collect();
+        if readers.len() > 1 {
+            count("readers side by side");
+        }
+        let mut seen = Seen::default();
+        for (id, until) in holder.map(|id| (id, key_ends)).into_iter().chain(readers) {
+            if let Some(call) = call_of(id) {
+                let since = self.voted_since(resource, call).unwrap_or(now);
+                seen.votes.insert(call, (until as u64, since));
+            }
+        }
+        let ends: BTreeMap<&str, i64> = waiters.iter().map(|(end, id)| (&**id, *end)).collect();
+        for (number, id) in store.members(millis, queue).unwrap() {
+            let end = ends.get(&**id).map_or(0, |end| (*end).max(0));
+            seen.line.extend(call_of(id).map(|call| (call, (*number as u64, end as u64))));
+        }
+        seen
     }
 }
 
@@ -243,71 +266,74 @@ pub(super) fn place_of(resource: &Resource) -> usize {
 }
 
 impl World {
-    /// Has a node carry out what it was asked; what follows for others is noted and told.
-    pub(super) fn carry_out(&mut self, node: usize, ask: &Ask) -> Reply {
+    /// Has a node carry out what it was asked, and returns the reply. `deadline` is in the node's clock.
+    ///
+    /// Each command of a batch gets a call of its own, so that what follows for others can be put down to it.
+    pub(super) fn carry_out(&mut self, node: usize, ask: &Ask, deadline: u64) -> Value {
         let now = self.now();
-        if matches!(ask, Ask::Enqueue(batch, _) if batch.len() > 1) {
+        let (batch, params) = match ask {
+            Ask::Batch(batch, params) => (batch, params),
+            Ask::Query(query) => {
+                let server = &mut self.servers[node];
+                let micros = server.micros(now);
+                return lua::run(query, &mut server.store, micros, |_| 0).0;
+            }
+        };
+        let mut reply = vec![Value::Int(self.servers[node].millis(now) as i64)];
+        for command in batch {
+            let Some(answer) = self.watch(node, command, params, deadline) else {
+                count("late request refused");
+                return Value::Array(reply);
+            };
+            reply.push(answer);
+        }
+        if matches!(batch[..], [Command::Enqueue(_), _, ..]) {
             count("batch of several");
         }
-        match ask {
-            Ask::Enqueue(batch, params) => Reply::Enqueued(
-                batch
-                    .iter()
-                    .map(|one| {
-                        let who = call_of(one.id.text()).unwrap_or(0);
-                        let resource = place_of(&one.resource);
-                        let millis = self.servers[node].millis(now);
-                        // Readers may be admitted together.
-                        let excludes =
-                            |other: &u16| *other != who && self.history.readers([who, *other]) < 2;
-                        let past = self.servers[node].live_waiters(resource, millis).find(excludes);
-                        let in_line = self.servers[node].seen.get(&resource).is_some_and(|seen| {
-                            seen.line.contains_key(&who) || seen.votes.contains_key(&who)
-                        });
-                        let reply = self.apply(node, &Command::Enqueue(one.clone()), who, params);
-                        let standing = reply.enqueued().expect("the reply to an enqueue");
-                        if let (None, false, Some(past), Enqueued::Voted { .. }) =
-                            (one.number, in_line, past, standing)
-                        {
-                            self.note(What::Barged { call: who, node, past });
-                        }
-                        self.count_standing(one, &standing);
-                        standing
-                    })
-                    .collect(),
-            ),
-            Ask::Extend(batch, params) => Reply::Extended(
-                batch
-                    .iter()
-                    .map(|one| {
-                        let who = call_of(one.id.text()).unwrap_or(0);
-                        let had = self.servers[node].has_key(place_of(&one.resource), who, now);
-                        let reply = self.apply(node, &Command::Extend(one.clone()), who, params);
-                        let extended = reply.extended().expect("the reply to an extend");
-                        self.count_extended(one, had, extended);
-                        extended
-                    })
-                    .collect(),
-            ),
-            Ask::Release(batch, params) => Reply::Released(
-                batch
-                    .iter()
-                    .map(|one| {
-                        let who = call_of(one.id.text()).unwrap_or(0);
-                        if one.is_final && !self.servers[node].released.insert(who) {
-                            count("release repeated");
-                        }
-                        let reply = self.apply(node, &Command::Release(one.clone()), who, params);
-                        reply.released().expect("the reply to a release")
-                    })
-                    .collect(),
-            ),
-            Ask::Inspect(resource) => {
-                let server = &mut self.servers[node];
-                let header = Header { micros: server.micros(now), ..Header::default() };
-                Reply::Report(server.table.inspect(header, resource.lock_key()))
+        Value::Array(reply)
+    }
+
+    /// Runs one command, and notes what it has done. `None` if the script finds it late.
+    fn watch(
+        &mut self,
+        node: usize,
+        command: &Command,
+        params: &CallParams,
+        deadline: u64,
+    ) -> Option<Value> {
+        let (Command::Enqueue(Enqueue { id, .. })
+        | Command::Extend(Extend { id, .. })
+        | Command::Release(Release { id, .. })) = command;
+        let (who, resource) = (call_of(id.text()).unwrap_or(0), place_of(command.resource()));
+        let (server, now) = (&self.servers[node], self.now());
+        // Readers may be admitted together.
+        let excludes = |other: &u16| *other != who && self.history.readers([who, *other]) < 2;
+        let past = server.live_waiters(resource, server.millis(now)).find(excludes);
+        let stands = |seen: &Seen| seen.line.contains_key(&who) || seen.votes.contains_key(&who);
+        let (in_line, had_key) =
+            (server.seen.get(&resource).is_some_and(stands), server.has_key(resource, who, now));
+
+        let answer = self.apply(node, command, who, params, deadline)?;
+        match (command, reply::replies(std::slice::from_ref(&answer)).remove(0)) {
+            (Command::Enqueue(one), Ok(Reply::Enqueued(standing))) => {
+                if let (None, false, Some(past), Enqueued::Voted { .. }) =
+                    (one.number, in_line, past, standing)
+                {
+                    self.note(What::Barged { call: who, node, past });
+                }
+                self.count_standing(one, &standing);
             }
+            (Command::Extend(one), Ok(Reply::Extended(extended))) => {
+                self.count_extended(one, had_key, extended)
+            }
+            (Command::Release(one), Ok(Reply::Released(_))) => {
+                if one.is_final && !self.servers[node].released.insert(who) {
+                    count("release repeated");
+                }
+            }
+            _ => panic!("the script answered {command:?} with {answer:?}"),
         }
+        Some(answer)
     }
 
     fn apply(
@@ -316,26 +342,23 @@ impl World {
         command: &Command,
         who: u16,
         params: &CallParams,
-    ) -> message::Reply {
+        deadline: u64,
+    ) -> Option<Value> {
         let now = self.now();
         let server = &mut self.servers[node];
-        let header = server.header(params, now);
+        let batch = std::slice::from_ref(command);
+        let invocation = Invocation::batch(batch, params, &server.incarnation(now), deadline);
+        let (micros, listeners) = (server.micros(now), &server.listeners);
+        let subscribers =
+            |channel: &str| listeners.iter().filter(|it| *it.channel == *channel).count();
+        let (answer, messages) = lua::run(&invocation, &mut server.store, micros, subscribers);
+        let answer = reply::envelope(answer).expect("a reply of the right shape").1.pop()?;
         let mut told = Vec::new();
-        let listeners = &server.listeners;
-        let mut publish = |message: &Push| {
-            let hears = |listener: &&Listener| *listener.channel == *message.channel;
-            let hearing: Vec<_> = listeners.iter().filter(hears).collect();
-            for listener in &hearing {
-                let event = NodeEvent::Voted {
-                    id: message.id.to_string(),
-                    waiter_end: message.waiter_end,
-                    seq: message.seq,
-                };
-                told.push((listener.client, listener.epoch, listener.events.clone(), event));
-            }
-            Some(!hearing.is_empty())
-        };
-        let done = server.table.carry_out(header, command, &mut publish);
+        for message in messages {
+            let event = reply::push(&message.payload).expect("a message of the right shape");
+            let hearing = listeners.iter().filter(|it| *it.channel == *message.channel);
+            told.extend(hearing.map(|it| (it.client, it.epoch, it.events.clone(), event.clone())));
+        }
         let resource = command.resource();
         // A semaphore is judged by its permits alone.
         if !resource.name().contains(":redlock-fifo:") {
@@ -344,7 +367,7 @@ impl World {
         for (client, epoch, events, event) in told {
             self.push(client, node, epoch, &events, event);
         }
-        done
+        Some(answer)
     }
 
     /// Notes what has changed on a node for a resource, and whose doing it was; nobody's if it forgot.
@@ -357,26 +380,8 @@ impl World {
     ) {
         let now = self.now();
         let server = &mut self.servers[node];
-        let millis = server.millis(now);
-        let header = Header { micros: server.micros(now), ..Header::default() };
         let key = key.map_or_else(|| format!("r{resource}"), str::to_owned);
-        let report = server.table.inspect(header, &key);
-        let mut new = Seen::default();
-        if report.readers.len() > 1 {
-            count("readers side by side");
-        }
-        let exclusive = report.holder.iter().filter_map(|(id, left)| Some((id, left.as_ref()?)));
-        for (id, left) in exclusive.chain(report.readers.iter().map(|(id, left)| (id, left))) {
-            if let Some(call) = call_of(id) {
-                let since = server.voted_since(resource, call).unwrap_or(now);
-                new.votes.insert(call, (millis + left.as_millis() as u64, since));
-            }
-        }
-        for waiting in &report.line {
-            if let Some(call) = call_of(&waiting.id) {
-                new.line.insert(call, (waiting.number, waiting.waiter_end));
-            }
-        }
+        let (millis, new) = (server.millis(now), server.see(&key, resource, now));
         let old = server.seen.insert(resource, new.clone()).unwrap_or_default();
         let up_since = server.started;
         let mut notes = Vec::new();

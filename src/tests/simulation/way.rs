@@ -10,17 +10,18 @@ use std::{
     time::Duration,
 };
 
+use redis::Value;
 use tokio::sync::oneshot;
 
 use super::{
     chance::call_of,
     count::count,
     history::{Ms, What},
-    server::{Ask, Condition, Listener, Reply},
+    server::{Ask, Condition, Listener},
     world::World,
 };
 use crate::{
-    message::Incarnation,
+    message::{Command, Incarnation},
     node::{Context, EventSender, NodeClock, NodeEvent, READ_EVERY, health::Health},
     time::Time,
 };
@@ -30,9 +31,6 @@ const LINGERS: Ms = 2000;
 
 /// A node notices by then that a connection has ended.
 pub(super) const NOTICED: Ms = 1500;
-
-/// The node's clock in milliseconds and its answer; none if the request was late.
-pub(super) type Outcome = (u64, Option<Reply>);
 
 /// What the network does to messages.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +63,7 @@ pub(super) struct Way {
     /// When what was sent last arrives, there and back.
     last: (Ms, Ms),
     /// What is waited for over earlier connections, by their epochs.
-    lingering: BTreeMap<u64, BTreeMap<u64, oneshot::Sender<Outcome>>>,
+    lingering: BTreeMap<u64, BTreeMap<u64, oneshot::Sender<Value>>>,
     /// What is under way while nothing gets through.
     held_up: Vec<Message>,
     detained: Vec<Message>,
@@ -82,7 +80,7 @@ struct Link {
     earliest_start: Time,
     clock: Arc<NodeClock>,
     health: Health,
-    waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
+    waiting: BTreeMap<u64, oneshot::Sender<Value>>,
     /// The calls whose release went out here, for good.
     released: BTreeSet<u16>,
 }
@@ -106,22 +104,22 @@ impl Link {
     /// The calls for which `ask` may take something although their release went out before, over the same
     /// connection, which keeps its order.
     fn after_release(&mut self, ask: &Ask) -> Vec<u16> {
-        let takes: Vec<_> = match ask {
-            Ask::Release(batch, _) => {
-                let over = batch.iter().filter(|one| one.is_final);
-                self.released.extend(over.filter_map(|one| call_of(one.id.text())));
-                return Vec::new();
-            }
-            Ask::Enqueue(batch, _) => batch.iter().map(|one| &one.id).collect(),
-            Ask::Extend(batch, _) => {
-                let repairs = batch.iter().filter(|one| one.repair);
-                repairs.map(|one| &one.id).collect()
-            }
-            Ask::Inspect(_) => return Vec::new(),
+        let Ask::Batch(batch, _) = ask else {
+            return Vec::new();
         };
-        let calls = takes.into_iter().filter_map(|id| call_of(id.text()));
+        let mut calls = Vec::new();
+        for command in batch {
+            match command {
+                Command::Release(one) if one.is_final => {
+                    self.released.extend(call_of(one.id.text()))
+                }
+                Command::Enqueue(one) => calls.extend(call_of(one.id.text())),
+                Command::Extend(one) if one.repair => calls.extend(call_of(one.id.text())),
+                Command::Release(_) | Command::Extend(_) => {}
+            }
+        }
         // The requests of semaphores all count as call 0.
-        calls.filter(|call| *call != 0 && self.released.contains(call)).collect()
+        calls.into_iter().filter(|call| *call != 0 && self.released.contains(call)).collect()
     }
 }
 
@@ -243,7 +241,7 @@ impl World {
         node: usize,
         ask: Ask,
         deadline: Option<Time>,
-    ) -> Option<(u64, oneshot::Receiver<Outcome>)> {
+    ) -> Option<(u64, oneshot::Receiver<Value>)> {
         let (now, at) = (self.now(), self.clock.now());
         if self.lives[client].is_dead() {
             return None;
@@ -387,19 +385,12 @@ impl World {
     fn execute(&mut self, message: Message) {
         let Message { client, node, epoch, number, ask, deadline, meant, .. } = message;
         let now = self.now();
-        let millis = self.servers[node].millis(now);
-        let reply = if deadline.is_some_and(|deadline| millis > deadline) {
-            count("late request refused");
-            None
-        } else {
-            let before = self.history.notes.len();
-            let reply = self.carry_out(node, &ask);
-            let bound = meant.map(|meant| meant + self.history.own[client].node_timeout);
-            if bound.is_some_and(|bound| now > bound) {
-                self.note_late(node, before, now - meant.unwrap_or(now));
-            }
-            Some(reply)
-        };
+        let before = self.history.notes.len();
+        let reply = self.carry_out(node, &ask, deadline.unwrap_or(0));
+        let bound = meant.map(|meant| meant + self.history.own[client].node_timeout);
+        if bound.is_some_and(|bound| now > bound) {
+            self.note_late(node, before, now - meant.unwrap_or(now));
+        }
         let way = &self.ways[client][node];
         let weather = way.weather;
         if self.chance.is(weather.loses_answers) {
@@ -412,7 +403,7 @@ impl World {
         let last = &mut self.ways[client][node].last.1;
         *last = arrives.max(*last);
         let arrives = *last;
-        self.at(arrives, move |world| world.answer(client, node, epoch, number, (millis, reply)));
+        self.at(arrives, move |world| world.answer(client, node, epoch, number, reply));
     }
 
     fn note_late(&mut self, node: usize, before: usize, late: Ms) {
@@ -426,7 +417,7 @@ impl World {
         }
     }
 
-    fn answer(&mut self, client: usize, node: usize, epoch: u64, number: u64, outcome: Outcome) {
+    fn answer(&mut self, client: usize, node: usize, epoch: u64, number: u64, outcome: Value) {
         if self.lives[client].is_paused() {
             count("answer came while its client stood still");
             let read = Box::new(move |world: &mut Self| {

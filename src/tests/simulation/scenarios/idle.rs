@@ -84,9 +84,7 @@ impl Scenario<'_> {
         sleep(Duration::from_millis(bound)).await;
         let is_back = |world: &mut World| {
             let (now, lock) = (world.now(), format!("r{resource}"));
-            let server = &mut world.servers[node];
-            let micros = server.micros(now);
-            server.table.residue(micros).contains(&lock)
+            world.servers[node].used(now).contains(&lock)
         };
         let back = self.stage.sim.with(is_back).then(|| self.now());
         self.tell(

@@ -5,12 +5,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Scenario;
-use crate::{
-    node::table::Header,
-    tests::simulation::{
-        chaos,
-        history::{Ms, Note, What},
-    },
+use crate::tests::simulation::{
+    chaos,
+    history::{Ms, Note, What},
 };
 
 impl Scenario<'_> {
@@ -28,12 +25,12 @@ impl Scenario<'_> {
         let mut saved = None;
         for step in 0..steps {
             if step == saved_at {
-                let table = self.stage.sim.with(|world| world.servers[forgets].table.clone());
-                saved = Some(table);
+                let store = self.stage.sim.with(|world| world.servers[forgets].store.clone());
+                saved = Some(store);
             }
-            if let Some(table) = saved.take_if(|_| step == back_at) {
+            if let Some(store) = saved.take_if(|_| step == back_at) {
                 let on = format!("node {forgets}, as it was {} steps ago", step - saved_at);
-                self.stage.sim.with(|world| chaos::restart_with(world, forgets, table, on));
+                self.stage.sim.with(|world| chaos::restart_with(world, forgets, store, on));
                 sleep(self.stage.past_grace()).await;
             }
             // Some minority is away, and not always the same.
@@ -160,10 +157,9 @@ impl Scenario<'_> {
             let now = world.now();
             let mut kept = 0;
             for (_, server) in (0..).zip(&mut world.servers).filter(|(node, _)| *node != far) {
-                let header = Header { micros: server.micros(now), ..Header::default() };
                 for resource in first..first + NAMES {
-                    let report = server.table.inspect(header, &format!("r{resource}"));
-                    kept += Ms::from(report.seq.is_some());
+                    let counter = format!("{{r{resource}}}:redlock-fifo:seq");
+                    kept += Ms::from(server.command(now, &["GET", &counter]) != redis::Value::Nil);
                 }
             }
             kept
