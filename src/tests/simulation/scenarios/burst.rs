@@ -156,13 +156,16 @@ impl Scenario<'_> {
     pub(super) async fn crowd(&mut self) {
         let many = self.chance.between(100, 400) as usize;
         let settings = self.stage.settings().clone();
-        let node_timeout = self.chance.pick(&[60, settings.node_timeout]);
-        let settings = Settings { node_timeout, ephemeral: 4000, ..settings };
+        let settings = Settings { ephemeral: 4000, ..settings };
         // A node must be able to carry out what keeps so many places: three questions in each waiter ttl.
         let lease = settings.trusted(settings.ephemeral);
-        let (holder, party) = (self.enter(), self.enter_with(settings));
         let most = lease * 1000 / (8 * many as Ms);
         let cost = self.chance.pick(&[100, 300, 1000]).min(most);
+        // L1 assumes that a node carries out in time what is in flight.
+        let node_timeout =
+            settings.node_timeout.max(settings.round_trip() + 2 * many as Ms * cost / 1000);
+        let (holder, party) =
+            (self.enter(), self.enter_with(Settings { node_timeout, ..settings }));
         let (first, guard) = self.lock(holder, 20_000).await;
         let calls: Vec<u16> = (0..many).map(|_| self.call(party, Kind::Enqueue, 4000)).collect();
         self.cost(cost);
