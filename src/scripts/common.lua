@@ -40,6 +40,9 @@ if start == 0 then start = micros end
 local SHARED = 'redlock-fifo:shared'
 local READER_SUFFIX = ':shared'
 
+-- What stands in for a holder whose vote an operator has taken away. A reader's id follows after a colon.
+local TAKEN_AWAY = 'taken away'
+
 -- The longest waiter ttl that a client accepts, in ms.
 local LONGEST_PLACE = 3600000
 
@@ -60,6 +63,9 @@ end
 
 -- A whole number as text. Lua's own conversion keeps only 14 digits, and a counter has 16.
 local function digits(number) return string.format('%.0f', number) end
+
+-- A write that changes nothing and needs no memory; see the end of the header.
+local function skip_memory_check(lock) redis.call('ZREM', lock.waiters, '') end
 
 ---- The counter (S2)
 
@@ -136,16 +142,20 @@ local function sync_shared_key(lock)
   return SHARED
 end
 
--- Gives `id` a vote for `span` ms. The lock must be open to it.
-local function give_vote(lock, holder, id, span)
-  if is_reader(id) then
-    drop_ended_readers(lock, holder)
-    redis.call('ZADD', lock.waiters, -(now + span), id)
-    sync_shared_key(lock)
-  else
-    redis.call('SET', lock.key, id, 'PX', digits(span))
+-- Gives a writer, or any number of readers, votes for `spans[id]` ms. The lock must be open to them, or theirs already.
+-- Returns the new holder.
+local function give_votes(lock, holder, ids, spans)
+  local first = ids[1]
+  if not is_reader(first) then
+    redis.call('SET', lock.key, first, 'PX', digits(spans[first]))
+    return first
   end
+  drop_ended_readers(lock, holder)
+  for _, id in ipairs(ids) do redis.call('ZADD', lock.waiters, -(now + spans[id]), id) end
+  return sync_shared_key(lock)
 end
+
+local function give_vote(lock, holder, id, span) return give_votes(lock, holder, { id }, { [id] = span }) end
 
 -- Makes the vote of `id` last for at least `span` ms. Returns the ms that it has left; false if `id` has no vote.
 local function prolong_vote(lock, holder, id, span)
@@ -180,12 +190,12 @@ local budget = 1000
 -- The budget for one line. Each line gets a minimum, however much the earlier lines of the batch have used.
 local function line_budget() return math.max(budget, 64) end
 
--- Gives `id` the place `number` for `span` ms. `waiting` is the length of the line before.
-local function keep_place(lock, holder, id, number, span, waiting)
+-- Gives `id` the place `number` for `span` ms.
+local function keep_place(lock, holder, id, number, span)
   redis.call('ZADD', lock.queue, number, id)
   redis.call('ZADD', lock.waiters, now + span, id)
   -- Both keys must outlast the place. Giving them twice as long saves this on most keep-alives.
-  if waiting == 0 or redis.call('PTTL', lock.queue) < span or redis.call('PTTL', lock.waiters) < span then
+  if redis.call('PTTL', lock.queue) < span or redis.call('PTTL', lock.waiters) < span then
     local for_readers = holder == SHARED and redis.call('PTTL', lock.waiters) or 0
     redis.call('PEXPIRE', lock.queue, digits(2 * span))
     redis.call('PEXPIRE', lock.waiters, digits(math.max(2 * span, for_readers)))
@@ -243,13 +253,13 @@ local function cut_places_short(lock, deaf)
   end
 end
 
--- The queues whose readers have used up this call's budget.
-local out_of_budget = {}
+-- The queues in which this call has run out of budget while admitting readers. It admits no more of them.
+local has_more_readers = {}
 
 -- Dequeues the next writer, or all readers up to the next writer. Returns their ids, and when each one's place ends.
 local function dequeue(lock, holder)
-  local least, turn, ends = budget - line_budget(), {}, {}
-  while budget > least do
+  local stop_at, turn, ends = budget - line_budget(), {}, {}
+  while budget > stop_at do
     budget = budget - 1
     local head = redis.call('ZRANGE', lock.queue, 0, 0)[1]
     if not head then break end
@@ -258,7 +268,7 @@ local function dequeue(lock, holder)
       remove_place(lock, head)
       drop_dead_waiters(lock)
     elseif is_open_to(holder, head) then
-      redis.call('ZREM', lock.queue, head)
+      remove_place(lock, head)
       turn[#turn + 1] = head
       if not is_reader(head) then break end
       holder = SHARED
@@ -266,27 +276,15 @@ local function dequeue(lock, holder)
       break
     end
   end
-  out_of_budget[lock.queue] = holder and budget <= least
+  has_more_readers[lock.queue] = holder == SHARED and budget <= stop_at
   return turn, ends
-end
-
--- Gives each id of `turn` a vote for `spans[id]` ms, or changes the length of its vote. Returns the new holder.
-local function give_votes(lock, holder, turn, spans)
-  local head = turn[1]
-  if not is_reader(head) then
-    redis.call('ZREM', lock.waiters, head)
-    give_vote(lock, holder, head, spans[head])
-    return head
-  end
-  drop_ended_readers(lock, holder)
-  for _, id in ipairs(turn) do redis.call('ZADD', lock.waiters, -(now + spans[id]), id) end
-  return sync_shared_key(lock)
 end
 
 -- If the lock is open, gives the next waiters votes for the rest of their places, and tells them. If `caller` is among
 -- them, its vote lasts `caller_span` ms and is not pushed. Returns the new holder.
 local function hand_off(lock, holder, caller, caller_span)
-  if not is_open(holder) or holder and out_of_budget[lock.queue] then return holder end
+  if not is_open(holder) then return holder end
+  if holder == SHARED and has_more_readers[lock.queue] then return holder end
   local turn, ends = dequeue(lock, holder)
   if #turn == 0 then return holder end
   local counter, spans = count(lock), {}
@@ -303,7 +301,7 @@ local function hand_off(lock, holder, caller, caller_span)
   end
   if deaf then give_votes(lock, holder, turn, spans) end
   -- The next waiter's own call admits the readers that this one had no budget for.
-  local next_waiter = out_of_budget[lock.queue] and redis.call('ZRANGE', lock.queue, 0, 0)[1]
+  local next_waiter = has_more_readers[lock.queue] and redis.call('ZRANGE', lock.queue, 0, 0)[1]
   if next_waiter and not prompt(next_waiter) then deaf = next_waiter end
   if deaf then cut_places_short(lock, deaf) end
   return holder

@@ -49,12 +49,11 @@ end
 
 -- Records a place with the given number, or else with the next one. If that place is first and the lock is open, the
 -- request gets the vote for `span` ms.
-local function stand_in_line(lock, holder, id, number, span, waiting)
-  -- A write that needs no memory.
-  if number then redis.call('ZREM', lock.waiters, '') end
+local function stand_in_line(lock, holder, id, number, span)
+  if number then skip_memory_check(lock) end
   local counter = number and count_to(lock, number) or count(lock)
   number = number or counter
-  keep_place(lock, holder, id, number, waiter_ttl, waiting)
+  keep_place(lock, holder, id, number, waiter_ttl)
   holder = hand_off(lock, holder, id, span)
   if holder == id or shared_end(lock, holder, id) then return { 'voted', count_to(lock, 0), span, 0 } end
   local ahead = redis.call('ZRANK', lock.queue, id)
@@ -80,7 +79,7 @@ local function enqueue(lock, id, number, ttl, room, gives_back)
   if waiting > 0 then waiting = waiting - drop_dead_waiters(lock) end
   -- A first round that is sent again keeps the number that it already has.
   if not number and waiting > 0 then number = tonumber(redis.call('ZSCORE', lock.queue, id)) end
-  if number then return stand_in_line(lock, holder, id, number, span, waiting) end
+  if number then return stand_in_line(lock, holder, id, number, span) end
 
   -- A new request comes after those that are waiting, so serve them first (F4).
   if waiting > 0 and is_open(holder) then
@@ -91,7 +90,7 @@ local function enqueue(lock, id, number, ttl, room, gives_back)
   if gives_back then return { 'full', waiting, redis.call('PTTL', lock.key) } end
   if waiting == 0 and is_open_to(holder, id) then return admit(lock, holder, id, ttl) end
   if room and waiting >= room then return { 'full', waiting, redis.call('PTTL', lock.key) } end
-  return stand_in_line(lock, holder, id, nil, span, waiting)
+  return stand_in_line(lock, holder, id, nil, span)
 end
 
 return run_batch(enqueue, 5)

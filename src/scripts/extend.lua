@@ -17,9 +17,8 @@
 -- Puts the holder first in line, with number 0, and prompts the requests that have votes. They learn that they are
 -- outranked, and give the votes back (L5).
 local function ask_back(lock, holder, id, ttl)
-  -- A write that needs no memory.
-  redis.call('ZREM', lock.waiters, '')
-  keep_place(lock, holder, id, 0, ttl, redis.call('ZCARD', lock.queue))
+  skip_memory_check(lock)
+  keep_place(lock, holder, id, 0, ttl)
   local others = { holder }
   if holder == SHARED then
     others = redis.call('ZRANGEBYSCORE', lock.waiters, '-inf', -now - 1, 'LIMIT', 0, line_budget())
@@ -39,7 +38,7 @@ local function extend(lock, id, ttl, token, is_repair)
   end
 
   -- A reader whose vote was taken away must wait until that vote has run out, as a writer must.
-  if shared_end(lock, holder, 'taken away:' .. id) then return { 'in line', redis.call('PTTL', lock.key) } end
+  if shared_end(lock, holder, TAKEN_AWAY .. ':' .. id) then return { 'in line', redis.call('PTTL', lock.key) } end
   -- A reader joins the other readers even if a writer is waiting.
   if not is_open_to(holder, id) then return ask_back(lock, holder, id, ttl) end
   remove_place(lock, id)

@@ -15,21 +15,19 @@ local function take_away(lock, id, at_once)
   local ends = shared_end(lock, holder, id)
   if ends then
     redis.call('ZREM', lock.waiters, id)
-    local reader = string.gsub(id, '^taken away:', '')
-    if not at_once then redis.call('ZADD', lock.waiters, -ends, 'taken away:' .. reader) end
+    local reader = string.gsub(id, '^' .. TAKEN_AWAY .. ':', '')
+    if not at_once then redis.call('ZADD', lock.waiters, -ends, TAKEN_AWAY .. ':' .. reader) end
     sync_shared_key(lock)
     return { 'vote' }
   end
 
   -- A key without an expiry is not a lock, and belongs to another program.
-  local left = redis.call('PTTL', lock.key)
-  if holder ~= id or left < 0 then return { 'nothing' } end
+  if holder ~= id or redis.call('PTTL', lock.key) < 0 then return { 'nothing' } end
   if at_once then
     redis.call('DEL', lock.key)
   else
-    -- A write that needs no memory.
-    redis.call('PEXPIRE', lock.key, digits(left))
-    redis.call('SET', lock.key, 'taken away', 'XX', 'KEEPTTL')
+    skip_memory_check(lock)
+    redis.call('SET', lock.key, TAKEN_AWAY, 'XX', 'KEEPTTL')
   end
   return { 'vote' }
 end

@@ -133,7 +133,7 @@ async fn a_free_lock_and_a_handoff_run_few_commands_on_the_server() {
     assert_eq!(spent(), 5, "a free lock");
     let waiting = rig.enqueue("r", &waiter).await;
     assert!(matches!(waiting, Ok(Enqueued::Waiting { .. })), "{waiting:?}");
-    assert!(spent() <= 10, "the first request for a held lock");
+    assert!(spent() <= 11, "the first request for a held lock");
     other.enqueue("r", &stranger).await.expect("carried out");
     assert!(spent() <= 12, "the first request behind a waiter");
     for (from, to) in [(&holder, &waiter), (&waiter, &stranger)] {
