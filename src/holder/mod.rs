@@ -31,7 +31,7 @@ impl ClientId {
 }
 
 /// The prefix of every channel, so that an ACL can allow just these.
-pub(crate) const CHANNEL_PREFIX: &str = "redlock-fifo:";
+const CHANNEL_PREFIX: &str = "redlock-fifo:";
 
 const SHARED_SUFFIX: &str = ":shared";
 

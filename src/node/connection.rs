@@ -61,13 +61,14 @@ impl Connection {
         }
         let values = match self.clone() {
             Self::Own(mut own) => own.send_packed_commands(&pipeline, 0, pipeline.len()).await?,
-            Self::Supplied { mut manager, run_id: None } => {
-                manager.send_packed_commands(&pipeline, 0, pipeline.len()).await?
-            }
-            Self::Supplied { mut manager, run_id: Some(run_id) } => {
-                pipeline.add_command(info("server"));
+            Self::Supplied { mut manager, run_id } => {
+                if run_id.is_some() {
+                    pipeline.add_command(info("server"));
+                }
                 let mut values = manager.send_packed_commands(&pipeline, 0, pipeline.len()).await?;
-                if !values.pop().is_some_and(|server| is_from_run(&server, &run_id)) {
+                if let Some(run_id) = run_id
+                    && !values.pop().is_some_and(|server| is_from_run(&server, &run_id))
+                {
                     return Err((ErrorKind::Io, "the server may have restarted").into());
                 }
                 values

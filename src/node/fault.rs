@@ -49,11 +49,10 @@ pub(super) fn no_connection(error: &RedisError) -> NodeError {
 /// always use the code `ERR`. Transient failures have their own codes.
 pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
     match error.code() {
-        Some("NOPERM") => return lacking(command),
-        Some("ERR") => return unknown(command),
-        _ => {}
+        Some("NOPERM") => lacking(command),
+        Some("ERR") => unknown(command),
+        _ => in_handshake(error),
     }
-    in_handshake(error)
 }
 
 /// Like [`failure`], but a garbled answer in a handshake means that the server is not Redis.

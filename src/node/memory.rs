@@ -130,22 +130,17 @@ impl MemoryNode {
     pub fn stop(&self) {
         let mut state = self.0.state();
         state.condition = Condition::Stopped;
-        let held_back = std::mem::take(&mut state.held_back);
-        drop(state);
-        // Drop the calls outside the lock, because that runs their callers' wakers, which are user code.
-        drop(held_back);
+        state.held_back.clear();
     }
 
     /// Restarts the node with no data, like a server without persistence. The node need not be stopped first.
     pub fn restart(&self) {
         let mut state = self.0.state();
-        let held_back = std::mem::take(&mut state.held_back);
+        state.held_back.clear();
         state.store = Store::default();
         state.run += 1;
         state.started = self.0.clock.now();
         state.connect();
-        drop(state);
-        drop(held_back);
     }
 
     /// Makes the node answer on new connections, while calls on the old ones keep hanging.
@@ -167,10 +162,9 @@ impl MemoryNode {
         let mut state = self.0.state();
         if state.condition == Condition::Paused {
             state.condition = Condition::Running;
-            let jobs = std::mem::take(&mut state.held_back);
-            let answers: Vec<_> = jobs.into_iter().map(|job| job(&mut state)).collect();
-            drop(state);
-            answers.into_iter().for_each(|answer| answer());
+            for job in std::mem::take(&mut state.held_back) {
+                job(&mut state);
+            }
         }
     }
 

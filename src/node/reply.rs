@@ -28,15 +28,14 @@ pub(crate) fn answers(
     received: Time,
 ) -> Result<Vec<Value>, NodeError> {
     let (millis, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
-    if answers.is_empty() {
-        clock.learn(millis, sent, received);
-        clock.correct(millis, sent, received);
-        return Err(NodeError::Late);
-    }
-    if answers.len() != commands {
+    if !answers.is_empty() && answers.len() != commands {
         return Err(NodeError::Garbled);
     }
     clock.learn(millis, sent, received);
+    if answers.is_empty() {
+        clock.correct(millis, sent, received);
+        return Err(NodeError::Late);
+    }
     Ok(answers)
 }
 

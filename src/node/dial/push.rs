@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redis::{PushInfo, PushKind, aio::SendError};
 
 use crate::node::{
-    Context, EventSender, NodeEvent,
+    Context,
     health::Health,
     reply::{self, text},
 };
@@ -18,28 +18,17 @@ pub(super) fn listener(
     move |push| {
         match push.kind {
             PushKind::Disconnection => health.lose("the connection broke"),
-            PushKind::Message => {
-                if let Some(event) = event(&context, &push) {
-                    deliver(event, &health, &context.events);
+            // Until the client knows of this connection, it would attribute a push to the previous one (S5).
+            PushKind::Message if health.is_open() => {
+                if let Some(event) = message(&context.channel, &push).and_then(reply::push) {
+                    health.vote_pushed();
+                    context.events.tell(event);
                 }
             }
             _ => {}
         }
         Ok(())
     }
-}
-
-/// Passes a message on to the client.
-fn deliver(event: NodeEvent, health: &Health, events: &EventSender) {
-    // Until the client knows of this connection, it would attribute a push to the previous one (S5).
-    if health.is_open() {
-        health.vote_pushed();
-        events.tell(event);
-    }
-}
-
-fn event(context: &Context, push: &PushInfo) -> Option<NodeEvent> {
-    reply::push(message(&context.channel, push)?)
 }
 
 /// Returns the payload if `push` is a message on `channel`.

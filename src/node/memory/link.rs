@@ -164,26 +164,23 @@ impl Round {
     ) -> impl FnOnce() + Send + 'static {
         let (known, lag) = (self.node_clock.known(), self.server.lag(self.clock));
         let (server, clock) = (self.server.clone(), self.server.clock);
-        let job = move |state: &mut State| {
-            (state.incarnation(known, lag), state.eval(&invocation, clock))
-        };
         move || {
             let mut state = server.state();
-            let outcome = match state.condition {
-                Condition::Stopped => Err(stopped()),
-                _ if state.run != run => Err(NodeError::Broken),
-                Condition::Running => Ok(job(&mut state)),
-                Condition::Paused => {
-                    state.held_back.push(Box::new(move |state| {
-                        let outcome = job(state);
-                        Box::new(move || drop(answer.send(Ok(outcome))))
-                    }));
-                    return;
-                }
+            // The caller may be gone, so failures to send are ignored.
+            let job = move |state: &mut State, answer: oneshot::Sender<Outcome>| {
+                drop(
+                    answer
+                        .send(Ok((state.incarnation(known, lag), state.eval(&invocation, clock)))),
+                );
             };
-            // Unlock first, because sending runs the caller's waker, which is user code. The caller may be gone.
-            drop(state);
-            drop(answer.send(outcome));
+            match state.condition {
+                Condition::Stopped => drop(answer.send(Err(stopped()))),
+                _ if state.run != run => drop(answer.send(Err(NodeError::Broken))),
+                Condition::Running => job(&mut state, answer),
+                Condition::Paused => {
+                    state.held_back.push(Box::new(move |state| job(state, answer)))
+                }
+            }
         }
     }
 }

@@ -39,8 +39,8 @@ pub(super) struct State {
     pub(super) held_back: Vec<Job>,
 }
 
-/// Runs a call, and returns a closure that sends the answer. Call that closure after unlocking the state.
-pub(super) type Job = Box<dyn FnOnce(&mut State) -> Box<dyn FnOnce() + Send> + Send>;
+/// Runs a call, and sends its answer.
+pub(super) type Job = Box<dyn FnOnce(&mut State) + Send>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
@@ -118,8 +118,8 @@ impl State {
     }
 
     pub(super) fn micros(&self, clock: Clock) -> u64 {
-        let incarnation = self.incarnation(self.exactly(), Duration::ZERO);
-        incarnation.node_micros(clock.now())
+        let elapsed = clock.now().since(Time::ORIGIN).as_micros() as i64;
+        self.offset().saturating_add(elapsed).max(0) as u64
     }
 
     /// The connection as seen by a client with the given estimate of the node's clock. The client's own clock started
@@ -139,11 +139,6 @@ impl State {
             clock_uncertainty,
             pushes: true,
         }
-    }
-
-    /// The node's exact clock offset, with zero uncertainty.
-    fn exactly(&self) -> (i64, Duration) {
-        (self.offset(), Duration::ZERO)
     }
 
     /// Runs a script, and delivers the messages that it publishes.
