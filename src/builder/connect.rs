@@ -34,7 +34,7 @@ pub(crate) fn to_nodes(
     let shared = Shared::new(config, clock);
     let list = (0..nodes).map(|index| open(index, shared.context(index)));
     let list = list.collect();
-    shared.finish(list, Quorum::of(nodes))
+    shared.finish(list)
 }
 
 /// Connects to real nodes, and returns once a quorum has completed the handshake.
@@ -54,7 +54,7 @@ pub(super) async fn on_servers(sources: Vec<Source>, config: Config) -> Result<C
     let nodes: Vec<Arc<RedisNode>> = sources.into_iter().enumerate().map(open).collect();
     greet(&nodes, quorum.size(), &shared).await?;
     let list = nodes.into_iter().map(|node| node as Arc<dyn Node>).collect();
-    Ok(shared.finish(list, quorum))
+    Ok(shared.finish(list))
 }
 
 /// Rejects an address that appears twice, because that server would have two votes.
@@ -152,7 +152,8 @@ impl Shared {
         }
     }
 
-    pub(super) fn finish(self, list: Vec<Arc<dyn Node>>, quorum: Quorum) -> Client {
+    pub(super) fn finish(self, list: Vec<Arc<dyn Node>>) -> Client {
+        let quorum = Quorum::of(list.len());
         let nodes = Nodes::new(list, quorum, self.config, self.clock, self.id);
         Client::new(Arc::new(nodes), self.receiver)
     }

@@ -8,7 +8,6 @@ use crate::{
     config::Config,
     error::BuildError,
     node::{Node, memory::MemoryCluster},
-    quorum::Quorum,
     runtime::clock::Clock,
 };
 
@@ -49,6 +48,5 @@ pub(crate) fn to_memory(clusters: &[MemoryCluster], config: Config) -> Client {
             list.extend(cluster.link(index, shared.context(list.len())));
         }
     }
-    let quorum = Quorum::of(list.len());
-    shared.finish(list, quorum)
+    shared.finish(list)
 }

@@ -9,7 +9,7 @@ use tokio::task::unconstrained;
 use crate::{
     client::send_queues::Lane,
     error::NodeError,
-    message::{Answer, CallParams, Command, Release, Replies, Reply},
+    message::{Answer, CallParams, Command, Replies, Reply},
     node::Node,
     quorum::NodeIndex,
     request::Outgoing,
@@ -65,9 +65,8 @@ pub(super) fn of(
     std::iter::from_fn(move || {
         let release = commands.iter().find(|(_, it)| matches!(it.command, Command::Release(_)));
         let (_, first) = release.or(commands.first())?;
-        let (kind, timeout) = (kind(first), first.timeout);
-        let is_like =
-            |(_, other): &(u64, Outgoing)| (self::kind(other), other.timeout) == (kind, timeout);
+        let first = first.clone();
+        let is_like = |(_, other): &(u64, Outgoing)| shares_call(&first, other);
         let commands = if commands.iter().all(is_like) {
             std::mem::take(&mut commands)
         } else {
@@ -75,19 +74,20 @@ pub(super) fn of(
             (like, commands) = commands.drain(..).partition(is_like);
             like
         };
-        let deadline = sent.plus(timeout);
+        let deadline = sent.plus(first.timeout);
         Some(Batch { commands, node, lane, sent, deadline, late: 0 })
     })
 }
 
-/// The kind of a command. Only commands of one kind can share a call.
-fn kind(outgoing: &Outgoing) -> (u8, Duration) {
-    match outgoing.command {
-        Command::Enqueue(_) => (0, outgoing.waiter_ttl),
-        Command::Extend(_) => (1, Duration::ZERO),
-        Command::Release(Release { is_final: true, .. }) => (2, Duration::ZERO),
-        Command::Release(_) => (3, Duration::ZERO),
-    }
+/// Whether two commands can go in one call, which has one script, one deadline and one waiter ttl.
+fn shares_call(one: &Outgoing, other: &Outgoing) -> bool {
+    one.timeout == other.timeout
+        && match (&one.command, &other.command) {
+            (Command::Enqueue(_), Command::Enqueue(_)) => one.waiter_ttl == other.waiter_ttl,
+            (Command::Extend(_), Command::Extend(_)) => true,
+            (Command::Release(one), Command::Release(other)) => one.is_final == other.is_final,
+            _ => false,
+        }
 }
 
 impl Batch {

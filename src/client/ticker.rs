@@ -146,15 +146,16 @@ impl Ticker {
             selected.iter().map(|it| Commands::with_capacity(it.keys.len())).collect();
         self.requests.next_commands(&selected, &mut commands);
         drop(selected);
-        let mut params = None;
-        let mut send = |batch| {
-            let now = self.nodes.clock.now();
-            params.take_if(|params| are_stale(params, now));
-            let params = params.get_or_insert_with(|| self.nodes.params(now));
-            self.send(batch, *params);
-        };
+        // All nodes get the same parameters, so that their counters start from the same value.
+        let mut params = self.nodes.params(self.nodes.clock.now());
         for ((node, lane), commands) in lanes.into_iter().zip(commands.drain(..)) {
-            batch::of(node, lane, commands, sent).for_each(&mut send);
+            for batch in batch::of(node, lane, commands, sent) {
+                let now = self.nodes.clock.now();
+                if are_stale(&params, now) {
+                    params = self.nodes.params(now);
+                }
+                self.send(batch, params);
+            }
         }
         !self.send_queues.is_empty()
     }

@@ -46,7 +46,7 @@ impl CallParams {
     /// increments, so a lower counter could repeat values.
     ///
     /// The floor is at least the value of a counter created at server start: the clock plus half the grace. All nodes
-    /// get the floor of the server that started last, so that they can be sent the same call.
+    /// get the floor of the server that started last, so that their counters start again together.
     pub(crate) fn floor(&self, incarnation: &Incarnation) -> u64 {
         if self.start == 0 {
             let start = incarnation.node_micros(incarnation.up_since);

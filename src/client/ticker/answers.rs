@@ -32,8 +32,8 @@ impl Ticker {
 
     /// Collects a batch's outcome for [`deliver`](Self::deliver). The batch is resent if it did not run because of a
     /// misjudged clock or a missing script. A server refuses a whole batch if the user may not access one of its keys;
-    /// the commands are then resent individually, so that the other leases survive. Commands that are no longer wanted are skipped, because their
-    /// release may already have run (C3).
+    /// the commands are then resent individually, so that the other leases survive. Commands that are no longer wanted
+    /// are skipped, because their release may already have run (C3).
     pub(super) fn on_answered(&mut self, answered: Answered) {
         let Answered { batch, outcome } = &answered;
         // A request must get one node's answers in the order in which they came.
