@@ -169,7 +169,7 @@ impl Server {
         // One of a former process with the same id may have been left.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).expect("a directory");
-        // A sentinel keeps what it knows in its configuration, and does not start without one.
+        // A sentinel does not start without a configuration file.
         fs::write(dir.join("conf"), "").expect("a file");
         Self {
             dir,
