@@ -191,7 +191,14 @@ impl MemoryNode {
 
     /// `SET resource value NX PX ttl`, the bare command of other Redlock clients. True if it was set.
     pub fn set_nx(&self, resource: &str, value: &str, ttl: Duration) -> bool {
-        let set = ["SET", resource, value, "NX", "PX", &millis_up(ttl).to_string()];
+        let set = [
+            "SET",
+            resource,
+            value,
+            "NX",
+            "PX",
+            &millis_up(ttl.min(resource::MAX_TTL)).to_string(),
+        ];
         self.with_store(|store, now| store.command(now, &set) == Ok(redis::Value::Okay))
     }
 
