@@ -46,7 +46,7 @@ fn connections(server: &Server) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l1_a_burst_of_free_names_is_slow_and_never_refused() {
-    const NAMES: usize = 16_000;
+    const NAMES: usize = 20_000;
     let _turn = TURN.lock().await;
     let servers = servers(3);
     let redlock = client(&servers).await;

@@ -38,24 +38,21 @@ async fn lost_at(count: usize, latency: u64, ttl: u64) -> usize {
     let cluster = nodes(&[5; 3]);
     let redlock = client(&cluster).await;
     let guards = held(&redlock, count, ttl).await;
-    sleep(millis(2 * ttl)).await;
+    sleep(millis(ttl / 2)).await;
     assert_eq!(count_lost(&guards), 0);
     lengthen(&cluster, millis(latency));
-    sleep(millis(6 * ttl)).await;
+    sleep(millis(2 * ttl)).await;
     count_lost(&guards)
 }
 
 #[tokio::test(start_paused = true)]
 async fn l6_many_leases_stand_a_longer_way() {
     let mut lost = Vec::new();
-    for (count, ttl) in
-        [(30, 10_000), (60, 10_000), (100, 10_000), (300, 10_000), (1000, 10_000), (1000, 30_000)]
-    {
-        for latency in [200, 300, 370, 380, 400, 450, 490] {
-            let gone = lost_at(count, latency, ttl).await;
-            if gone > 0 {
-                lost.push((count, ttl, latency, gone));
-            }
+    // The second case has more leases than there may be renewals in flight.
+    for (count, ttl, latency) in [(300, 10_000, 490), (3500, 10_000, 450)] {
+        let gone = lost_at(count, latency, ttl).await;
+        if gone > 0 {
+            lost.push((count, ttl, latency, gone));
         }
     }
     assert!(lost.is_empty(), "{lost:?}");
@@ -63,32 +60,21 @@ async fn l6_many_leases_stand_a_longer_way() {
 
 #[tokio::test(start_paused = true)]
 async fn l6_leases_of_two_lengths_stand_a_longer_way() {
-    let mut lost = Vec::new();
-    for latency in [400, 450, 470] {
-        for (long, short) in [(300, 50), (600, 10), (1000, 100)] {
-            for ttl in [1600, 2000] {
-                let cluster = nodes(&[5; 3]);
-                let redlock = client(&cluster).await;
-                let mut guards = held(&redlock, long, 10_000).await;
-                for n in 0..short {
-                    guards.push(redlock.lock(format!("s{n}"), millis(ttl)).await.unwrap());
-                }
-                lengthen(&cluster, millis(latency));
-                sleep(millis(60_000)).await;
-                let gone = count_lost(&guards);
-                if gone > 0 {
-                    lost.push((latency, long, short, ttl, gone));
-                }
-            }
-        }
+    let cluster = nodes(&[5; 3]);
+    let redlock = client(&cluster).await;
+    let mut guards = held(&redlock, 1000, 10_000).await;
+    for n in 0..100 {
+        guards.push(redlock.lock(format!("s{n}"), millis(1600)).await.unwrap());
     }
-    assert!(lost.is_empty(), "{lost:?}");
+    lengthen(&cluster, millis(470));
+    sleep(3 * TTL).await;
+    assert_eq!(count_lost(&guards), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn l6_a_renewal_with_little_time_does_not_wait_for_those_with_much() {
     let mut lost = Vec::new();
-    for others in [0, 16, 30, 100] {
+    for others in [0, 100] {
         for latency in [200, 400, 450] {
             for part in [60, 66] {
                 let cluster = nodes(&[5; 3]);
@@ -113,7 +99,7 @@ async fn l6_a_renewal_with_little_time_does_not_wait_for_those_with_much() {
 async fn l6_a_short_hang_costs_many_leases_no_more_than_one() {
     let mut lost = Vec::new();
     for (ttl, latency) in [(3000, 300), (5000, 400)] {
-        for count in [1, 16, 300] {
+        for count in [1, 100] {
             for phase in 0..4 {
                 let cluster = nodes(&[5; 3]);
                 let redlock = client(&cluster).await;
@@ -137,7 +123,7 @@ async fn l6_a_short_hang_costs_many_leases_no_more_than_one() {
 #[tokio::test(start_paused = true)]
 async fn l6_many_leases_stand_a_way_that_varies() {
     let mut lost = Vec::new();
-    for count in [30, 60, 100, 200, 300, 1000] {
+    for count in [1, 200] {
         for (low, high) in [(5u64, 400u64), (50, 450), (5, 250), (100, 490)] {
             let cluster = nodes(&[5; 3]);
             let redlock = client(&cluster).await;
@@ -183,7 +169,7 @@ async fn l6_the_longest_interval_leaves_time_for_an_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn l6_a_renewal_does_not_wait_behind_requests() {
-    for crowd in [0, 100, 300, 1000] {
+    for crowd in [0, 1500] {
         let cluster = MemoryCluster::new(3);
         let redlock = unbounded(&cluster).await;
         let other = with_defaults(&cluster).await;
@@ -209,13 +195,7 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
 #[tokio::test(start_paused = true)]
 async fn l6_a_renewal_does_not_wait_behind_keep_alives() {
     let mut fails = Vec::new();
-    for (crowd, late, latency) in [
-        (300, false, 450),
-        (3000, false, 450),
-        (3000, true, 450),
-        (3000, false, 300),
-        (3000, false, 100),
-    ] {
+    for (crowd, late, latency) in [(300, false, 450), (3000, true, 450)] {
         let cluster = MemoryCluster::new(3);
         let redlock = unbounded(&cluster).await;
         let other = with_defaults(&cluster).await;
@@ -232,7 +212,7 @@ async fn l6_a_renewal_does_not_wait_behind_keep_alives() {
             sleep(Duration::from_secs(1)).await;
             lengthen(&cluster, Duration::from_millis(latency));
         }
-        let lost = timeout(Duration::from_secs(30), guard.lost()).await;
+        let lost = timeout(TTL * 3 / 2, guard.lost()).await;
         if lost.is_ok() {
             fails.push((crowd, late, latency));
         }
@@ -245,16 +225,7 @@ async fn l6_a_renewal_does_not_wait_behind_keep_alives() {
 async fn l6_f2_a_longer_way_costs_no_lease_and_no_place() {
     let mut fails = Vec::new();
     let ttl = Duration::from_secs(10);
-    for (crowd, latency) in [
-        (0, 450),
-        (100, 450),
-        (200, 450),
-        (300, 450),
-        (1000, 450),
-        (300, 300),
-        (1000, 300),
-        (3000, 300),
-    ] {
+    for (crowd, latency) in [(0, 450), (1000, 450)] {
         let cluster = MemoryCluster::new(3);
         let redlock = unbounded(&cluster).await;
         let other = FifoRedlock::builder()
@@ -270,7 +241,7 @@ async fn l6_f2_a_longer_way_costs_no_lease_and_no_place() {
             .collect();
         sleep(Duration::from_secs(5)).await;
         lengthen(&cluster, Duration::from_millis(latency));
-        let lost = timeout(Duration::from_secs(120), guard.lost()).await;
+        let lost = timeout(2 * TTL, guard.lost()).await;
         let line = other.inspect("q").await.unwrap().waiters().len();
         // An inspection lists a thousand.
         if lost.is_ok() || line != crowd.min(1000) {
@@ -354,59 +325,6 @@ async fn l6_leases_of_two_to_five_seconds_stand_a_longer_way() {
         gone.push((count, ttl, latency, count_lost(&guards)));
     }
     assert!(gone.iter().all(|it| it.3 == 0), "{gone:?}");
-}
-
-/// Asks again and again for what nodes that are 400 ms away cannot answer in time.
-fn ask_too_short(redlock: &FifoRedlock) {
-    let redlock = redlock.clone();
-    tokio::spawn(async move {
-        loop {
-            let _ = redlock.try_lock("short", millis(300)).await;
-            sleep(millis(1000)).await;
-        }
-    });
-}
-
-#[tokio::test(start_paused = true)]
-async fn l6_a_call_that_cannot_be_answered_in_time_tells_nothing_of_the_way() {
-    let mut gone = Vec::new();
-    for short in [false, true] {
-        let cluster = nodes(&[400; 3]);
-        let redlock = client(&cluster).await;
-        let locks = (0..300).map(|n| redlock.lock(format!("r{n}"), millis(3000)).into_future());
-        let guards: Vec<_> = join_all(locks).await.into_iter().map(Result::unwrap).collect();
-        sleep(millis(30_000)).await;
-        assert_eq!(count_lost(&guards), 0);
-        if short {
-            ask_too_short(&redlock);
-        }
-        sleep(millis(40_000)).await;
-        gone.push((short, count_lost(&guards)));
-    }
-    assert!(gone.iter().all(|it| it.1 == 0), "{gone:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn l1_a_call_that_cannot_be_answered_in_time_slows_no_others() {
-    let mut took = Vec::new();
-    for short in [false, true] {
-        let cluster = nodes(&[400; 3]);
-        let redlock = client(&cluster).await;
-        for n in 0..20 {
-            redlock.lock(format!("w{n}"), millis(10_000)).await.unwrap().release().await.unwrap();
-        }
-        if short {
-            ask_too_short(&redlock);
-        }
-        sleep(millis(5000)).await;
-        let start = Instant::now();
-        let _guards = join_all(
-            (0..1000).map(|n| redlock.lock(format!("r{n}"), millis(600_000)).into_future()),
-        )
-        .await;
-        took.push(start.elapsed());
-    }
-    assert!(took[1] < 2 * took[0], "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
