@@ -79,22 +79,18 @@ impl Node for MemoryLink {
     fn call(&self, batch: &[Command], params: CallParams) -> Call<Replies> {
         let incarnation = self.server.state().incarnation(self.node_clock.known(), self.lag());
         let deadline = incarnation.node_micros(params.deadline).div_ceil(1000);
-        let call =
-            self.query(Invocation::batch(batch, &params, &incarnation, deadline), params.deadline);
+        let call = self.ask(
+            self.way.clone(),
+            Invocation::batch(batch, &params, &incarnation, deadline),
+            params.deadline,
+        );
         call.map_ok(|answer| answer.map(|answers| reply::replies(&answers))).boxed()
     }
 
-    fn query(&self, invocation: Invocation, deadline: Time) -> Call<Vec<Value>> {
-        let clock = self.context.clock;
-        let round = Round {
-            server: self.server.clone(),
-            node_clock: self.node_clock.clone(),
-            way: self.way.clone(),
-            clock,
-        };
-        let call = async move { timeout_at(clock, deadline, round.run(invocation)).await };
-        let name = self.server.name.clone();
-        call.inspect_err(move |error| telemetry::call_failed(&name, error)).boxed()
+    /// An operator's call may come from a runtime that is no longer driven. It does not travel in order with the other
+    /// calls, so that it cannot block them.
+    fn query(&self, query: Invocation, deadline: Time) -> Call<Vec<Value>> {
+        self.ask(Arc::default(), query, deadline)
     }
 
     fn incarnation(&self) -> Result<Incarnation, NodeError> {
@@ -125,6 +121,15 @@ impl MemoryLink {
 
     fn lag(&self) -> Duration {
         self.server.lag(self.context.clock)
+    }
+
+    fn ask(&self, way: Arc<Way>, invocation: Invocation, deadline: Time) -> Call<Vec<Value>> {
+        let clock = self.context.clock;
+        let round =
+            Round { server: self.server.clone(), node_clock: self.node_clock.clone(), way, clock };
+        let call = async move { timeout_at(clock, deadline, round.run(invocation)).await };
+        let name = self.server.name.clone();
+        call.inspect_err(move |error| telemetry::call_failed(&name, error)).boxed()
     }
 }
 
