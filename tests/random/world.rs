@@ -400,7 +400,7 @@ impl World {
         self.note(|| format!("c{client} has {resource} by {how}, ttl {ttl:?}, token {token}, validity {validity:?}"));
         self.judge_birth(client, resource, asked, token, how);
         let votes = self.votes(resource);
-        let mine = |id: &&String| id.split(':').nth(1) == Some(&format!("c{client}"));
+        let mine = |id: &&String| id.split(':').nth(2) == Some(&format!("c{client}"));
         let ids: Vec<_> = votes.iter().flatten().filter(mine).collect();
         let times = |id: &String| ids.iter().filter(|other| **other == id).count();
         let id = ids.iter().copied().max_by_key(|id| times(id)).cloned();

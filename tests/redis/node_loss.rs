@@ -15,7 +15,7 @@ const TTL: Duration = Duration::from_secs(3);
 fn holder(server: &Server) -> Option<String> {
     let id: Option<String> =
         redis::from_redis_value(server.command(&["GET", "r"])).expect("a text or nil");
-    Some(id?.split(':').nth(1).expect("a name").to_owned())
+    Some(id?.split(':').nth(2).expect("a name").to_owned())
 }
 
 async fn named(servers: &[Server], name: &str) -> FifoRedlock {
