@@ -21,7 +21,7 @@ const MOST_KEEPING: usize = 3_200;
 
 /// The most new requests and releases in flight to a node. It is small enough for the server to answer the bursts of
 /// several clients well within a `node_timeout`.
-const MOST_ASKING: usize = 1_024;
+const MOST_ASKING: usize = 256;
 
 /// With this many commands in flight to a node, several requests must be active.
 const CROWD: usize = 4;
