@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use test_support::Server;
 
 use crate::{
-    clients::{PATIENCE, now, patient},
+    clients::{PATIENCE, now, patient, servers},
     fake::{Act, Call, Fake},
 };
 
@@ -47,6 +47,27 @@ async fn s2_s5_a_server_that_restarts_behind_a_manager_has_no_vote_during_its_gr
     assert!(now() - stopped >= GRACE, "S5: the vote counted after {:?}", now() - stopped);
     assert!(!first.is_held(), "S1: both are valid, {first:?} and {second:?}");
     assert!(second.fencing_token() > first.fencing_token(), "S2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s5_servers_that_restart_one_by_one_behind_managers_are_no_new_deployment() {
+    let servers = servers(3);
+    let mut builder = patient().restart_grace(GRACE);
+    for server in &servers {
+        builder = builder.connection(manager(server).await);
+    }
+    let redlock = builder.connect().await.expect("connected");
+    redlock.lock("r", GRACE).await.expect("free").release().await.expect("held");
+
+    let stopped = now();
+    servers.iter().for_each(Server::restart);
+    let locked = async {
+        while redlock.lock("other", GRACE).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE, locked).await.expect("served in the end");
+    assert!(now() - stopped >= GRACE, "S5: the votes counted after {:?}", now() - stopped);
 }
 
 #[tokio::test]

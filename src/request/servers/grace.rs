@@ -4,7 +4,7 @@
 //! up for `restart_grace`, which must cover the longest lease of any client, not just this request's ttl. Nodes that
 //! all started together are a new deployment and skip the grace, unless `cold_start_grace` is set. A fast rolling
 //! restart can look the same. A client recognises one if it was still connected to one server's old run after another
-//! server had restarted.
+//! server had restarted. Only a connection with pushes shows when it ends; without one, any restart counts as such.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ struct Start {
     /// The first and last passes that found this run of the server connected.
     first: u64,
     last: u64,
-    /// The last pass that found an earlier run connected.
+    /// The last pass during which an earlier run may have been connected.
     before: Option<u64>,
 }
 
@@ -74,7 +74,7 @@ impl Grace {
             last: looks,
             before: match same {
                 Some(known) => known.before,
-                None => known.map(|known| known.last),
+                None => known.map(|known| if incarnation.pushes { known.last } else { u64::MAX }),
             },
         });
         let told = (incarnation.earliest_start, incarnation.up_since);
@@ -172,6 +172,22 @@ mod tests {
         grace.learn(0, &incarnation(1, at(0)));
         assert_eq!(left(&mut grace, 1, at(100), at(105)), Duration::from_secs(25));
         assert_eq!(left(&mut grace, 2, at(104), at(105)), Duration::from_secs(29));
+    }
+
+    /// The client learns of all three restarts in one pass, and cannot tell when the old runs ended.
+    #[test]
+    fn s5_polled_nodes_that_restarted_are_no_new_deployment() {
+        let mut grace = Grace::new(3, GRACE, false);
+        for (run, up_since) in [(1, at(0)), (2, at(100))] {
+            grace.look();
+            for index in 0..3 {
+                grace.learn(
+                    index,
+                    &Incarnation { run, pushes: false, ..incarnation(run, up_since) },
+                );
+            }
+        }
+        assert_eq!(grace.left(at(100), at(105)), Duration::from_secs(25));
     }
 
     #[test]
