@@ -10,7 +10,7 @@
 -- answer
 --   {'voted', counter, ms left of the vote, 1 if an earlier waiter is in line here or else 0}
 --   {'waiting', number, waiters ahead, ms at which the place ends, PTTL of what is in the way, counter}
---   {'full', waiters, PTTL of the lock key}
+--   {'full', waiters, PTTL of the lock key}  the line is full, or this was a give-back without a number
 --
 -- Upholds F1, F2, F3, F4, F5, S4, S7, C2.
 

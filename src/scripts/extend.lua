@@ -9,7 +9,8 @@
 --   is_repair  1 for a repair
 -- answer
 --   {'stands', counter}
---   {'in line', PTTL of the lock key}  another request has the vote, and the repair is first in line for it
+--   {'in line', PTTL of the lock key}  another request has the vote, and the repair is first in line for it; or
+--                                      the reader was revoked
 --   {'gone'}                           the vote is not here
 --
 -- Upholds S2, S4, L5.
