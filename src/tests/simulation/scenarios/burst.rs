@@ -21,8 +21,9 @@ impl Scenario<'_> {
         // In microseconds for each request.
         let cost = self.chance.pick(&[100, 300, 1000]);
         let settings = self.stage.settings().clone();
-        // L1 assumes that a node carries out in time what is in flight: 256 requests, and their fencing rounds.
-        let node_timeout = settings.round_trip() + 2 * 256 * cost / 1000;
+        // L1 assumes that a node carries out in time what is in flight, which includes the fencing rounds and renewals
+        // of the guards so far. The time is still too short for the larger bursts, if they were sent all at once.
+        let node_timeout = settings.round_trip() + 2048 * cost / 1000;
         let party = self.enter_with(Settings { node_timeout, ..settings });
         let base = self.resource + 1000;
         let calls: Vec<u16> = (0..many)
