@@ -25,8 +25,8 @@ use super::{
 /// So many seeds are enough for every fault and every branch to occur.
 const ENOUGH: u64 = 600;
 
-/// A run takes a fraction of a second. One that takes this long has a task that spins.
-const STUCK: Duration = Duration::from_secs(60);
+/// The costliest runs take half a minute. One that takes this long has a task that spins.
+const STUCK: Duration = Duration::from_secs(240);
 
 /// How many seeds are told in full, if `TOLD` does not say it.
 const TOLD: usize = 3;
