@@ -10,6 +10,11 @@ use crate::rig::{millis, nodes, with_defaults};
 
 const TTL: Duration = Duration::from_secs(60);
 
+/// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
+fn waves(count: usize) -> u32 {
+    u32::try_from(count.div_ceil(256).max(1)).unwrap()
+}
+
 /// Takes so many locks that nobody else wants.
 async fn others(redlock: &FifoRedlock, count: usize) -> Vec<LockGuard> {
     let lock = |index| redlock.lock(format!("other {index}"), TTL).into_future();
@@ -41,15 +46,15 @@ async fn split_attempts(busy: usize) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l4_a_split_vote_beside_a_hung_node_costs_one_node_timeout() {
+async fn l4_a_split_vote_beside_a_hung_node_costs_one_node_timeout_per_wave() {
     for busy in [0, 20, 100, 500] {
         let took = split_attempts(busy).await;
-        assert!(took < millis(600), "beside {busy} others: {took:?}");
+        assert!(took < millis(500) * waves(busy) + millis(100), "beside {busy} others: {took:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn c3_a_shutdown_beside_a_hung_node_takes_no_longer_for_many_guards() {
+async fn c3_a_shutdown_beside_a_hung_node_takes_a_few_timeouts_per_wave() {
     for guards in [1, 16, 100, 1000] {
         let cluster = MemoryCluster::new(3);
         let redlock = with_defaults(&cluster).await;
@@ -59,7 +64,7 @@ async fn c3_a_shutdown_beside_a_hung_node_takes_no_longer_for_many_guards() {
         let start = Instant::now();
         redlock.shutdown().await;
         let took = start.elapsed();
-        assert!(took < Duration::from_secs(6), "{guards} guards: {took:?}");
+        assert!(took < Duration::from_secs(3) * waves(guards), "{guards} guards: {took:?}");
     }
 }
 
@@ -83,7 +88,7 @@ async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l1_requests_that_no_quorum_answers_fail_together() {
+async fn l1_requests_that_no_quorum_answers_fail_a_wave_at_a_time() {
     for (count, hung) in [(1, 2), (100, 3), (3000, 2)] {
         let cluster = MemoryCluster::new(3);
         let redlock = with_defaults(&cluster).await;
@@ -94,7 +99,7 @@ async fn l1_requests_that_no_quorum_answers_fail_together() {
             assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
         }
         let took = start.elapsed();
-        assert!(took < millis(1600), "{count} requests: {took:?}");
+        assert!(took < millis(500) * waves(count) + millis(100), "{count} requests: {took:?}");
     }
 }
 
