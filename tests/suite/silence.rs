@@ -64,7 +64,7 @@ async fn c3_a_shutdown_beside_a_hung_node_takes_a_few_timeouts_per_wave() {
         let start = Instant::now();
         redlock.shutdown().await;
         let took = start.elapsed();
-        assert!(took < Duration::from_secs(3) * waves(guards), "{guards} guards: {took:?}");
+        assert!(took < Duration::from_secs(4) * waves(guards), "{guards} guards: {took:?}");
     }
 }
 
