@@ -42,8 +42,8 @@
 //! - A lock has one exclusive holder or any number of readers, provided clocks drift by at most 1 % and you stop when
 //!   the lease is [lost](LockGuard::lost). [`run`](LockRequest::run) stops the work for you.
 //! - Each exclusive holder gets a higher [fencing token](LockGuard::fencing_token), so a store can reject late writes.
-//! - Requests are served in the order in which they arrived, as long as no more than 64 wait (`fifo_queue_length`).
-//!   Dead waiters delay the next live one by 5 s at most.
+//! - Requests are served in the order in which they arrived, however many wait. A waiter whose process has ended
+//!   delays nobody.
 //! - A lease is extended in the background until its guard is dropped, and is reported
 //!   [lost](LockGuard::lost) before anyone else can get it.
 //! - A cancelled wait leaves nothing behind. A [`Ticket`] keeps its place across cancelled waits.
@@ -74,39 +74,42 @@
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod acquire;
+mod admin;
 mod builder;
 mod client;
 mod config;
+mod driver;
 mod error;
-mod event;
 mod guard;
-mod holder;
-mod inspection;
-mod message;
+mod lock;
+#[cfg(feature = "test-util")]
+mod memory;
+mod multi;
 mod node;
-mod quorum;
-mod redlock;
-mod request;
-mod resource;
+mod proto;
 mod runtime;
+mod semaphore;
 mod telemetry;
-mod time;
+mod ticket;
+mod waiter;
 
 #[cfg(test)]
 mod tests;
 
-pub use acquire::{Guard, LockRequest, Positions, Semaphore, Ticket};
+pub use admin::{Holder, Inspection, NodeInspection, Resources, TakeAway, TakenAway, Waiter};
 pub use builder::FifoRedlockBuilder;
+pub use client::FifoRedlock;
 pub use error::{
     ArgumentError, BuildError, ClientStopped, ExtendError, LeaseLost, LockError, NoQuorum,
     NodeError, NodeFailure, ReleaseError, WrongServer,
 };
-pub use guard::{LockGuard, Lost, MultiGuard, Permit};
-pub use inspection::{Holder, Inspection, NodeInspection, Resources, TakeAway, TakenAway, Waiter};
+pub use guard::{LockGuard, Lost, Permit};
+pub use lock::{Guard, LockRequest};
 #[cfg(feature = "test-util")]
-pub use node::memory::{MemoryCluster, MemoryNode};
-pub use redlock::FifoRedlock;
+pub use memory::{MemoryCluster, MemoryNode};
+pub use multi::MultiGuard;
+pub use semaphore::Semaphore;
+pub use ticket::{Positions, Ticket};
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file links at the end of
 // the page, which are for reading the repository.

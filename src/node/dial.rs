@@ -1,23 +1,22 @@
 //! Opening a connection.
 
-pub(super) mod push;
-
 use std::{sync::Arc, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, Client, ProtocolVersion, RedisResult,
-    aio::{ConnectionManager, MultiplexedConnection},
+    AsyncConnectionConfig, Client, ProtocolVersion, PushInfo, PushKind, RedisResult,
+    aio::{ConnectionManager, MultiplexedConnection, SendError},
     io::tcp::TcpSettings,
 };
 
 #[cfg(feature = "tls")]
 use super::tls;
 use super::{
-    Context, address::Address, connection::Connection, fault, health::Health, node_clock::VAGUE,
+    Context,
+    address::Address,
+    connection::{Connection, Health},
+    fault, wire,
 };
 use crate::error::NodeError;
-
-use push::listener;
 
 /// More than the driver's 50 slots: concurrent calls that wait for a slot lose their order.
 const SLOTS: usize = 8192;
@@ -55,11 +54,7 @@ impl Source {
 
     /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
     pub(super) fn patience(&self, context: &Context) -> Duration {
-        let node_timeout = context.config.node_timeout;
-        // Over a very slow link, every handshake reads the clock twice.
-        node_timeout
-            .saturating_mul(self.round_trips() + u32::from(node_timeout > VAGUE))
-            .max(CONNECT)
+        context.config.timing.node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
     }
 
     /// The number of sequential round trips needed to establish a connection.
@@ -75,11 +70,12 @@ impl Source {
         matches!(self, Self::Address(address) if address.is_encrypted())
     }
 
-    /// Opens a connection, with support for pushes if `listen` is set. Returns `None` if the server or a proxy refuses
-    /// `HELLO`, which pushes require.
+    /// Opens the connection `epoch`, with support for pushes if `listen` is set. Returns `None` if the server or a proxy
+    /// refuses `HELLO`, which pushes require.
     pub(super) async fn dial(
         &self,
         context: &Context,
+        epoch: u64,
         listen: bool,
     ) -> Result<Option<Dialled>, NodeError> {
         let address = match self {
@@ -94,7 +90,7 @@ impl Source {
         let protocol = if listen { wanted } else { ProtocolVersion::RESP2 };
         let listens = protocol.supports_resp3();
         let health = Arc::default();
-        match open(address, protocol, context, &health).await? {
+        match open(address, protocol, context, epoch, &health).await? {
             Ok(own) => Ok(Some(Dialled { connection: Connection::Own(own), health, listens })),
             Err(error) if listens && fault::refuses_pushes(&error) => Ok(None),
             Err(error) => Err(fault::no_connection(&error)),
@@ -107,6 +103,7 @@ async fn open(
     address: &Address,
     protocol: ProtocolVersion,
     context: &Context,
+    epoch: u64,
     health: &Arc<Health>,
 ) -> Result<RedisResult<MultiplexedConnection>, NodeError> {
     // No driver timeout is needed: every call has its own deadline, and so does the connection attempt.
@@ -115,7 +112,7 @@ async fn open(
         .set_response_timeout(None)
         .set_pipeline_buffer_size(SLOTS);
     let config = if protocol.supports_resp3() {
-        config.set_push_sender(listener(context.clone(), health.clone()))
+        config.set_push_sender(listener(context.clone(), epoch, health.clone()))
     } else {
         config
     };
@@ -160,4 +157,58 @@ fn tcp_settings() -> TcpSettings {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let settings = settings.set_user_timeout(USER_TIMEOUT);
     settings
+}
+
+/// Returns the push handler. It runs on the connection's task, so it must never block or panic.
+fn listener(
+    context: Context,
+    epoch: u64,
+    health: Arc<Health>,
+) -> impl Fn(PushInfo) -> Result<(), SendError> + Send + Sync + 'static {
+    move |push| {
+        match push.kind {
+            PushKind::Disconnection => health.lose("the connection broke"),
+            PushKind::Message => {
+                if let Some(push) = message(&context.channel, &push).and_then(wire::push) {
+                    context.inbox.push((context.index, epoch, push));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns the payload if `push` is a message on `channel`.
+fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
+    let [on, payload] = push.data.as_slice() else {
+        return None;
+    };
+    if wire::text(on)? == channel { wire::text(payload) } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use redis::Value;
+
+    use super::*;
+
+    fn bulk(text: &str) -> Value {
+        Value::BulkString(text.as_bytes().to_vec())
+    }
+
+    fn push(data: &[&str]) -> PushInfo {
+        PushInfo { kind: PushKind::Message, data: data.iter().map(|text| bulk(text)).collect() }
+    }
+
+    #[test]
+    fn only_messages_on_our_channel_count() {
+        assert_eq!(message("c", &push(&["c", "5 6 an id"])), Some("5 6 an id"));
+        assert_eq!(message("c", &push(&["d", "5 6 an id"])), None);
+        assert_eq!(message("c", &push(&["c"])), None);
+        assert_eq!(message("c", &push(&["c", "5 6 x", "more"])), None);
+        let unreadable = Value::BulkString(vec![b'1', b' ', 0xff]);
+        let data = vec![bulk("c"), unreadable];
+        assert_eq!(message("c", &PushInfo { kind: PushKind::Message, data }), None);
+    }
 }

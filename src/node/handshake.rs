@@ -1,9 +1,6 @@
 //! The handshake: which server a new connection leads to, and whether it can be a node.
 
-mod eviction;
-mod identity;
-
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures::future::join;
 use redis::{Cmd, RedisResult, Value, cmd};
@@ -11,30 +8,26 @@ use redis::{Cmd, RedisResult, Value, cmd};
 use super::{
     Context,
     connection::Connection,
-    encode::Script,
     fault,
-    node_clock::{NodeClock, VAGUE},
-    reply,
+    wire::{self, Invocation, Script, digest},
 };
 use crate::{
+    config::Config,
     error::{NodeError, WrongServer},
-    runtime::rng::Rng,
-    time::Time,
+    proto::{
+        nodes::{NodeClock, Run},
+        time::Time,
+    },
+    runtime::Rng,
 };
-
-pub(super) use eviction::Eviction;
-use identity::Identity;
-pub(super) use identity::is_from_run;
 
 /// What a handshake found.
 #[derive(Debug)]
 pub(super) struct ServerInfo {
     /// Identifies this run of the server; `None` if the server reports no run id.
     pub(super) run_id: Option<String>,
-    pub(super) up_since: Time,
-    pub(super) earliest_start: Time,
-    /// Shared with the roster, which compares the nodes' clocks.
-    pub(super) node_clock: Arc<NodeClock>,
+    pub(super) run: Run,
+    pub(super) clock: NodeClock,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
     pub(super) eviction: Option<Eviction>,
     /// Whether the client is subscribed to its channel.
@@ -65,28 +58,23 @@ pub(super) async fn shake(
     };
 
     let identity = Identity::of(server, replication)?;
-    let millis = reply::time(&has(time, "time")?).ok_or(WrongServer::NotRedis)?;
+    let millis = wire::time(&has(time, "time")?).ok_or(WrongServer::NotRedis)?;
     let into = Duration::from_millis(millis % 1000);
-    let node_clock = if received.since(sent) > VAGUE {
-        read_clock(connection, context).await?
-    } else {
-        NodeClock::read(millis, sent, received)
-    };
     for load in loads {
         has(load, "script|load")?;
     }
-    let (probed, listens) =
-        join(probe(connection, context), subscribe(connection, context, listen)).await;
-    probed?;
-    let listens = listens?;
-    Ok(ServerInfo {
-        up_since: identity.up_since(received, into),
+    // The probe follows the subscription, which it must see (R4).
+    let (is_subscribed, is_heard) =
+        join(subscribe(connection, context, listen), probe(connection, context)).await;
+    let listens = is_heard? & is_subscribed?;
+    let run = Run {
+        // Zero stands for an unknown run.
+        id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
         earliest_start: identity.earliest_start(sent, received, into),
-        run_id: identity.run_id,
-        node_clock: Arc::new(node_clock),
-        eviction: Eviction::of(memory),
-        listens,
-    })
+        latest_start: identity.up_since(received, into),
+    };
+    let clock = NodeClock { micros: millis * 1000, at: received };
+    Ok(ServerInfo { run_id: identity.run_id, run, clock, eviction: Eviction::of(memory), listens })
 }
 
 /// Fetches the server's run id over a connection that the crate opened. This is far cheaper than a handshake.
@@ -97,29 +85,24 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
     Ok(Identity::of(server, replication)?.run_id)
 }
 
-/// Runs `handshake.lua`, which tries every command that the scripts use.
-pub(super) async fn probe(connection: &Connection, context: &Context) -> Result<(), NodeError> {
+/// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts see no subscriber
+/// on the client's channel.
+pub(super) async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.config.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
-    let mut run = Script::Handshake.run(&keys.each_ref().map(String::as_str));
-    run.arg(&*context.channel);
-    let mut reply = connection.request(&run).await;
-    if matches!(&reply, Err(error) if error.code() == Some("NOSCRIPT")) {
-        // The scripts may have been flushed. Pipeline the load and the call, so that no flush comes between them.
-        let again = connection.requests(vec![Script::Handshake.load(), run]).await;
-        reply = again.and_then(|mut replies| replies.pop().unwrap_or(Ok(Value::Nil)));
-    }
-    let reply = match reply {
+    let run = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);
+    let reply = match connection.invoke(&run).await {
         Ok(reply) => reply,
         // The user has no access to the probe's keys, but may still have access to the real lock keys.
         Err(error) if error.code() == Some("NOPERM") && !fault::is_forbidden(&error) => {
-            return Ok(());
+            return Ok(true);
         }
         Err(error) => return Err(fault::missing(&error, "evalsha")),
     };
-    let found = reply::text(&reply).map(|found| found.split_once(' ').unwrap_or((found, "")));
+    let found = wire::text(&reply).map(|found| found.split_once(' ').unwrap_or((found, "")));
     match found {
-        Some(("", "")) => Ok(()),
+        Some(("", "")) => Ok(true),
+        Some(("unheard", "")) => Ok(false),
         Some((command, why)) if is_word(command) => {
             let command = command.to_ascii_lowercase();
             Err(if why == "unknown" { fault::unknown(&command) } else { fault::lacking(&command) })
@@ -152,21 +135,262 @@ pub(super) fn info(section: &str) -> Cmd {
     info
 }
 
-/// Reads the clock by itself, because a stall of this process or of the server has spoiled the first reading (S2).
-async fn read_clock(connection: &Connection, context: &Context) -> Result<NodeClock, NodeError> {
-    let sent = context.clock.now();
-    let time = has(connection.request(&cmd("TIME")).await, "time")?;
-    let received = context.clock.now();
-    if received.since(sent) > VAGUE.max(context.config.node_timeout) {
-        return Err(NodeError::TimedOut);
-    }
-    Ok(NodeClock::read(reply::time(&time).ok_or(WrongServer::NotRedis)?, sent, received))
-}
-
 fn has(reply: RedisResult<Value>, command: &str) -> Result<Value, NodeError> {
     reply.map_err(|error| fault::missing(&error, command))
 }
 
 fn is_word(text: &str) -> bool {
     text.len() <= 32 && text.bytes().all(|byte| byte.is_ascii_uppercase())
+}
+
+/// The name for the connections of a client with these `nodes`, in any order. Node names contain no credentials.
+///
+/// Clients of one lock must use the same nodes and graces (S1, S5), and `CLIENT LIST` shows whether they do. The name is
+/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>`. The key prefix and the nodes
+/// appear as digests, because a connection's name may contain only printable ASCII without spaces.
+pub(crate) fn label(config: &Config, mut nodes: Vec<String>) -> String {
+    nodes.sort_unstable();
+    let [prefix, nodes] = [&config.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
+    let (grace, cold) =
+        (config.timing.restart_grace.as_millis(), u8::from(config.timing.cold_start_grace));
+    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}")
+}
+
+/// The oldest supported version.
+const OLDEST: (u32, u32) = (6, 2);
+
+/// A server's identity, as reported by `INFO`.
+#[derive(Debug, PartialEq, Eq)]
+struct Identity {
+    /// Identifies this run of the server; `None` if the server reports no run id.
+    run_id: Option<String>,
+    uptime: Uptime,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Uptime {
+    /// The wall clock was set back to before the server started.
+    Negative,
+    Seconds(u64),
+    /// The server reports no uptime, and is treated as just started.
+    Unsaid,
+}
+
+impl Identity {
+    /// Parses the *server* and *replication* sections, and rejects a server that cannot be a node.
+    fn of(server: RedisResult<Value>, replication: RedisResult<Value>) -> Result<Self, NodeError> {
+        let server = info_text(&has(server, "info")?)?;
+        let replication = info_text(&has(replication, "info")?)?;
+        let server = |key| field(&server, key);
+        let version = server("redis_version").ok_or(WrongServer::NotRedis)?;
+        let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
+        if !valkey && parse_version(version) < Some(OLDEST) {
+            let version = Some(version).filter(|version| is_version(version)).unwrap_or("unknown");
+            return Err(WrongServer::TooOld { version: version.to_owned() }.into());
+        }
+        // Valkey 8 renamed this field.
+        match server("redis_mode").or_else(|| server("server_mode")) {
+            Some("cluster") => return Err(WrongServer::ClusterNode.into()),
+            // A sentinel speaks the protocol but stores no keys.
+            Some("sentinel") => return Err(WrongServer::NotRedis.into()),
+            _ => {}
+        }
+        if matches!(field(&replication, "role"), Some("slave" | "replica")) {
+            return Err(WrongServer::Replica.into());
+        }
+        let uptime = server("uptime_in_seconds").and_then(|uptime| uptime.parse::<i64>().ok());
+        let uptime =
+            uptime.map(|uptime| u64::try_from(uptime).map_or(Uptime::Negative, Uptime::Seconds));
+        Ok(Self {
+            run_id: server("run_id").map(str::to_owned),
+            uptime: uptime.unwrap_or(Uptime::Unsaid),
+        })
+    }
+
+    /// The latest time at which the server can have started. The uptime counts whole wall-clock seconds, and `into` is
+    /// how far into the current second the server answered.
+    fn up_since(&self, received: Time, into: Duration) -> Time {
+        match self.uptime {
+            Uptime::Seconds(seconds) => {
+                let up = Duration::from_secs(seconds) + into;
+                received.minus(up.saturating_sub(SECOND))
+            }
+            Uptime::Unsaid | Uptime::Negative => received,
+        }
+    }
+
+    /// The earliest time at which the server can have started. The server answered after `sent`, and a new second may
+    /// have begun between its reports of the uptime and the time.
+    fn earliest_start(&self, sent: Time, received: Time, into: Duration) -> Time {
+        match self.uptime {
+            Uptime::Seconds(seconds) => sent.minus(Duration::from_secs(seconds) + into + SECOND),
+            Uptime::Unsaid => self.up_since(received, into),
+            Uptime::Negative => Time::default(),
+        }
+    }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Whether this reply to `INFO server` comes from the run `run_id`.
+pub(super) fn is_from_run(reply: &Value, run_id: &str) -> bool {
+    info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
+}
+
+fn info_text(reply: &Value) -> Result<String, NodeError> {
+    match reply {
+        // The reply includes the path of the server's binary, which need not be UTF-8.
+        Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
+        Value::VerbatimString { text, .. } => Ok(text.clone()),
+        _ => Err(WrongServer::NotRedis.into()),
+    }
+}
+
+fn field<'a>(info: &'a str, key: &str) -> Option<&'a str> {
+    let mut fields = info.lines().filter_map(|line| line.split_once(':'));
+    fields.find(|(name, _)| *name == key).map(|(_, value)| value.trim())
+}
+
+fn parse_version(version: &str) -> Option<(u32, u32)> {
+    let mut parts = version.split('.');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+fn is_version(text: &str) -> bool {
+    let sound = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
+    text.len() <= 32 && text.bytes().all(sound)
+}
+
+/// How a server drops keys when its memory is full. All keys of this crate have a ttl, so every policy that drops keys
+/// may drop them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Eviction {
+    pub(super) policy: String,
+    /// The memory limit in bytes at which eviction starts.
+    pub(super) maxmemory: u64,
+}
+
+impl Eviction {
+    /// Reads the section *memory*. A missing value is no reason to refuse a node or to warn: a proxy may not know the
+    /// section.
+    fn of(memory: RedisResult<Value>) -> Option<Self> {
+        let memory = info_text(&memory.ok()?).ok()?;
+        let policy = field(&memory, "maxmemory_policy").filter(|policy| is_policy(policy))?;
+        let maxmemory = field(&memory, "maxmemory")?.parse().ok()?;
+        // Without a limit, which is a server's default, the memory is never full, whatever the policy.
+        (policy != "noeviction" && maxmemory > 0)
+            .then(|| Self { policy: policy.to_owned(), maxmemory })
+    }
+}
+
+/// Whether `text` looks like a policy name. The name is logged, so arbitrary server output must not pass.
+fn is_policy(text: &str) -> bool {
+    let sound = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
+    (1..=32).contains(&text.len()) && text.bytes().all(sound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn too_old(version: &str) -> NodeError {
+        WrongServer::TooOld { version: version.to_owned() }.into()
+    }
+
+    const SERVER: &str = "# Server\r\nredis_version:7.0.15\r\nredis_mode:standalone\r\n\
+        run_id:0123abcd\r\nexecutable:/usr/bin/a:b\r\nuptime_in_seconds:31\r\n";
+    const MASTER: &str = "# Replication\r\nrole:master\r\n";
+
+    fn bulk(text: &str) -> RedisResult<Value> {
+        Ok(Value::BulkString(text.as_bytes().to_vec()))
+    }
+
+    fn identity(server: &str, replication: &str) -> Result<Identity, NodeError> {
+        Identity::of(bulk(server), bulk(replication))
+    }
+
+    #[test]
+    fn a_master_is_known_by_its_run_and_uptime() {
+        let found = identity(SERVER, MASTER).expect("a node");
+        assert_eq!(found.run_id.as_deref(), Some("0123abcd"));
+        let now = Time::default().plus(Duration::from_secs(100));
+        assert_eq!(now.since(found.up_since(now, Duration::ZERO)), Duration::from_secs(30));
+    }
+
+    #[test]
+    fn a_server_never_seems_to_have_started_before_it_did() {
+        let now = Time::default().plus(Duration::from_secs(100));
+        for server in [
+            SERVER.replace(":31", ":0"),
+            SERVER.replace(":31", ":-4"),
+            SERVER.replace("uptime", "up"),
+        ] {
+            assert_eq!(
+                identity(&server, MASTER).expect("a node").up_since(now, Duration::ZERO),
+                now
+            );
+        }
+    }
+
+    #[test]
+    fn a_server_that_cannot_be_a_node_is_told_apart() {
+        let cases = [
+            (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
+            (SERVER.replace("7.0.15", "hunter 2"), MASTER, too_old("unknown")),
+            (SERVER.replace("redis_version", "x"), MASTER, WrongServer::NotRedis.into()),
+            (SERVER.replace("standalone", "cluster"), MASTER, WrongServer::ClusterNode.into()),
+            (SERVER.replace("standalone", "sentinel"), MASTER, WrongServer::NotRedis.into()),
+            (SERVER.to_owned(), "role:slave\r\n", WrongServer::Replica.into()),
+        ];
+        for (server, replication, expected) in cases {
+            assert_eq!(identity(&server, replication), Err(expected), "{server}");
+        }
+        for version in ["6.2.0", "6.2", "8.0.0-rc1", "10.1"] {
+            assert!(identity(&SERVER.replace("7.0.15", version), MASTER).is_ok(), "{version}");
+        }
+        let valkey = SERVER.replace("7.0.15", "x") + "valkey_version:9.0.0\r\n";
+        let valkey = valkey.replace("redis_mode", "server_mode");
+        assert!(identity(&valkey, MASTER).is_ok());
+        let cluster = valkey.replace("standalone", "cluster");
+        assert_eq!(identity(&cluster, MASTER), Err(WrongServer::ClusterNode.into()));
+    }
+
+    fn found(maxmemory: &str, policy: &str) -> Option<Eviction> {
+        let memory = format!(
+            "# Memory\r\nused_memory:1\r\nmaxmemory:{maxmemory}\r\nmaxmemory_human:0B\r\n\
+             maxmemory_policy:{policy}\r\n"
+        );
+        Eviction::of(Ok(Value::BulkString(memory.into_bytes())))
+    }
+
+    #[test]
+    fn every_policy_but_one_drops_keys_with_a_ttl() {
+        for policy in ["allkeys-lru", "allkeys-random", "volatile-lfu", "volatile-ttl"] {
+            let eviction = found("1000", policy).expect(policy);
+            assert_eq!((&*eviction.policy, eviction.maxmemory), (policy, 1000));
+        }
+        assert_eq!(found("1000", "noeviction"), None);
+    }
+
+    #[test]
+    fn without_a_limit_nothing_is_dropped() {
+        assert_eq!(found("0", "allkeys-lru"), None);
+    }
+
+    #[test]
+    fn what_is_not_said_properly_is_not_repeated() {
+        for (maxmemory, policy) in [("", "allkeys-lru"), ("1000", ""), ("1000", "a\u{1b}[2J")] {
+            assert_eq!(found(maxmemory, policy), None, "{maxmemory} {policy}");
+        }
+        assert_eq!(found("1000", &"a".repeat(33)), None);
+        assert_eq!(Eviction::of(Ok(Value::Map(vec![]))), None);
+        assert_eq!(Eviction::of(Ok(Value::BulkString(vec![]))), None);
+    }
+
+    /// Clients of different versions are compared during a rollout.
+    #[test]
+    fn the_label_is_the_same_in_every_version() {
+        let label = label(&Config::default(), vec!["foobar".to_owned()]);
+        assert_eq!(label, "redlock-fifo:cbf29ce4:85944171:30000:0");
+    }
 }

@@ -1,78 +1,54 @@
 //! A session: one connection on which a handshake succeeded, and the calls over it.
 //!
 //! A session ends for good at its first sign of trouble: the connection broke, an answer made no sense, or several
-//! calls in a row were not answered. From then on every call fails at once, and the supervisor
-//! ([`link`](super::link)) opens another session. Calls in flight run until their deadlines.
+//! calls in a row were not answered. The supervisor ([`redis`](super::redis)) then opens another session. Calls in
+//! flight run until their deadlines.
 
-mod call;
+use std::{sync::Arc, time::Duration};
 
-use std::{
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
-
-use redis::{RedisError, cmd};
+use futures::TryFutureExt;
+use redis::{RedisError, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
-    Context,
-    connection::Connection,
+    Context, SILENCE, SharedClock,
+    connection::{Connection, Health},
     dial::Dialled,
     fault,
     handshake::{self, ServerInfo},
-    health::Health,
-    label::digest,
-    node_clock::READ_EVERY,
-    reply,
+    timeout_at,
+    wire::{self, Invocation},
 };
 use crate::{
     error::{NodeError, WrongServer},
-    message::Incarnation,
-    runtime::clock::Clock,
-    time::Time,
+    proto::{nodes::Link, time::Time},
+    runtime::Clock,
 };
-
-/// How long a server may be silent before the client sends a heartbeat.
-const SILENCE: Duration = Duration::from_secs(2);
 
 /// How late a timeout may fire in a process that is not overloaded.
 const LATE: Duration = Duration::from_millis(25);
 
 /// A connection that has completed its handshake.
 pub(super) struct Session {
-    name: Arc<str>,
     connection: Connection,
-    epoch: u64,
-    run: u64,
-    pushes: bool,
-    found: ServerInfo,
-    health: Arc<Health>,
-    /// Whether the server has said that it does not know a script.
-    forgotten: AtomicBool,
+    pub(super) epoch: u64,
+    pub(super) found: ServerInfo,
+    pub(super) health: Arc<Health>,
+    pub(super) node_clock: SharedClock,
     clock: Clock,
     node_timeout: Duration,
 }
 
 impl Session {
-    pub(super) fn new(
-        name: Arc<str>,
-        dialled: Dialled,
-        found: ServerInfo,
-        epoch: u64,
-        context: &Context,
-    ) -> Self {
+    pub(super) fn new(dialled: Dialled, found: ServerInfo, epoch: u64, context: &Context) -> Self {
         Self {
-            name,
             connection: dialled.connection,
             epoch,
-            // Zero stands for an unknown run.
-            run: found.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
-            pushes: dialled.listens,
+            node_clock: SharedClock::new(found.clock, &context.config),
             found,
             health: dialled.health,
-            forgotten: AtomicBool::new(false),
             clock: context.clock,
-            node_timeout: context.config.node_timeout,
+            node_timeout: context.config.timing.node_timeout,
         }
     }
 
@@ -81,27 +57,32 @@ impl Session {
         self.connection.is_supplied()
     }
 
-    pub(super) fn health(&self) -> &Health {
-        &self.health
+    /// The connection as the protocol sees it.
+    pub(super) fn link(&self) -> Link {
+        let ServerInfo { run, listens: pushes, .. } = self.found;
+        Link { epoch: self.epoch, run, clock: self.node_clock.get(), pushes }
     }
 
-    /// What the handshake found.
-    pub(super) fn found(&self) -> &ServerInfo {
-        &self.found
-    }
-
-    /// The connection as the core sees it.
-    pub(super) fn incarnation(&self) -> Incarnation {
-        let (clock_offset, clock_uncertainty) = self.found.node_clock.known();
-        Incarnation {
-            epoch: self.epoch,
-            run: self.run,
-            up_since: self.found.up_since,
-            earliest_start: self.found.earliest_start,
-            clock_offset,
-            clock_uncertainty,
-            pushes: self.pushes,
-        }
+    /// Runs a script, and returns its answers.
+    pub(super) async fn call(
+        &self,
+        invocation: &Invocation,
+        deadline: Time,
+    ) -> Result<Vec<Value>, NodeError> {
+        let sent = self.clock.now();
+        let call = self.connection.invoke(invocation).map_err(|error| self.failed(&error));
+        let reply = timeout_at(self.clock, deadline, call).await.inspect_err(|error| {
+            if *error == NodeError::TimedOut {
+                self.unanswered(sent);
+            }
+        })?;
+        let received = self.clock.now();
+        self.health.heard(received);
+        // A reply of the wrong shape may be another call's, so later replies may be shifted too.
+        let answers = invocation.answers(reply, &self.node_clock, sent, received);
+        let answers = answers.inspect_err(|error| self.judge(error))?;
+        answers.iter().filter_map(wire::failure).for_each(|error| self.judge(&error));
+        Ok(answers)
     }
 
     /// Sends a heartbeat, which also reads the server's clock.
@@ -118,8 +99,8 @@ impl Session {
             Ok(Ok(time)) => {
                 let now = self.clock.now();
                 self.health.heard(now);
-                if let Some(millis) = reply::time(&time) {
-                    self.found.node_clock.learn(millis, sent, now);
+                if let Some(millis) = wire::time(&time) {
+                    self.node_clock.learn(millis, sent, now);
                 }
             }
         }
@@ -129,16 +110,15 @@ impl Session {
     pub(super) async fn probe(&self, context: &Context) -> Option<Result<(), NodeError>> {
         let probe = handshake::probe(&self.connection, context);
         match timeout(self.node_timeout, probe).await {
-            Ok(Ok(())) => Some(Ok(())),
+            Ok(Ok(_)) => Some(Ok(())),
             Ok(Err(problem @ NodeError::WrongServer(_))) => Some(Err(problem)),
             _ => None,
         }
     }
 
-    /// When to send the next `TIME`: if the server has been silent for too long, or if the reading of its clock is old.
+    /// When to send the next heartbeat.
     pub(super) fn next_beat(&self) -> Time {
-        let silent = self.health.last().plus(SILENCE);
-        silent.min(self.found.node_clock.last_read().plus(READ_EVERY))
+        self.health.last().plus(SILENCE)
     }
 
     fn failed(&self, error: &RedisError) -> NodeError {

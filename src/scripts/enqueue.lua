@@ -1,22 +1,15 @@
--- Asks for the vote, or else for a place in line. Used for first rounds, for writing the agreed ticket number, for
--- keep-alives and for give-backs.
+-- The commands of a request that is not yet the holder; batch.lua lists their arguments and answers.
 --
--- KEYS, ARGV  as in common.lua; each command has these arguments:
---   id
---   number      the ticket number, or '' for a new request
---   ttl         ms; the length of a vote that a new request gets at once
---   room        the length at which the line refuses new requests, or '' for no limit
---   gives_back  1 to give back the vote first. A request without a number gives back its place too, and gets nothing.
--- answer
---   {'voted', counter, ms left of the vote, 1 if an earlier waiter is in line here or else 0}
---   {'waiting', number, waiters ahead, ms at which the place ends, PTTL of what is in the way, counter}
---   {'full', waiters, PTTL of the lock key}  the line is full, or this was a give-back without a number
+--   enqueue    Asks for the vote, or else for a place in line. This is the first round, the write-back of the agreed
+--              number, the keep-alive, and with `since` a permit's scan.
+--   try        The same, but a refusal says what is in the way. A lock's first round gets no place (R11).
+--   give back  Removes the request's vote, and then enqueues (R2).
 --
--- Upholds F1, F2, F3, F4, F5, S4, S7, C2.
+-- Upholds F1, F2, F3, F4, F5, F7, S4, S7, S8.
 
 -- Whether the head of the queue comes before the ticket `number` of `id`. Ties are broken as in a sorted set, by the
 -- bytes of the ids; Lua's `<` would use the server's locale.
-local function is_outranked(lock, id, number)
+local function is_behind_head(lock, id, number)
   local head, score = unpack(redis.call('ZRANGE', lock.queue, 0, 0, 'WITHSCORES'))
   if not head then return false end
   if tonumber(score) ~= number then return tonumber(score) < number end
@@ -27,70 +20,75 @@ local function is_outranked(lock, id, number)
   return #head < #id
 end
 
--- The ms until whatever blocks `id` expires, unless it is renewed. A reader that could join the current readers is
--- blocked by the head of the queue, which may be dead (F3).
-local function blocked_for(lock, holder, id)
-  local left = redis.call('PTTL', lock.key)
-  if holder ~= SHARED or not is_reader(id) then return left end
-  local head = redis.call('ZRANGE', lock.queue, 0, 0)[1]
-  local ends = tonumber(redis.call('ZSCORE', lock.waiters, head) or 0)
-  return math.min(left, math.max(ends - now, 0))
+-- For each semaphore, the position of the answer in this call that lists its votes.
+local listed_by = {}
+
+-- The ids that have a semaphore's votes. A list can be long, so later answers of the call refer to the first.
+local function list_votes(lock, command)
+  if listed_by[lock.key] then return listed_by[lock.key] end
+  listed_by[lock.key] = command.position
+  return shared_votes(lock, -1)
 end
 
--- Gives a new request the vote for its full ttl. No one may be waiting (F4).
-local function admit(lock, holder, id, ttl)
-  -- This write fails when memory is full. Writers fail then too, and would starve if readers could still join.
-  if holder then redis.call('SET', lock.key, SHARED, 'XX', 'KEEPTTL') end
-  -- A reader that joins others leaves the counter alone, so that all nodes agree in whatever order readers arrive.
-  local counter = holder and count_to(lock, 0) or count(lock)
-  give_vote(lock, holder, id, ttl)
-  return { 'voted', counter, ttl, 0 }
+-- The counter is raised to the clock, which after a grace is above every token that the node has forgotten (R8).
+local function voted(lock, command, is_outranked, votes)
+  return { 'voted', raise_counter(lock, math.max(command.floor, micros)), is_outranked and 1 or 0, votes or 0 }
 end
 
--- Records a place with the given number, or else with the next one. If that place is first and the lock is open, the
--- request gets the vote for `span` ms.
-local function stand_in_line(lock, holder, id, number, span)
+-- The answer to a request that already had the vote.
+local function still_voted(lock, command)
+  local is_outranked = command.number and is_behind_head(lock, command.id, command.number)
+  if lock.votes ~= permits then return voted(lock, command, is_outranked) end
+  -- A vote that lapsed during the scan may be a holder's, so the list would prove nothing. The node forgets a lapse
+  -- after a minute.
+  local may_list = command.since and math.max(lock.lapsed, now - MINUTE) <= command.since
+  return voted(lock, command, is_outranked or lock.used > lock.limit, may_list and list_votes(lock, command))
+end
+
+-- The answer to a request that has a place. If there is room for it, the head is in its way, and may be dead (F3).
+local function waiting(lock, command, number)
+  local ahead, blocked_for = redis.call('ZRANK', lock.queue, command.id), lock.votes.time_left(lock)
+  if lock.votes.has_room(lock, command.id) then
+    blocked_for = math.min(blocked_for, math.max(stamp_of(lock, head_of(lock)) - now, 0))
+  end
+  if command.name ~= 'try' then return { 'waiting', number, ahead, blocked_for, 0, {} } end
+  if lock.votes == locks then
+    return { 'waiting', number, ahead, blocked_for, { string.sub(lock.owner or 'a line', 1, 64) }, {} }
+  end
+  local earlier = ahead > 0 and redis.call('ZRANGE', lock.queue, 0, math.min(ahead, 64) - 1) or {}
+  return { 'waiting', number, ahead, blocked_for, list_votes(lock, command), earlier }
+end
+
+local function enqueue(lock, command)
+  local id, number, votes = command.id, command.number, lock.votes
   if number then skip_memory_check(lock) end
-  local counter = number and count_to(lock, number) or count(lock)
-  number = number or counter
-  keep_place(lock, holder, id, number, waiter_ttl)
-  holder = hand_off(lock, holder, id, span)
-  if holder == id or shared_end(lock, holder, id) then return { 'voted', count_to(lock, 0), span, 0 } end
-  local ahead = redis.call('ZRANK', lock.queue, id)
-  return { 'waiting', number, ahead, now + waiter_ttl, blocked_for(lock, holder, id), counter }
+  if command.name == 'give back' then votes.remove(lock, id) end
+  if votes.prolong(lock, id, command.ttl) then return still_voted(lock, command) end
+
+  local has_line = head_of(lock)
+  if has_line then
+    drop_ended_places(lock)
+    -- A first round that is sent again keeps the number that it already has.
+    number = number or tonumber(redis.call('ZSCORE', lock.queue, id))
+  end
+  if not number then
+    -- A new request comes after those that are waiting, so serve them first (F4).
+    if has_line then
+      hand_off(lock, command.hint)
+      has_line = head_of(lock)
+    end
+    number = count(lock, command.hint)
+    if not has_line and votes.has_room(lock, id) then
+      votes.give(lock, id, command.ttl)
+      return voted(lock, command)
+    end
+    if command.name == 'try' and votes == locks then
+      return { 'refused', number, votes.time_left(lock), { has_line and 'a line' or string.sub(lock.owner, 1, 64) } }
+    end
+  end
+
+  raise_counter(lock, command.floor)
+  keep_place(lock, id, number, command.stamp)
+  if hand_off(lock, command.hint, id) then return voted(lock, command) end
+  return waiting(lock, command, number)
 end
-
-local function enqueue(lock, id, number, ttl, room, gives_back)
-  number, ttl, room, gives_back = tonumber(number), tonumber(ttl), tonumber(room), gives_back == '1'
-  local holder, waiting = holder_of(lock), redis.call('ZCARD', lock.queue)
-  if not holder and waiting == 0 and not number and not gives_back then return admit(lock, holder, id, ttl) end
-
-  if gives_back then
-    holder = select(2, remove_vote(lock, holder, id))
-    if not number and remove_place(lock, id) then waiting = waiting - 1 end
-  end
-  -- A waiter's vote lasts no longer than its place would.
-  local span = math.min(ttl, waiter_ttl)
-  local left = prolong_vote(lock, holder, id, span)
-  if left then
-    return { 'voted', count_to(lock, number or 0), left, number and is_outranked(lock, id, number) and 1 or 0 }
-  end
-
-  if waiting > 0 then waiting = waiting - drop_dead_waiters(lock) end
-  -- A first round that is sent again keeps the number that it already has.
-  if not number and waiting > 0 then number = tonumber(redis.call('ZSCORE', lock.queue, id)) end
-  if number then return stand_in_line(lock, holder, id, number, span) end
-
-  -- A new request comes after those that are waiting, so serve them first (F4).
-  if waiting > 0 and is_open(holder) then
-    holder = hand_off(lock, holder)
-    waiting = redis.call('ZCARD', lock.queue)
-  end
-  -- A give-back from outside the line leaves what it has freed to the next request (L1).
-  if gives_back then return { 'full', waiting, redis.call('PTTL', lock.key) } end
-  if waiting == 0 and is_open_to(holder, id) then return admit(lock, holder, id, ttl) end
-  if room and waiting >= room then return { 'full', waiting, redis.call('PTTL', lock.key) } end
-  return stand_in_line(lock, holder, id, nil, span)
-end
-
-return run_batch(enqueue, 5)

@@ -1,38 +1,28 @@
--- Reports the holder and the waiters. Changes nothing.
+-- Reports the votes and the line of a lock or a semaphore. Changes nothing.
 --
--- KEYS, ARGV  as in common.lua; the one command has one argument:
---   most  how many readers, and how many waiters, to list at most
--- answer
---   {'report', clock in ms, value of the lock key or '', its PTTL, counter or 0, waiters in all, readers, line}
---   readers  {id, ms left of its vote} for each, the longest first
---   line     {id, number, ms at which its place ends} for each, in order
+-- KEYS    its four keys; see common.lua
+-- ARGV    most          how many shared votes, and how many waiters, to list at most
+--         is_semaphore  1 or 0
+-- answer  {clock, {'report', the writer's id or '', its ms left, counter or 0, waiters in all, shared, line}}
+--           shared  {id, ms left} for each shared vote, the longest first
+--           line    {id, number, ms left of its place} for each waiter, in order
+
+local most, is_semaphore = tonumber(ARGV[1]), ARGV[2] == '1'
+local lock = { key = KEYS[1], queue = KEYS[2], waiters = KEYS[3], counter = KEYS[4] }
 
 -- Another client's value may be of any length. Our own ids are always shorter than this.
-local LONGEST_VALUE = 1024
+local owner = is_semaphore and '' or string.sub(redis.call('GET', lock.key) or '', 1, 1024)
 
-local function list_readers(lock, most)
-  local readers = {}
-  for i, id in ipairs(redis.call('ZRANGEBYSCORE', lock.waiters, '-inf', -now - 1, 'LIMIT', 0, most)) do
-    readers[i] = { id, -tonumber(redis.call('ZSCORE', lock.waiters, id)) - now }
-  end
-  return readers
+local shared = {}
+for i, id in ipairs((is_semaphore or owner == SHARED) and shared_votes(lock, most) or {}) do
+  shared[i] = { id, shared_end(lock, id) - now }
 end
 
-local function list_line(lock, most)
-  local line = {}
-  for i, id in ipairs(redis.call('ZRANGE', lock.queue, 0, most - 1)) do
-    local number, ends = redis.call('ZSCORE', lock.queue, id), redis.call('ZSCORE', lock.waiters, id)
-    line[i] = { id, tonumber(number), tonumber(ends or 0) }
-  end
-  return line
+local line = {}
+for i, id in ipairs(redis.call('ZRANGE', lock.queue, 0, most - 1)) do
+  line[i] = { id, tonumber(redis.call('ZSCORE', lock.queue, id)), math.max(stamp_of(lock, id) - now, 0) }
 end
 
-local function inspect(lock, most)
-  local holder = string.sub(redis.call('GET', lock.key) or '', 1, LONGEST_VALUE)
-  local counter = tonumber(redis.call('GET', lock.counter) or 0) or 0
-  local readers = holder == SHARED and list_readers(lock, most) or {}
-  local left, waiting = redis.call('PTTL', lock.key), redis.call('ZCARD', lock.queue)
-  return { 'report', now, holder, left, counter, waiting, readers, list_line(lock, most) }
-end
-
-return run_batch(inspect, 1)
+local left, waiting = redis.call('PTTL', lock.key), redis.call('ZCARD', lock.queue)
+if left == -1 then return { now, { 'error', 'WRONGTYPE a key without an expiry is not a lock' } } end
+return { now, { 'report', #shared > 0 and '' or owner, math.max(left, 0), read_counter(lock), waiting, shared, line } }

@@ -1,20 +1,12 @@
--- Removes a request's vote or place, and passes the lock on.
---
--- The release of a request that has ended has no deadline, because it is harmless however late it runs. If the request
--- may rejoin the line, the release has a deadline, so that it cannot remove a newer vote or place.
---
--- KEYS, ARGV  as in common.lua; each command has one argument:
---   id
--- answer
---   {'vote'}, {'ticket'} or {'nothing'}: what the request had here
+-- The command `release`: removes a request's vote or place, and passes the lock on. batch.lua lists its arguments and
+-- answers.
 --
 -- Upholds S4, C1, C3.
 
-local function release(lock, id)
-  local had_vote, holder = remove_vote(lock, holder_of(lock), id)
-  local had_place = not had_vote and remove_place(lock, id)
-  hand_off(lock, holder)
-  return { had_vote and 'vote' or had_place and 'ticket' or 'nothing' }
+local function release(lock, command)
+  local had_vote = lock.votes.remove(lock, command.id)
+  local had_place = not had_vote and remove_place(lock, command.id)
+  if not had_vote and not had_place then redis.call('ZREM', lock.waiters, REVOKED .. command.id) end
+  hand_off(lock, command.hint)
+  return { 'released', (had_vote or had_place) and 1 or 0 }
 end
-
-return run_batch(release, 1)

@@ -1,35 +1,37 @@
 -- Takes a vote away from one holder, and from nobody else.
 --
--- Either deletes the vote, or replaces the holder's id with a placeholder for the remaining ttl. The placeholder keeps
--- the lock taken until the holder must have noticed (S1).
+-- Either deletes the vote, or gives the rest of it to a placeholder. The placeholder keeps the lock taken until the
+-- holder must have noticed (S1). A mark tells the holder what happened, and keeps it from repairing the vote.
 --
--- KEYS, ARGV  as in common.lua; the one command has these arguments:
---   id
---   at_once  1 to delete the vote
--- answer
---   {'vote'} if the holder had this node's vote, or else {'nothing'}
+-- KEYS    the four keys of the lock or semaphore; see common.lua
+-- ARGV    id
+--         at_once       1 to delete the vote
+--         is_semaphore  1 or 0
+-- answer  {clock, {'released', 1 if the holder had this node's vote or else 0}}
 
-local function take_away(lock, id, at_once)
-  at_once = at_once == '1'
-  local holder = redis.call('GET', lock.key)
-  local ends = shared_end(lock, holder, id)
-  if ends then
-    redis.call('ZREM', lock.waiters, id)
-    local reader = string.gsub(id, '^' .. TAKEN_AWAY .. ':', '')
-    if not at_once then redis.call('ZADD', lock.waiters, -ends, TAKEN_AWAY .. ':' .. reader) end
-    sync_shared_key(lock)
-    return { 'vote' }
-  end
+local PLACEHOLDER = 'taken away'
 
-  -- A key without an expiry is not a lock, and belongs to another program.
-  if holder ~= id or redis.call('PTTL', lock.key) < 0 then return { 'nothing' } end
+local id, at_once, is_semaphore = ARGV[1], ARGV[2] == '1', ARGV[3] == '1'
+local lock = open(1, is_semaphore and permits or locks)
+local is_shared = is_semaphore or lock.owner == SHARED
+
+-- A key without an expiry is not a lock, and belongs to another program.
+local left = is_shared and (shared_end(lock, id) or 0) - now or lock.owner == id and redis.call('PTTL', lock.key) or 0
+if left > 0 then
+  skip_memory_check(lock)
   if at_once then
-    redis.call('DEL', lock.key)
+    lock.votes.remove(lock, id)
+  elseif is_shared then
+    local placeholder = PLACEHOLDER .. ':' .. string.gsub(id, '^' .. PLACEHOLDER .. ':', '')
+    redis.call('ZADD', lock.waiters, -(now + left), placeholder)
+    if placeholder ~= id then redis.call('ZREM', lock.waiters, id) end
   else
-    skip_memory_check(lock)
-    redis.call('SET', lock.key, TAKEN_AWAY, 'XX', 'KEEPTTL')
+    redis.call('SET', lock.key, PLACEHOLDER, 'XX', 'KEEPTTL')
   end
-  return { 'vote' }
+  if string.find(id, '^[%x-]+:%x+:%d+:') then
+    redis.call('ZADD', lock.waiters, now + left + MINUTE, REVOKED .. id)
+    keep_until(lock.waiters, now + left + MINUTE)
+  end
 end
-
-return run_batch(take_away, 2)
+close(lock)
+return { now, { 'released', left > 0 and 1 or 0 } }

@@ -1,0 +1,240 @@
+//! The settings, validated as a whole before anything is sent.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use crate::{
+    error::{ArgumentError, BuildError},
+    proto::{
+        resource,
+        timing::{HINT_LEAD, MAX_TTL, MIN_TTL, SETTLE, Timing},
+    },
+};
+
+/// The longest waiter ttl.
+const MAX_WAITER_TTL: Duration = Duration::from_secs(3600);
+
+/// The shortest time that a node may be given to answer.
+const MIN_NODE_TIMEOUT: Duration = Duration::from_millis(10);
+
+/// The longest name of a client, in bytes.
+const MAX_CLIENT_NAME: usize = 128;
+
+/// Every setting of a client. The builder documents them for users.
+#[derive(Clone, Debug)]
+pub(crate) struct Config {
+    pub(crate) timing: Timing,
+    pub(crate) retry_count: u32,
+    /// `None`: waiters never give up.
+    pub(crate) fifo_retry_count: Option<u32>,
+    /// `None`: any number of waiters.
+    pub(crate) fifo_queue_length: Option<u64>,
+    pub(crate) wait_timeout: Option<Duration>,
+    pub(crate) key_prefix: String,
+    pub(crate) auto_extend: bool,
+    pub(crate) max_hold: Option<Duration>,
+    /// `None`: host name and process id.
+    pub(crate) client_name: Option<String>,
+    /// Overrides the user name and password in the URLs.
+    pub(crate) credentials: Option<Secret<(String, String)>>,
+    #[cfg(feature = "tls")]
+    pub(crate) tls: TlsSettings,
+}
+
+/// The trusted authorities and the client certificate, in PEM form. They are parsed only if a node uses TLS.
+#[cfg(feature = "tls")]
+#[derive(Clone, Default)]
+pub(crate) struct TlsSettings {
+    /// `None`: the authorities that the platform trusts.
+    pub(crate) ca: Option<Vec<u8>>,
+    /// Certificate chain and private key.
+    pub(crate) client: Option<Secret<(Vec<u8>, Vec<u8>)>>,
+}
+
+/// Shows which fields are set, but never their contents.
+#[cfg(feature = "tls")]
+impl fmt::Debug for TlsSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsSettings")
+            .field("ca", &self.ca.is_some())
+            .field("client", &self.client.is_some())
+            .finish()
+    }
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            timing: Timing::default(),
+            retry_count: 1,
+            fifo_retry_count: Some(30),
+            fifo_queue_length: Some(64),
+            wait_timeout: None,
+            key_prefix: String::new(),
+            auto_extend: true,
+            max_hold: None,
+            client_name: None,
+            credentials: None,
+            #[cfg(feature = "tls")]
+            tls: TlsSettings::default(),
+        }
+    }
+}
+
+impl Config {
+    /// Refuses settings that are out of range or contradict each other.
+    pub(crate) fn validate(&self) -> Result<(), BuildError> {
+        let refuse = |setting, reason| Err(BuildError::InvalidSetting { setting, reason });
+        if !(0.0..=0.5).contains(&self.timing.clock_drift_factor) {
+            return refuse("clock_drift_factor", "must be between 0 and 0.5");
+        }
+        if self.retry_count == 0 {
+            return refuse("retry_count", "must be at least 1");
+        }
+        if self.fifo_retry_count == Some(0) {
+            return refuse("fifo_retry_count", "must be at least 1, or unlimited");
+        }
+        if self.fifo_queue_length == Some(0) {
+            return refuse("fifo_queue_length", "must be at least 1, or unlimited");
+        }
+        if self.timing.node_timeout < MIN_NODE_TIMEOUT {
+            return refuse("node_timeout", "must be at least 10 ms");
+        }
+        if !(MIN_TTL..=MAX_WAITER_TTL).contains(&self.timing.fifo_ephemeral_ttl) {
+            return refuse("fifo_ephemeral_ttl", "must be between 100 ms and an hour");
+        }
+        // A counter runs half a second ahead of the latest clock, and clocks may differ by half the grace (R8).
+        if !self.timing.restart_grace.is_zero() && self.timing.restart_grace <= HINT_LEAD * 2 {
+            return refuse("restart_grace", "must be zero or above one second");
+        }
+        if self.max_hold == Some(Duration::ZERO) {
+            return refuse("max_hold", "must not be zero");
+        }
+        let spans = [
+            ("retry_delay", self.timing.retry_delay),
+            ("fifo_retry_delay", self.timing.fifo_retry_delay),
+            ("fifo_ephemeral_ttl", self.timing.fifo_ephemeral_ttl),
+            ("node_timeout", self.timing.node_timeout),
+            ("restart_grace", self.timing.restart_grace),
+        ];
+        if let Some((setting, _)) = spans.iter().find(|(_, span)| *span > MAX_TTL) {
+            return refuse(setting, "is longer than 68 years");
+        }
+        if self.fifo_retry_count.is_some() && self.poll().is_zero() {
+            return refuse(
+                "fifo_retry_count",
+                "requires a nonzero retry_delay or fifo_retry_delay",
+            );
+        }
+        if self.key_prefix.len() >= resource::MAX_NAME {
+            return refuse("key_prefix", "leaves no room for a name");
+        }
+        if self.key_prefix.contains(['{', '}']) && !resource::has_tag(&self.key_prefix) {
+            return refuse("key_prefix", "has a brace but no hash tag");
+        }
+        match &self.client_name {
+            Some(name) if name.is_empty() || name.len() > MAX_CLIENT_NAME => {
+                refuse("client_name", "must be between 1 and 128 bytes long")
+            }
+            Some(name) if name.chars().any(char::is_control) => {
+                refuse("client_name", "must not contain control characters")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Validates the renewal interval `every` for a lease of `ttl`. Rejects an interval that leaves no time for an
+    /// answer, and raises one that is needlessly short.
+    pub(crate) fn interval(
+        &self,
+        every: Duration,
+        ttl: Duration,
+    ) -> Result<Duration, ArgumentError> {
+        if every.is_zero() {
+            return Err(ArgumentError::ZeroInterval);
+        }
+        let most = self.timing.validity(ttl) * 2 / 3;
+        if every > most {
+            return Err(ArgumentError::IntervalTooLong { every, most });
+        }
+        Ok(every.max(SETTLE))
+    }
+
+    /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll takes `retry_delay`
+    /// plus `fifo_retry_delay`.
+    pub(crate) fn patience(&self) -> Option<Duration> {
+        self.fifo_retry_count.map(|polls| self.poll().saturating_mul(polls))
+    }
+
+    fn poll(&self) -> Duration {
+        self.timing.retry_delay.saturating_add(self.timing.fifo_retry_delay)
+    }
+}
+
+/// A user callback that returns a secret, which may rotate. The secret never appears in any output.
+pub(crate) struct Secret<T>(Arc<dyn Fn() -> T + Send + Sync>);
+
+impl<T> Secret<T> {
+    pub(crate) fn new(tell: impl Fn() -> T + Send + Sync + 'static) -> Self {
+        Self(Arc::new(tell))
+    }
+
+    /// Returns the current secret.
+    pub(crate) fn tell(&self) -> T {
+        (self.0)()
+    }
+}
+
+impl<T> Clone for Secret<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<T> fmt::Debug for Secret<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Spoil = fn(&mut Config);
+
+    #[test]
+    fn defaults_are_valid_and_wait_as_long_as_python() {
+        let config = Config::default();
+        config.validate().expect("valid");
+        assert_eq!(config.patience(), Some(Duration::from_secs(12)));
+    }
+
+    #[test]
+    fn zero_and_contradictory_settings_are_refused_by_name() {
+        let cases: [(&str, Spoil); 12] = [
+            ("retry_count", |c| c.retry_count = 0),
+            ("fifo_retry_count", |c| c.fifo_retry_count = Some(0)),
+            ("fifo_queue_length", |c| c.fifo_queue_length = Some(0)),
+            ("fifo_ephemeral_ttl", |c| c.timing.fifo_ephemeral_ttl = Duration::from_millis(2)),
+            ("node_timeout", |c| c.timing.node_timeout = Duration::ZERO),
+            ("clock_drift_factor", |c| c.timing.clock_drift_factor = f64::NAN),
+            ("clock_drift_factor", |c| c.timing.clock_drift_factor = -0.1),
+            ("restart_grace", |c| c.timing.restart_grace = Duration::from_secs(1)),
+            ("max_hold", |c| c.max_hold = Some(Duration::ZERO)),
+            ("client_name", |c| c.client_name = Some(String::new())),
+            ("restart_grace", |c| c.timing.restart_grace = Duration::MAX),
+            ("fifo_retry_count", |c| {
+                c.timing.retry_delay = Duration::ZERO;
+                c.timing.fifo_retry_delay = Duration::ZERO;
+            }),
+        ];
+        for (name, spoil) in cases {
+            let mut config = Config::default();
+            spoil(&mut config);
+            match config.validate() {
+                Err(BuildError::InvalidSetting { setting, .. }) => assert_eq!(setting, name),
+                other => panic!("{name}: {other:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! The driver: a client's one background task, and the handles on what it serves.
+//!
+//! The driver sends the commands of all requests in batches, and delivers all answers and pushes. The state on the
+//! nodes thus does not depend on whether a caller polls its future (C4, L6), and a slow node never delays another. The
+//! task runs on the runtime that created the client. It ends when the last handle is gone and nothing is left to
+//! release. If it stops earlier, every call to the client fails.
+
+mod queues;
+mod table;
+
+use std::{
+    iter,
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use smallvec::SmallVec;
+use tokio::{
+    runtime::Handle,
+    sync::mpsc,
+    task::{coop::consume_budget, unconstrained, yield_now},
+};
+
+pub(crate) use self::table::Table;
+use self::{
+    queues::Lane,
+    table::{Signal, wait},
+};
+use crate::{
+    error::{ClientStopped, LeaseLost, LockError, NodeError},
+    node::{
+        Context, Node, Pushed,
+        wire::{self, Invocation},
+    },
+    proto::{
+        id::{ClientId, HolderId, Kind},
+        message::{Command, Reply},
+        nodes::Nodes,
+        quorum::NodeIndex,
+        request::{Cx, Request},
+        resource::Resource,
+        time::Time,
+    },
+    runtime::{Clock, Owned, Rng, spawn},
+    telemetry,
+};
+
+/// The longest the driver sleeps. Timers stop while the machine is suspended, but leases go on expiring. The driver
+/// therefore reads the clock regularly, ends the expired leases, and so wakes the callers of `lost` (S3).
+const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+
+/// How many pushes, and how many calls' answers, the driver handles before it sends new commands.
+const AT_ONCE: usize = 256;
+
+/// Names a request in the table. Keys rise in order of arrival.
+type Key = u64;
+
+/// What all handles, tickets and guards of one client share. The driver runs at least as long as this lives.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) table: Arc<Table>,
+    id: ClientId,
+    runtime: Handle,
+}
+
+impl Client {
+    /// Starts the driver on the current runtime. `known` is the state of `nodes` so far.
+    pub(crate) fn start(
+        nodes: Vec<Arc<dyn Node>>,
+        known: Nodes,
+        context: Context,
+        id: ClientId,
+        pushes: mpsc::Receiver<Pushed>,
+    ) -> Self {
+        telemetry::meter::describe();
+        let table =
+            Arc::new(Table::new(nodes, known, context.config, context.clock, context.inbox.bell));
+        // Created outside the future, so that it fires even if the runtime drops the task before its first poll.
+        let stop = StopOnDrop(table.clone());
+        spawn(async move {
+            if let Err(panic) = AssertUnwindSafe(drive(&stop.0, pushes)).catch_unwind().await {
+                stop.0.stop(ClientStopped::Panicked);
+                resume_unwind(panic);
+            }
+            drop(stop);
+        });
+        Self { table, id, runtime: Handle::current() }
+    }
+
+    /// Makes a request, which the driver sends at once. `ttl` must be valid.
+    pub(crate) fn request(
+        self: &Arc<Self>,
+        resource: Arc<Resource>,
+        kind: Kind,
+        ttl: Duration,
+        is_try: bool,
+    ) -> Result<Entry, LockError> {
+        let table = &self.table;
+        let span = table.config.timing.span(ttl);
+        let id = HolderId::new(Rng.uuid(), &self.id, kind, span, table.clock.unix_millis());
+        let added = table.add(|cx| Request::new(resource.clone(), id, ttl, is_try, cx));
+        let (key, signal) = added.ok_or(LockError::ShutDown)?;
+        let entry = Entry { client: self.clone(), resource, key, signal };
+        table.stopped().map_or(Ok(entry), |cause| Err(LockError::Stopped(cause)))
+    }
+
+    /// Runs `task` beside the driver, until the returned handle is dropped.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Owned {
+        let _entered = self.runtime.enter();
+        Owned(spawn(task))
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.table.close();
+    }
+}
+
+/// Marks the driver as stopped, however its task ends.
+struct StopOnDrop(Arc<Table>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.stop(ClientStopped::RuntimeEnded);
+    }
+}
+
+/// The commands of one call, each with the key of its request.
+#[derive(Debug)]
+struct Batch {
+    node: NodeIndex,
+    lane: Lane,
+    epoch: u64,
+    /// The deadline on the client's clock, and in milliseconds of the node's.
+    deadline: Time,
+    node_deadline: u64,
+    keys: SmallVec<[Key; 1]>,
+    commands: SmallVec<[Command; 1]>,
+}
+
+type Answered = (Batch, Result<Vec<Result<Reply, NodeError>>, NodeError>);
+
+/// The calls in flight. A call is sent when it is first polled, which happens in the order of insertion.
+type Calls = FuturesUnordered<BoxFuture<'static, Answered>>;
+
+/// Serves the table until it is closed and empty.
+async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
+    let (mut calls, mut pushed, mut batches) = (Calls::new(), Vec::new(), Vec::new());
+    while let Some(wake_at) = table.plan_sleep(table.clock.now().plus(LONGEST_SLEEP)) {
+        let mut answered = None;
+        tokio::select! {
+            biased;
+            // Pushes come before answers, which may never run out. Pushes are few, and each may be a handoff.
+            _ = pushes.recv_many(&mut pushed, AT_ONCE), if !pushes.is_closed() => {}
+            Some(call) = calls.next() => answered = Some(call),
+            () = table.bell.notified() => {}
+            () = table.clock.sleep_until(wake_at) => {}
+        }
+        table.wake(pushed.drain(..));
+        for _ in 0..AT_ONCE {
+            let Some(call) = answered.take().or_else(|| calls.next().now_or_never()?) else {
+                break;
+            };
+            on_answered(table, call, &calls);
+        }
+        // Under load, let the connections' tasks run, and let other callers add to the next batch. Yield before the
+        // next calls are made, because their deadlines run from then on.
+        if table.is_crowded() {
+            yield_now().await;
+        } else {
+            consume_budget().await;
+        }
+        table.collect(&mut batches);
+        calls.extend(batches.drain(..).map(|batch| send(table, batch)));
+    }
+}
+
+fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Answered> {
+    let invocation = Invocation::batch(&batch.commands, batch.node_deadline);
+    // If Tokio's cooperative budget ran out between two calls, a new request could overtake a release.
+    let call = unconstrained(table.nodes[batch.node].call(batch.epoch, invocation, batch.deadline));
+    call.map(|answers| (batch, answers.map(|answers| wire::replies(&answers)))).boxed()
+}
+
+fn on_answered(table: &Table, (batch, outcome): Answered, calls: &Calls) {
+    let failure =
+        outcome.as_ref().map_or_else(Some, |all| all.iter().find_map(|it| it.as_ref().err()));
+    if let Some(error) = failure {
+        telemetry::call_failed(
+            table.nodes[batch.node].name(),
+            error,
+            &table.limits,
+            table.clock.now(),
+        );
+    }
+    match outcome {
+        Ok(replies) => table.deliver(&batch, replies.into_iter()),
+        // A server refuses a whole call if the user may not access one of its keys. The other leases must survive.
+        Err(NodeError::Refused(code)) if code == "NOPERM" && batch.keys.len() > 1 => {
+            for (key, command) in batch.keys.iter().zip(&batch.commands) {
+                let (keys, commands) = ([*key].into(), [command.clone()].into());
+                calls.push(send(table, Batch { keys, commands, ..batch }));
+            }
+        }
+        Err(error) => table.deliver(&batch, iter::repeat(Err(error))),
+    }
+}
+
+/// The sole owner of a request. Dropping it ends the request, and the driver releases its votes and places (C1, C3).
+#[derive(Debug)]
+pub(crate) struct Entry {
+    client: Arc<Client>,
+    resource: Arc<Resource>,
+    key: Key,
+    signal: Arc<Signal>,
+}
+
+impl Entry {
+    pub(crate) fn table(&self) -> &Table {
+        &self.client.table
+    }
+
+    /// The name that the request is for.
+    pub(crate) fn name(&self) -> &str {
+        self.resource.name()
+    }
+
+    /// Changes the request. The default is never returned, because the request exists as long as this entry does.
+    pub(crate) fn update<T: Default>(&self, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> T {
+        self.table().update(self.key, |request, cx, _| change(request, cx)).unwrap_or_default()
+    }
+
+    pub(crate) fn look<T: Default>(&self, look: impl FnOnce(&Request, Cx<'_>) -> T) -> T {
+        self.table().look(self.key, look).unwrap_or_default()
+    }
+
+    /// Calls `look` after each change, and at the time that it returns as its error, until it returns `Ok`. `look` also
+    /// learns when the driver last ran. Fails if the driver has stopped before then.
+    pub(crate) async fn wait<T>(
+        &self,
+        look: impl Fn(&mut Request, Cx<'_>, Time) -> Result<T, Time>,
+    ) -> Result<T, ClientStopped> {
+        let table = self.table();
+        let look = || match (table.update(self.key, &look), table.stopped()) {
+            (Some(Ok(done)), _) => Ok(Ok(done)),
+            (_, Some(cause)) => Ok(Err(cause)),
+            (again, None) => Err(again.and_then(Result::err).unwrap_or(Time::NEVER)),
+        };
+        wait(&self.signal.changed, table.clock, look).await
+    }
+
+    pub(crate) fn watch(&self) -> Watch {
+        let table = &self.client.table;
+        Watch {
+            table: Arc::downgrade(table),
+            clock: table.clock,
+            key: self.key,
+            signal: self.signal.clone(),
+        }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.table().disown(self.key);
+    }
+}
+
+/// A weak handle on a request, which keeps neither it nor its client alive.
+#[derive(Clone, Debug)]
+pub(crate) struct Watch {
+    table: Weak<Table>,
+    clock: Clock,
+    key: Key,
+    signal: Arc<Signal>,
+}
+
+impl Watch {
+    /// Waits for the lease to end, and returns the reason (S3).
+    pub(crate) async fn lost(self) -> LeaseLost {
+        let valid_until =
+            |request: &mut Request, cx: Cx<'_>, _| Some(cx.now.plus(request.validity(cx.now)?));
+        let look =
+            || match self.table.upgrade().and_then(|table| table.update(self.key, valid_until)?) {
+                Some(until) => Err(until),
+                None => Ok(self.signal.lost.get().copied().unwrap_or(LeaseLost::Released)),
+            };
+        wait(&self.signal.changed, self.clock, look).await
+    }
+
+    /// Waits until the number of waiters ahead differs from `last`, and returns it. Returns `None` once the request
+    /// stops waiting or the driver stops.
+    pub(crate) async fn next_position(&self, last: Option<u64>) -> Option<u64> {
+        let position = || {
+            let table = self.table.upgrade().filter(|table| table.stopped().is_none())?;
+            table.look(self.key, |request, _| request.waits().then(|| request.position()))?
+        };
+        let look =
+            || Some(position()).filter(|now| now.is_none() || *now != last).ok_or(Time::NEVER);
+        wait(&self.signal.changed, self.clock, look).await
+    }
+}

@@ -1,0 +1,585 @@
+//! The table of a client: all its requests, and when each is due.
+//!
+//! One mutex guards the table. Only [`Rows::change`] modifies a request, and it also reschedules the request, so that
+//! cannot be forgotten. Wakeups, logs and metrics wait until the mutex is released, because they run user code. A
+//! request enters the table before its first round, and stays until its owner is gone and it has nothing left on any
+//! node. A shutdown therefore only has to watch the table.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+use uuid::Uuid;
+
+use super::{Batch, Key, queues::Queues};
+use crate::{
+    config::Config,
+    error::{ClientStopped, LeaseLost, NoQuorum, NodeError, NodeFailure},
+    node::{Node, Pushed},
+    proto::{
+        event::{EventKind, Subject},
+        message::Reply,
+        nodes::Nodes,
+        quorum::{NodeIndex, PerNode, Quorum},
+        request::{Cx, End, Outlook, Request, Tally},
+        time::Time,
+        timing::{PAUSE, as_millis},
+    },
+    runtime::Clock,
+    telemetry::{self, Limits, meter},
+};
+
+/// How many commands one call carries: enough to make batches pay, few enough for the server to serve others in
+/// between. The table, too, is unlocked after this many requests.
+const BATCH: usize = 128;
+
+/// With this many commands in flight to a node, several requests must be active.
+const CROWD: usize = 4;
+
+/// All requests of a client, and the nodes that they go to.
+#[derive(Debug)]
+pub(crate) struct Table {
+    pub(crate) nodes: Vec<Arc<dyn Node>>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) clock: Clock,
+    pub(crate) limits: Limits,
+    rows: Mutex<Rows>,
+    /// Wakes the driver.
+    pub(super) bell: Arc<Notify>,
+    /// Wakes the callers that wait for a shutdown to begin or to make progress.
+    closing: Notify,
+    /// Why the driver stopped.
+    stopped: OnceLock<ClientStopped>,
+}
+
+/// The state that the mutex guards.
+#[derive(Debug)]
+struct Rows {
+    config: Arc<Config>,
+    nodes: Nodes,
+    /// When the table was last locked. This never decreases, even though a thread outside the runtime does not see a
+    /// test's paused clock.
+    now: Time,
+    rows: BTreeMap<Key, Box<Row>>,
+    keys: HashMap<Uuid, Key>,
+    last_key: Key,
+    timers: BTreeSet<(Time, Key)>,
+    queues: Vec<Queues>,
+    /// When the driver last ran, and until when it sleeps; `None` while it is awake.
+    driver_ran: Time,
+    asleep_until: Option<Time>,
+    /// Whether new requests are refused, and whether the last handle on the client is gone.
+    is_shut_down: bool,
+    is_closed: bool,
+    effects: Effects,
+}
+
+#[derive(Debug)]
+struct Row {
+    request: Request,
+    signal: Arc<Signal>,
+    /// Whether the request's [`Entry`](super::Entry) still exists.
+    is_owned: bool,
+    timer: Option<Time>,
+    /// For each node, whether the request is in one of its queues.
+    is_queued: PerNode<bool>,
+    /// What callers and gauges were last told.
+    outlook: Outlook,
+    gauges: [bool; 2],
+}
+
+/// Wakes the callers that wait for a request to change.
+#[derive(Debug, Default)]
+pub(super) struct Signal {
+    pub(super) changed: Notify,
+    /// Why the lease was lost. This outlives the request's row.
+    pub(super) lost: OnceLock<LeaseLost>,
+}
+
+/// Work that waits until the table is unlocked.
+#[derive(Debug, Default)]
+struct Effects {
+    signals: SmallVec<[Arc<Signal>; 2]>,
+    events: SmallVec<[(Subject, Vec<EventKind>); 1]>,
+    gauges: [i32; 2],
+    wakes_driver: bool,
+    is_closing: bool,
+}
+
+impl Table {
+    pub(super) fn new(
+        nodes: Vec<Arc<dyn Node>>,
+        known: Nodes,
+        config: Arc<Config>,
+        clock: Clock,
+        bell: Arc<Notify>,
+    ) -> Self {
+        let rows = Rows {
+            config: config.clone(),
+            nodes: known,
+            now: Time::ORIGIN,
+            rows: BTreeMap::new(),
+            keys: HashMap::new(),
+            last_key: 0,
+            timers: BTreeSet::new(),
+            queues: nodes.iter().map(|_| Queues::default()).collect(),
+            driver_ran: Time::ORIGIN,
+            asleep_until: None,
+            is_shut_down: false,
+            is_closed: false,
+            effects: Effects::default(),
+        };
+        let (limits, closing, stopped) = Default::default();
+        Self { nodes, config, clock, limits, rows: Mutex::new(rows), bell, closing, stopped }
+    }
+
+    pub(crate) fn quorum(&self) -> Quorum {
+        Quorum::of(self.nodes.len())
+    }
+
+    /// The error for a question that too few nodes have agreed to. Silent nodes are named only if they matter.
+    pub(crate) fn no_quorum(&self, Tally { agreed, mut failures, open }: Tally) -> NoQuorum {
+        if self.quorum().possible_without(failures.len()) {
+            failures.extend(open.into_iter().map(|node| (node, NodeError::TimedOut)));
+            failures.sort_by_key(|(node, _)| *node);
+        }
+        let named =
+            |(node, error): (NodeIndex, _)| NodeFailure::new(self.nodes[node].name(), error);
+        NoQuorum::new(self.quorum().size(), agreed, failures.into_iter().map(named).collect())
+    }
+
+    /// Why the driver stopped, if it has.
+    pub(crate) fn stopped(&self) -> Option<ClientStopped> {
+        self.stopped.get().copied()
+    }
+
+    // ---- For the owners of requests
+
+    /// Inserts a request; `None` if the client is shut down.
+    pub(super) fn add(
+        &self,
+        request: impl FnOnce(Cx<'_>) -> Request,
+    ) -> Option<(Key, Arc<Signal>)> {
+        self.with_rows(|rows| {
+            rows.sync(&self.nodes);
+            if rows.is_shut_down {
+                return None;
+            }
+            rows.last_key += 1;
+            let (key, request, signal) =
+                (rows.last_key, request(rows.cx()), Arc::<Signal>::default());
+            rows.keys.insert(request.id().uuid(), key);
+            let row = Row {
+                request,
+                signal: signal.clone(),
+                is_owned: true,
+                timer: None,
+                is_queued: self.nodes.iter().map(|_| false).collect(),
+                outlook: Outlook::default(),
+                gauges: [false; 2],
+            };
+            rows.rows.insert(key, Box::new(row));
+            rows.change(key, |_, _| ());
+            Some((key, signal))
+        })
+    }
+
+    /// Changes a request. `change` also learns when the driver last ran. Returns `None` if the request is gone.
+    pub(super) fn update<T>(
+        &self,
+        key: Key,
+        change: impl FnOnce(&mut Request, Cx<'_>, Time) -> T,
+    ) -> Option<T> {
+        self.with_rows(|rows| {
+            rows.sync(&self.nodes);
+            // A driver that sleeps as planned is as good as running.
+            let driver_ran = rows.asleep_until.map_or(rows.driver_ran, |until| until.min(rows.now));
+            rows.change(key, |request, cx| {
+                request.advance(cx);
+                change(request, cx, driver_ran)
+            })
+        })
+    }
+
+    pub(super) fn look<T>(&self, key: Key, look: impl FnOnce(&Request, Cx<'_>) -> T) -> Option<T> {
+        self.with_rows(|rows| Some(look(&rows.rows.get(&key)?.request, rows.cx())))
+    }
+
+    /// Ends a request whose owner is gone.
+    pub(super) fn disown(&self, key: Key) {
+        self.with_rows(|rows| {
+            if let Some(row) = rows.rows.get_mut(&key) {
+                row.is_owned = false;
+            }
+            rows.change(key, |request, cx| {
+                // A lease that has already expired counts as lost, not released.
+                request.advance(cx);
+                request.end(End::Done, cx);
+            });
+            // Without a driver nothing can be released, so the votes and places are left to expire.
+            if self.stopped().is_some() {
+                rows.remove(key);
+            }
+        });
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_each(&self, mut look: impl FnMut(&Request, Cx<'_>)) {
+        self.with_rows(|rows| rows.rows.values().for_each(|row| look(&row.request, rows.cx())));
+    }
+
+    // ---- For the driver
+
+    /// Returns when the driver must run again, at `latest` or before; `None` if it is no longer needed.
+    pub(super) fn plan_sleep(&self, latest: Time) -> Option<Time> {
+        let mut rows = self.lock();
+        if rows.is_closed && rows.rows.is_empty() {
+            return None;
+        }
+        let can_send = rows.queues.iter().any(|queues| queues.next_lane().is_some());
+        let next = if can_send { Some(rows.now) } else { rows.timers.first().map(|(at, _)| *at) };
+        rows.asleep_until = Some(next.map_or(latest, |next| next.min(latest)));
+        rows.asleep_until
+    }
+
+    /// Begins a turn of the driver: reads the state of the nodes, and delivers pushes.
+    pub(super) fn wake(&self, pushes: impl Iterator<Item = Pushed>) {
+        self.with_rows(|rows| {
+            (rows.driver_ran, rows.asleep_until) = (rows.now, None);
+            rows.sync(&self.nodes);
+            for (node, epoch, push) in pushes {
+                if let Some(key) = rows.keys.get(&push.request).copied() {
+                    rows.change(key, |request, cx| request.on_push(node, epoch, push, cx));
+                }
+            }
+        });
+    }
+
+    /// Gives each request of a batch its reply.
+    pub(super) fn deliver(
+        &self,
+        batch: &Batch,
+        replies: impl Iterator<Item = Result<Reply, NodeError>>,
+    ) {
+        self.with_rows(|rows| {
+            *rows.queues[batch.node].in_flight(batch.lane) -= batch.keys.len();
+            for (key, reply) in batch.keys.iter().zip(replies) {
+                rows.change(*key, |request, cx| request.on_reply(batch.node, reply, cx));
+            }
+        });
+    }
+
+    /// Whether so many commands are in flight that other callers are probably about to add more. Commands that are
+    /// stuck on a hung minority do not count (L4).
+    pub(super) fn is_crowded(&self) -> bool {
+        let busy = self.lock().queues.iter().filter(|it| it.total_in_flight() >= CROWD).count();
+        busy >= self.quorum().size()
+    }
+
+    /// Fires the timers that are due, and builds one batch's worth of commands for each node that has room. Building a
+    /// whole burst would use up the timeouts of its first commands.
+    pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
+        while self.with_rows(Rows::fire_timers) {}
+        self.with_rows(|rows| {
+            rows.sync(&self.nodes);
+            rows.nodes.indices().for_each(|node| rows.collect(node, batches));
+        });
+    }
+
+    /// Records that the driver has stopped, and wakes all waiting callers.
+    pub(super) fn stop(&self, cause: ClientStopped) {
+        if self.stopped.set(cause).is_err() {
+            return;
+        }
+        let was_needed = self.with_rows(|rows| {
+            rows.effects.signals.extend(rows.rows.values().map(|row| row.signal.clone()));
+            rows.effects.is_closing = true;
+            let blocks = |row: &Row| !row.request.is_released(rows.cx());
+            !(rows.is_closed || rows.is_shut_down) || rows.rows.values().any(|row| blocks(row))
+        });
+        if was_needed {
+            telemetry::stopped(cause);
+        }
+    }
+
+    // ---- For the client
+
+    /// Lets the driver end once the table is empty.
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+        self.bell.notify_one();
+    }
+
+    /// Ends all waiting and future requests, and waits until every ended request is released.
+    pub(crate) async fn shut_down(&self) {
+        self.refuse_requests();
+        let is_over = |request: &Request| request.ended().is_none() || self.stopped().is_some();
+        self.wait_for_all(|request, cx| is_over(request) || request.is_released(cx), Time::NEVER)
+            .await;
+        // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
+        let limit = self.clock.now().plus(self.config.timing.try_limit());
+        self.wait_for_all(|request, cx| is_over(request) || request.is_finished(cx.now), limit)
+            .await;
+    }
+
+    /// Ends all waiting and future requests, and waits until every request is released. If `limit` passes first, stops
+    /// renewing the leases and returns false.
+    pub(crate) async fn drain(&self, limit: Duration) -> bool {
+        self.refuse_requests();
+        let is_drained =
+            self.wait_for_all(Request::is_released, self.clock.now().plus(limit)).await;
+        if !is_drained {
+            self.with_rows(|rows| rows.change_all(Request::let_expire));
+        }
+        is_drained
+    }
+
+    /// Sleeps for `span`, or until the client is shut down.
+    pub(crate) async fn pause(&self, span: Duration) {
+        let until = self.clock.now().plus(span);
+        let look =
+            || (self.lock().is_shut_down || self.clock.now() >= until).then_some(()).ok_or(until);
+        wait(&self.closing, self.clock, look).await;
+    }
+
+    fn refuse_requests(&self) {
+        self.with_rows(|rows| {
+            (rows.is_shut_down, rows.effects.is_closing) = (true, true);
+            rows.change_all(|request, cx| {
+                if request.waits() {
+                    request.end(End::ShutDown, cx);
+                }
+            });
+        });
+    }
+
+    /// Waits until every request `is_done`. Returns false if `limit` comes first.
+    async fn wait_for_all(&self, is_done: impl Fn(&Request, Cx<'_>) -> bool, limit: Time) -> bool {
+        // Scanning the table after every release would take quadratic time, so each scan begins where the last ended.
+        let mut from = 0;
+        let look = || {
+            self.with_rows(|rows| {
+                let mut all = rows.rows.range(from..).chain(rows.rows.range(..from));
+                let Some((key, row)) = all.find(|(_, row)| !is_done(&row.request, rows.cx()))
+                else {
+                    return Ok(true);
+                };
+                from = *key;
+                // The driver may be blocked, so the request's time is watched here, too.
+                let timer = row.request.timer(rows.cx()).unwrap_or(limit).max(rows.now.plus(PAUSE));
+                if row.request.ended().is_none() {
+                    rows.change(from, Request::advance);
+                }
+                if rows.now >= limit { Ok(false) } else { Err(timer.min(limit)) }
+            })
+        };
+        wait(&self.closing, self.clock, look).await
+    }
+
+    /// Runs `change` with the table locked, and applies its effects once the table is unlocked.
+    fn with_rows<T>(&self, change: impl FnOnce(&mut Rows) -> T) -> T {
+        let mut rows = self.lock();
+        rows.now = rows.now.max(self.clock.now());
+        let changed = change(&mut rows);
+        let (effects, now) = (std::mem::take(&mut rows.effects), rows.now);
+        drop(rows);
+        if effects.wakes_driver {
+            self.bell.notify_one();
+        }
+        effects.signals.iter().for_each(|signal| signal.changed.notify_waiters());
+        if effects.is_closing {
+            self.closing.notify_waiters();
+        }
+        telemetry::change(meter::WAITERS, effects.gauges[0]);
+        telemetry::change(meter::BARE, effects.gauges[1]);
+        for (subject, events) in effects.events {
+            for event in events {
+                telemetry::emit(&subject, event, |node| self.nodes[node].name(), &self.limits, now);
+            }
+        }
+        changed
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Rows> {
+        self.rows.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Rows {
+    fn cx(&self) -> Cx<'_> {
+        Cx { now: self.now, nodes: &self.nodes, timing: &self.config.timing }
+    }
+
+    /// Changes a request. Then queues its commands that are due, sets its timer, and notes whom to tell.
+    fn change<T>(&mut self, key: Key, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Option<T> {
+        let cx = Cx { now: self.now, nodes: &self.nodes, timing: &self.config.timing };
+        let (row, effects) = (self.rows.get_mut(&key)?, &mut self.effects);
+        let changed = change(&mut row.request, cx);
+
+        let request = &mut row.request;
+        let is_over = !row.is_owned && request.is_finished(cx.now);
+        let (mut timer, mut next) = (request.timer(cx), Time::NEVER);
+        for (node, queues) in self.queues.iter_mut().enumerate() {
+            match request.due(node, cx).filter(|_| !row.is_queued[node]) {
+                Some(due) if due <= cx.now => {
+                    queues.push(key, request.keeps_alive_by(node, cx));
+                    (row.is_queued[node], next) = (true, cx.now);
+                }
+                due => timer = timer.into_iter().chain(due).min(),
+            }
+            queues.set_releasing(request.resource(), key, !is_over && request.release_waits(node));
+        }
+        if timer != row.timer {
+            row.timer.map(|old| self.timers.remove(&(old, key)));
+            timer.map(|new| self.timers.insert((new, key)));
+            row.timer = timer;
+        }
+        next = next.min(timer.unwrap_or(Time::NEVER));
+        if self.asleep_until.is_some_and(|until| next < until) {
+            (self.asleep_until, effects.wakes_driver) = (Some(next), true);
+        }
+
+        if let Some(End::Lost(why)) = request.ended() {
+            let _ = row.signal.lost.set(why);
+        }
+        let outlook = request.outlook(cx);
+        if std::mem::replace(&mut row.outlook, outlook) != outlook {
+            effects.signals.push(row.signal.clone());
+        }
+        let gauges = [request.is_in_line(), request.is_on_bare_quorum(cx)];
+        for ((sum, old), new) in effects.gauges.iter_mut().zip(&mut row.gauges).zip(gauges) {
+            *sum += i32::from(new) - i32::from(std::mem::replace(old, new));
+        }
+        effects.events.extend(request.take_events());
+        effects.is_closing |= self.is_shut_down && request.ended().is_some();
+        if is_over {
+            self.remove(key);
+        }
+        Some(changed)
+    }
+
+    fn change_all(&mut self, change: impl Fn(&mut Request, Cx<'_>)) {
+        for key in self.rows.keys().copied().collect::<Vec<_>>() {
+            self.change(key, |request, cx| {
+                request.advance(cx);
+                change(request, cx);
+            });
+        }
+    }
+
+    fn remove(&mut self, key: Key) {
+        let Some(row) = self.rows.remove(&key) else { return };
+        self.keys.remove(&row.request.id().uuid());
+        row.timer.map(|timer| self.timers.remove(&(timer, key)));
+        self.effects.wakes_driver |= self.is_closed && self.rows.is_empty();
+    }
+
+    /// Reads the state of the nodes. A connection that has come or gone concerns every request.
+    fn sync(&mut self, nodes: &[Arc<dyn Node>]) {
+        if nodes.iter().enumerate().all(|(index, node)| self.nodes.follow(index, &node.status())) {
+            return;
+        }
+        let state = |nodes: &Nodes| -> PerNode<_> {
+            let link = |node| Some((nodes.link(node).ok()?.epoch, nodes.grace_end(node)));
+            nodes.indices().map(link).collect()
+        };
+        let lasting = |nodes: &Nodes| {
+            nodes.indices().filter(|i| nodes.link(*i).is_err_and(NodeError::is_lasting)).count()
+        };
+        let (before, refusing) = (state(&self.nodes), lasting(&self.nodes));
+        self.nodes.update(nodes.iter().map(|node| node.status()).collect(), &self.config.timing);
+        let after = state(&self.nodes);
+        if before == after && refusing == lasting(&self.nodes) {
+            return;
+        }
+        let epoch = |link: Option<(u64, Time)>| link.map(|(epoch, _)| epoch);
+        let is_new = |node: &NodeIndex| {
+            after[*node].is_some() && epoch(after[*node]) != epoch(before[*node])
+        };
+        let reconnected: PerNode<_> = self.nodes.indices().filter(is_new).collect();
+        self.change_all(|request, _| {
+            reconnected.iter().for_each(|node| request.on_reconnect(*node))
+        });
+    }
+
+    /// Fires some of the timers that are due. Returns whether there may be more.
+    fn fire_timers(&mut self) -> bool {
+        for _ in 0..BATCH {
+            match self.timers.first() {
+                Some(&(at, key)) if at <= self.now => self.change(key, Request::advance),
+                _ => return false,
+            };
+        }
+        true
+    }
+
+    /// Builds the next commands for a node. Those with the same timeout share a call, which has one deadline.
+    fn collect(&mut self, node: NodeIndex, batches: &mut Vec<Batch>) {
+        let Some((lane, room)) = self.queues[node].next_lane() else { return };
+        let first = batches.len();
+        for _ in 0..room.min(BATCH) {
+            let Some(key) = self.queues[node].pop(lane) else { break };
+            let Some(row) = self.rows.get_mut(&key) else { continue };
+            if row.request.is_new_to(node)
+                && self.queues[node].hold_back(row.request.resource(), key)
+            {
+                continue;
+            }
+            row.is_queued[node] = false;
+            let command = self.change(key, |request, cx| request.transmit(node, cx)).flatten();
+            let (Some(command), Ok(link)) = (command, self.nodes.link(node)) else { continue };
+            *self.queues[node].in_flight(lane) += 1;
+            let deadline = self.now.plus(command.timeout);
+            match batches[first..].last_mut().filter(|batch| batch.deadline == deadline) {
+                Some(batch) => {
+                    batch.keys.push(key);
+                    batch.commands.push(command);
+                }
+                None => {
+                    let node_now =
+                        link.clock.at(self.now, self.config.timing.clock_drift_factor) / 1000;
+                    let (epoch, node_deadline) =
+                        (link.epoch, node_now + as_millis(command.timeout));
+                    let (keys, commands) = (SmallVec::from([key]), SmallVec::from([command]));
+                    batches.push(Batch {
+                        node,
+                        lane,
+                        epoch,
+                        deadline,
+                        node_deadline,
+                        keys,
+                        commands,
+                    });
+                }
+            }
+        }
+    }
+}
+
+/// Calls `look` now, whenever `changed` is notified, and at the time that it last returned as its error, until it
+/// returns `Ok`. The timer is the caller's own, so this works without the driver (S3).
+pub(super) async fn wait<T>(
+    changed: &Notify,
+    clock: Clock,
+    mut look: impl FnMut() -> Result<T, Time>,
+) -> T {
+    loop {
+        let mut changed = pin!(changed.notified());
+        // Register before calling `look`, so that no change is missed.
+        changed.as_mut().enable();
+        match look() {
+            Ok(done) => return done,
+            Err(Time::NEVER) => changed.await,
+            Err(until) => tokio::select! {
+                biased;
+                () = changed => {}
+                () = clock.sleep_until(until) => {}
+            },
+        }
+    }
+}

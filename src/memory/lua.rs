@@ -1,0 +1,171 @@
+//! Runs the crate's scripts on a [`Store`], in the Lua 5.1 that Redis embeds.
+//!
+//! The scripts keep no state in Lua, so all nodes on a thread share one interpreter. Values are converted as Redis
+//! converts them (redis.io, "Lua API reference").
+
+use std::collections::BTreeMap;
+
+use mlua::{Function, Lua, Variadic};
+use redis::{Arg, Value};
+
+use super::store::{Outcome, Store, bulk, count};
+use crate::node::wire::{Invocation, Script};
+
+/// Prepares an interpreter, and returns the function that runs one script in it.
+const SANDBOX: &str = r#"
+local command
+redis = {
+  pcall = function(...) return command(...) end,
+  call = function(...)
+    local reply = command(...)
+    if type(reply) == 'table' and reply.err then error(reply.err, 0) end
+    return reply
+  end,
+}
+KEYS, ARGV = {}, {}
+local function forbid(_, name) error('a script may not use the global variable ' .. name, 2) end
+setmetatable(_G, { __index = forbid, __newindex = forbid })
+return function(script, ...)
+  command, KEYS, ARGV = ...
+  return script()
+end
+"#;
+
+thread_local! {
+    static INTERPRETER: mlua::Result<Interpreter> = Interpreter::new();
+}
+
+/// A message that a script has published.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Message {
+    pub(crate) channel: String,
+    pub(crate) payload: String,
+}
+
+/// Runs a script on a node whose clock reads `micros`. Returns the reply and the published messages. `subscribers`
+/// tells how many clients listen on a channel.
+pub(crate) fn run(
+    invocation: &Invocation,
+    store: &mut Store,
+    micros: u64,
+    subscribers: impl Fn(&str) -> usize,
+) -> (Value, Vec<Message>) {
+    let mut messages = Vec::new();
+    let mut command = |words: &[&str]| match *words {
+        ["TIME"] => Ok(Value::Array(vec![bulk(micros / 1_000_000), bulk(micros % 1_000_000)])),
+        ["PUBSUB", "NUMSUB", channel] => {
+            Ok(Value::Array(vec![bulk(channel), count(subscribers(channel))]))
+        }
+        ["PUBLISH", channel, payload] => {
+            messages.push(Message { channel: channel.to_owned(), payload: payload.to_owned() });
+            Ok(count(subscribers(channel)))
+        }
+        _ => store.command((micros / 1000) as i64, words),
+    };
+    let reply =
+        INTERPRETER.with(|lua| lua.as_ref().map_err(Clone::clone)?.run(invocation, &mut command));
+    // No script returns plain text, so the caller takes this for an answer that it cannot parse.
+    (reply.unwrap_or_else(bulk), messages)
+}
+
+type Words<'a> = &'a [&'a [u8]];
+
+struct Interpreter {
+    lua: Lua,
+    sandbox: Function,
+    /// The scripts by their hashes.
+    scripts: BTreeMap<&'static [u8], Function>,
+}
+
+impl Interpreter {
+    fn new() -> mlua::Result<Self> {
+        let lua = Lua::new();
+        let sandbox = lua.load(SANDBOX).eval()?;
+        let compile = |script: Script| {
+            Ok((
+                script.hash().as_bytes(),
+                lua.load(script.code()).set_name("script").into_function()?,
+            ))
+        };
+        let scripts = Script::ALL.into_iter().map(compile).collect::<mlua::Result<_>>()?;
+        Ok(Self { lua, sandbox, scripts })
+    }
+
+    fn run(
+        &self,
+        invocation: &Invocation,
+        command: &mut dyn FnMut(&[&str]) -> Outcome,
+    ) -> mlua::Result<Value> {
+        let words = invocation.cmd.args_iter().filter_map(|word| match word {
+            Arg::Simple(word) => Some(word),
+            _ => None,
+        });
+        let words: Vec<&[u8]> = words.collect();
+        let parsed = self.parse(&words);
+        let (script, keys, args) = parsed.ok_or_else(|| mlua::Error::runtime("not an EVALSHA"))?;
+        let (keys, args) = (self.strings(keys)?, self.strings(args)?);
+        self.lua.scope(|scope| {
+            let command = scope.create_function_mut(|lua, words: Variadic<mlua::Value>| {
+                let words = words.iter().map(word).collect::<Result<Vec<_>, _>>()?;
+                match command(&words.iter().map(String::as_str).collect::<Vec<_>>()) {
+                    Ok(reply) => to_lua(lua, reply),
+                    Err(message) => {
+                        lua.create_table_from([("err", message)]).map(mlua::Value::Table)
+                    }
+                }
+            })?;
+            self.sandbox.call((script, command, keys, args)).map(from_lua)
+        })
+    }
+
+    /// Splits `EVALSHA hash count keys… args…` into the script, its keys and its arguments.
+    fn parse<'a>(&self, words: Words<'a>) -> Option<(&Function, Words<'a>, Words<'a>)> {
+        let [b"EVALSHA", hash, count, rest @ ..] = words else {
+            return None;
+        };
+        let (keys, args) = rest.split_at_checked(str::from_utf8(count).ok()?.parse().ok()?)?;
+        Some((self.scripts.get(*hash)?, keys, args))
+    }
+
+    fn strings(&self, words: Words<'_>) -> mlua::Result<mlua::Table> {
+        self.lua.create_sequence_from(words.iter().copied().map(mlua::BString::from))
+    }
+}
+
+/// An argument of `redis.call`. Numbers are formatted here, because Lua would round a counter to 14 digits.
+fn word(value: &mlua::Value) -> mlua::Result<String> {
+    match value {
+        mlua::Value::String(text) => Ok(text.to_string_lossy()),
+        mlua::Value::Integer(number) => Ok(number.to_string()),
+        mlua::Value::Number(number) => Ok(number.to_string()),
+        _ => Err(mlua::Error::runtime("command arguments must be strings or numbers")),
+    }
+}
+
+/// A command's reply, as a script sees it.
+fn to_lua(lua: &Lua, reply: Value) -> mlua::Result<mlua::Value> {
+    Ok(match reply {
+        Value::Int(number) => mlua::Value::Number(number as f64),
+        Value::BulkString(bytes) => mlua::Value::String(lua.create_string(bytes)?),
+        Value::Okay => mlua::Value::Table(lua.create_table_from([("ok", "OK")])?),
+        Value::Array(values) => {
+            let values: Result<Vec<_>, _> = values.into_iter().map(|it| to_lua(lua, it)).collect();
+            mlua::Value::Table(lua.create_sequence_from(values?)?)
+        }
+        _ => mlua::Value::Boolean(false),
+    })
+}
+
+/// A script's result, as a client sees it. Numbers are truncated, and a list ends at its first `nil`.
+fn from_lua(value: mlua::Value) -> Value {
+    match value {
+        mlua::Value::Boolean(true) => Value::Int(1),
+        mlua::Value::Integer(number) => Value::Int(number as _),
+        mlua::Value::Number(number) => Value::Int(number as i64),
+        mlua::Value::String(text) => Value::BulkString(text.as_bytes().to_vec()),
+        mlua::Value::Table(list) => {
+            Value::Array(list.sequence_values().map_while(Result::ok).map(from_lua).collect())
+        }
+        _ => Value::Nil,
+    }
+}

@@ -1,0 +1,402 @@
+//! The wire format: how calls are encoded, and how answers and pushes are parsed. `scripts/*.lua` specify it.
+//!
+//! Parsing is strict. An answer must have exactly the shape that the script's header gives, with every number in range.
+//! The driver's own conversions are too lenient: they read -1 as 18446744073709551615.
+
+use std::{sync::LazyLock, time::Duration};
+
+use redis::{Cmd, Value, cmd};
+
+use super::{SharedClock, fault};
+use crate::{
+    error::NodeError,
+    proto::{
+        id::{Kind, uuid_of},
+        message::{Command, List, Listed, Op, Push, Reply},
+        resource::Resource,
+        time::Time,
+        timing::as_millis,
+    },
+};
+
+/// Below this every whole number is exact in Lua.
+const EXACT: u64 = 1 << 53;
+
+/// The most waiters, and the most shared votes, in a report.
+const MOST_REPORTED: usize = 1000;
+
+/// The scripts that a node must know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Script {
+    Batch,
+    Inspect,
+    TakeAway,
+    Resources,
+    Handshake,
+}
+
+impl Script {
+    /// All scripts, in the order of the enum: `script as usize` is the index.
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Batch, Self::Inspect, Self::TakeAway, Self::Resources, Self::Handshake];
+
+    /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
+    /// connection on anything longer, instead of saying what it wants.
+    pub(crate) fn code(self) -> String {
+        const COMMON: &str = include_str!("../scripts/common.lua");
+        const LOCKS: &str = include_str!("../scripts/locks.lua");
+        const PERMITS: &str = include_str!("../scripts/permits.lua");
+        let files: &[&str] = match self {
+            Self::Batch => &[
+                COMMON,
+                LOCKS,
+                PERMITS,
+                include_str!("../scripts/enqueue.lua"),
+                include_str!("../scripts/confirm.lua"),
+                include_str!("../scripts/release.lua"),
+                include_str!("../scripts/batch.lua"),
+            ],
+            Self::Inspect => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/inspect.lua")],
+            Self::TakeAway => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/take_away.lua")],
+            Self::Resources => &[include_str!("../scripts/resources.lua")],
+            Self::Handshake => &[include_str!("../scripts/handshake.lua")],
+        };
+        let lines = files.iter().flat_map(|file| file.lines()).map(str::trim_start);
+        lines.filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n")
+    }
+
+    /// The name by which a server knows the script.
+    pub(crate) fn hash(self) -> &'static str {
+        static HASHES: LazyLock<[String; 5]> = LazyLock::new(|| {
+            Script::ALL.map(|script| sha1_smol::Sha1::from(script.code()).digest().to_string())
+        });
+        &HASHES[self as usize]
+    }
+
+    /// The command that loads the script.
+    pub(crate) fn load(self) -> Cmd {
+        let mut load = cmd("SCRIPT");
+        load.arg("LOAD").arg(self.code());
+        load
+    }
+}
+
+/// One call of a script, with its keys and arguments.
+#[derive(Clone, Debug)]
+pub(crate) struct Invocation {
+    pub(crate) script: Script,
+    pub(crate) cmd: Cmd,
+    /// How many answers must come back.
+    answers: usize,
+}
+
+impl Invocation {
+    /// A call with these keys; its arguments are still to come.
+    fn new(script: Script, keys: &[&str], answers: usize) -> Self {
+        // Room for the keys and the arguments, so that the buffers rarely grow.
+        let words = 6 + 3 * keys.len();
+        let mut cmd = Cmd::with_capacity(words, 32 * words);
+        cmd.arg("EVALSHA").arg(script.hash()).arg(keys.len()).arg(keys);
+        Self { script, cmd, answers }
+    }
+
+    /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock.
+    pub(crate) fn batch(commands: &[Command], deadline: u64) -> Self {
+        let keys: Vec<&str> = commands.iter().flat_map(|command| command.resource.keys()).collect();
+        let mut call = Self::new(Script::Batch, &keys, commands.len());
+        call.cmd.arg(deadline);
+        for command in commands {
+            let name = match command.op {
+                Op::Enqueue => "enqueue",
+                Op::Try => "try",
+                Op::GiveBack => "give back",
+                Op::Confirm => "confirm",
+                Op::Repair => "repair",
+                Op::Release => "release",
+            };
+            optional(call.cmd.arg(name).arg(&**command.id.text()), command.number);
+            call.cmd.arg(&[command.floor, command.hint, as_millis(command.ttl), command.stamp]);
+            optional(&mut call.cmd, command.since);
+        }
+        call
+    }
+
+    pub(crate) fn inspect(resource: &Resource) -> Self {
+        let mut call = Self::new(Script::Inspect, &resource.keys(), 1);
+        call.cmd.arg(MOST_REPORTED).arg(u8::from(resource.is_semaphore()));
+        call
+    }
+
+    pub(crate) fn take_away(resource: &Resource, id: &str, at_once: bool) -> Self {
+        let mut call = Self::new(Script::TakeAway, &resource.keys(), 1);
+        call.cmd.arg(id).arg(u8::from(at_once)).arg(u8::from(resource.is_semaphore()));
+        call
+    }
+
+    pub(crate) fn resources(prefix: &str, cursor: u64) -> Self {
+        let mut call = Self::new(Script::Resources, &[], 1);
+        call.cmd.arg(cursor).arg(prefix);
+        call
+    }
+
+    pub(super) fn handshake(keys: [&str; 2], channel: &str) -> Self {
+        let mut call = Self::new(Script::Handshake, &keys, 1);
+        call.cmd.arg(channel);
+        call
+    }
+
+    /// Takes the script's reply apart, and returns the answers. The reply begins with a reading of the node's clock,
+    /// which `clock` learns.
+    pub(crate) fn answers(
+        &self,
+        reply: Value,
+        clock: &SharedClock,
+        sent: Time,
+        received: Time,
+    ) -> Result<Vec<Value>, NodeError> {
+        let (millis, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
+        if !answers.is_empty() && answers.len() != self.answers {
+            return Err(NodeError::Garbled);
+        }
+        clock.learn(millis, sent, received);
+        if answers.is_empty() { Err(NodeError::Late) } else { Ok(answers) }
+    }
+}
+
+fn optional(cmd: &mut Cmd, value: Option<u64>) {
+    match value {
+        Some(value) => cmd.arg(value),
+        None => cmd.arg(""),
+    };
+}
+
+/// Splits a script's reply into the node's clock, in milliseconds, and the answers. A late call has no answers.
+pub(crate) fn envelope(reply: Value) -> Option<(u64, Vec<Value>)> {
+    let Value::Array(mut answers) = reply else {
+        return None;
+    };
+    let millis = number(answers.first()?)?;
+    answers.remove(0);
+    Some((millis, answers))
+}
+
+/// Why a command has failed, if its answer says so.
+pub(super) fn failure(answer: &Value) -> Option<NodeError> {
+    match split(answer)? {
+        ("error", [message]) => Some(fault::in_script(&shown(message)?)),
+        ("forbidden", []) => Some(fault::lacking("scan")),
+        _ => None,
+    }
+}
+
+/// Parses one command's answer with `parse`, unless the command has failed.
+fn read<T>(
+    answer: &Value,
+    parse: impl FnOnce(&str, &[Value]) -> Option<T>,
+) -> Result<T, NodeError> {
+    let parsed = split(answer).and_then(|(word, values)| parse(word, values));
+    parsed.ok_or_else(|| failure(answer).unwrap_or(NodeError::Garbled))
+}
+
+/// Parses the answer of an operator's script.
+pub(crate) type Parse<T> = fn(&[Value]) -> Result<T, NodeError>;
+
+/// Parses the only answer of a call.
+fn only<T>(answers: &[Value], parse: fn(&str, &[Value]) -> Option<T>) -> Result<T, NodeError> {
+    read(answers.first().ok_or(NodeError::Garbled)?, parse)
+}
+
+/// The answers of `batch.lua`. A command can fail without failing the others.
+pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, NodeError>> {
+    let mut replies = Vec::with_capacity(answers.len());
+    for answer in answers {
+        replies.push(read(answer, |word, values| reply(word, values, &replies)));
+    }
+    replies
+}
+
+fn reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> Option<Reply> {
+    // A list of owners is absent, given in full, or shared with an earlier answer.
+    let owners = |value: &Value| match value {
+        Value::Int(0) => Some(None),
+        Value::Int(position) => match earlier.get(usize::try_from(*position).ok()? - 1)? {
+            Ok(Reply::Voted { owners: Some(owners), .. })
+            | Ok(Reply::Waiting { in_front: Some([owners, _]), .. }) => Some(Some(owners.clone())),
+            _ => None,
+        },
+        value => list(value).map(Some),
+    };
+    let waiting = |ticket, ahead, blocked_for, votes, waiters: Option<&Value>| {
+        let in_front = match owners(votes)? {
+            Some(owners) => Some([owners, waiters.map_or(Some(List::default()), list)?]),
+            None => None,
+        };
+        Some(Reply::Waiting {
+            number: number(ticket)?,
+            ahead,
+            blocked_for: span(blocked_for)?,
+            in_front,
+        })
+    };
+    Some(match (word, values) {
+        ("voted", [counter, outranked, votes]) => Reply::Voted {
+            counter: number(counter)?,
+            outranked: flag(outranked)?,
+            owners: owners(votes)?,
+        },
+        ("waiting", [ticket, ahead, blocked_for, votes, waiters]) => {
+            waiting(ticket, Some(number(ahead)?), blocked_for, votes, Some(waiters))?
+        }
+        ("refused", [ticket, blocked_for, votes]) => {
+            waiting(ticket, None, blocked_for, votes, None)?
+        }
+        ("gone", []) => Reply::Gone,
+        ("revoked", []) => Reply::Revoked,
+        ("released", [found]) => Reply::Released { found: flag(found)? },
+        _ => return None,
+    })
+}
+
+fn list(value: &Value) -> Option<List> {
+    let listed = |value: &Value| {
+        let Value::BulkString(bytes) = value else { return None };
+        let id = String::from_utf8_lossy(bytes);
+        let uuid = uuid_of(&id).map_or_else(|| digest(&id).into(), |uuid| uuid.as_u128());
+        Some(Listed::new(uuid, Kind::split(&id).0))
+    };
+    let mut list = array(value)?.iter().map(listed).collect::<Option<Vec<_>>>()?;
+    list.sort_unstable();
+    Some(list.into())
+}
+
+/// A lock's or a semaphore's state on one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Report {
+    /// The owner of the exclusive vote, and the time that it has left.
+    pub(crate) owner: Option<(String, Duration)>,
+    /// The same for the shared votes, the longest first.
+    pub(crate) shared: Vec<(String, Duration)>,
+    pub(crate) counter: Option<u64>,
+    /// The total number of waiters.
+    pub(crate) waiting: u64,
+    /// The first waiters in order: the id, the number, and the time that the place has left.
+    pub(crate) line: Vec<(String, u64, Duration)>,
+}
+
+/// The answer of `inspect.lua`.
+pub(crate) fn report(answers: &[Value]) -> Result<Report, NodeError> {
+    only(answers, |word, values| {
+        let ("report", [owner, left, counter, waiting, shared, line]) = (word, values) else {
+            return None;
+        };
+        let vote = |vote: &Value| match array(vote)? {
+            [id, left] => Some((shown(id)?, span(left)?)),
+            _ => None,
+        };
+        let waiter = |waiter: &Value| match array(waiter)? {
+            [id, ticket, left] => Some((shown(id)?, number(ticket)?, span(left)?)),
+            _ => None,
+        };
+        let (owner, left) = (shown(owner)?, span(left)?);
+        Some(Report {
+            owner: (!owner.is_empty()).then_some((owner, left)),
+            shared: array(shared)?.iter().map(vote).collect::<Option<_>>()?,
+            counter: Some(number(counter)?).filter(|counter| *counter > 0),
+            waiting: number(waiting)?,
+            line: array(line)?.iter().map(waiter).collect::<Option<_>>()?,
+        })
+    })
+}
+
+/// The answer of `resources.lua`: the first keys of the locks in use, and the cursor of the next page if there is one.
+pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), NodeError> {
+    only(answers, |word, values| {
+        let ("page", [next, keys]) = (word, values) else {
+            return None;
+        };
+        // A key that is not UTF-8 cannot be one of ours.
+        let keys = array(keys)?.iter().filter_map(text).map(str::to_owned).collect();
+        Some((keys, Some(digits(text(next)?)?).filter(|next| *next > 0)))
+    })
+}
+
+/// The answer of `take_away.lua`: whether the holder had the vote.
+pub(crate) fn taken_away(answers: &[Value]) -> Result<bool, NodeError> {
+    only(answers, |word, values| match (word, values) {
+        ("released", [found]) => flag(found),
+        _ => None,
+    })
+}
+
+/// A message that a script has published to the client.
+pub(crate) fn push(payload: &str) -> Option<Push> {
+    let mut parts = payload.splitn(3, ' ');
+    let (stamp, counter) = (digits(parts.next()?)?, digits(parts.next()?)?);
+    Some(Push { request: uuid_of(parts.next()?)?, stamp, counter })
+}
+
+/// Hashes with FNV-1a, which gives the same result in every process and version.
+pub(super) fn digest(text: &str) -> u64 {
+    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+/// The answer of `TIME`, in milliseconds.
+pub(super) fn time(reply: &Value) -> Option<u64> {
+    let [seconds, micros] = array(reply)? else {
+        return None;
+    };
+    let (seconds, micros) = (digits(text(seconds)?)?, digits(text(micros)?)?);
+    let millis = seconds.checked_mul(1000)?.checked_add(micros / 1000)?;
+    (millis < EXACT).then_some(millis)
+}
+
+pub(super) fn text(value: &Value) -> Option<&str> {
+    match value {
+        Value::BulkString(bytes) => std::str::from_utf8(bytes).ok(),
+        Value::SimpleString(text) => Some(text),
+        _ => None,
+    }
+}
+
+/// A string that another program may have written, and that need not be UTF-8.
+fn shown(value: &Value) -> Option<String> {
+    match value {
+        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
+        _ => None,
+    }
+}
+
+/// Splits an answer into its first word and its values.
+fn split(answer: &Value) -> Option<(&str, &[Value])> {
+    let (word, values) = array(answer)?.split_first()?;
+    Some((text(word)?, values))
+}
+
+fn array(value: &Value) -> Option<&[Value]> {
+    match value {
+        Value::Array(values) => Some(values),
+        _ => None,
+    }
+}
+
+fn number(value: &Value) -> Option<u64> {
+    match value {
+        Value::Int(value) => u64::try_from(*value).ok().filter(|value| *value < EXACT),
+        _ => None,
+    }
+}
+
+fn span(value: &Value) -> Option<Duration> {
+    number(value).map(Duration::from_millis)
+}
+
+fn flag(value: &Value) -> Option<bool> {
+    number(value).filter(|flag| *flag <= 1).map(|flag| flag == 1)
+}
+
+/// Parses digits only; `str::parse` would also accept a sign.
+fn digits(text: &str) -> Option<u64> {
+    let all = text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|value| all && *value < EXACT)
+}

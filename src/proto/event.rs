@@ -1,0 +1,52 @@
+//! Request events for the log and the metrics. Events are plain data, created when a request changes. They are emitted
+//! after the table is unlocked, because subscribers and recorders are user code.
+
+use std::{sync::Arc, time::Duration};
+
+use super::resource::Resource;
+use crate::error::{LeaseLost, NodeError};
+
+/// The request that an event is about.
+#[derive(Clone, Debug)]
+pub(crate) struct Subject {
+    pub(crate) resource: Arc<Resource>,
+    pub(crate) holder_id: Arc<str>,
+    /// The ticket number; `None` if the request never queued.
+    pub(crate) ticket: Option<u64>,
+}
+
+/// What happened to a request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum EventKind {
+    /// A quorum agreed on the ticket.
+    InLine { position: u64 },
+    /// The caller received a guard.
+    Acquired { token: u64, wait: Duration },
+    /// The request ended before its turn: it was dropped, left the line, or timed out.
+    Left { position: u64, wait: Duration },
+    /// The guard was released or dropped.
+    Released { token: u64, held: Duration },
+    /// The lease was lost while its guard was alive. `faults` lists the nodes at fault, and `overdue` is how long after
+    /// the end of the validity the client noticed.
+    Lost {
+        token: u64,
+        held: Duration,
+        why: LeaseLost,
+        overdue: Duration,
+        faults: Vec<(usize, NodeError)>,
+    },
+    /// A release found that a quorum did not have the lease any more.
+    LostUnnoticed { token: u64 },
+    /// A renewal reached a quorum with `margin` left on the lease. `usual` is the margin when the first try succeeds.
+    Renewed { token: u64, margin: Duration, usual: Duration, ttl: Duration },
+    /// The request gave its votes back so that the earliest waiter can collect them.
+    Split,
+    /// The grant was passed on because the caller's future was not polled.
+    Unpolled { granted: Duration },
+    /// There is no quorum because these nodes restarted. Each entry is a node's index and its remaining grace.
+    InGrace { nodes: Vec<(usize, Duration)> },
+    /// Another program has written to a key of this lock on this node.
+    NotALock { node: usize },
+    /// The request stands aside, because no quorum has answered it in time for a whole `place`.
+    CutOff { timeout: Duration, place: Duration },
+}

@@ -1,0 +1,162 @@
+//! Holder ids, the values stored in lock keys and queues.
+//!
+//! The format is `<uuid>:<client>:<span>:<client name>:<unix ms of the request>`, followed by `:shared` for a reader and
+//! by `:<weight>/<limit>` for a permit. The uuid identifies the request, and breaks ties between tickets at random.
+//! `<client>` is twelve hexadecimal digits that name the client's channel. `<span>` is the length in milliseconds of a
+//! vote that a node hands to the request (R3). The name and time are only for human readers.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use uuid::Uuid;
+
+/// The prefix of every channel, so that an ACL can allow just these.
+const CHANNEL_PREFIX: &str = "redlock-fifo:";
+
+/// What `scripts/take_away.lua` puts in front of the id of a shared vote that is left to run out.
+const TAKEN_AWAY: &str = "taken away:";
+
+/// What a request asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Kind {
+    Exclusive,
+    Shared,
+    /// `weight` of a semaphore's `limit` permits.
+    Permit {
+        weight: u32,
+        limit: u32,
+    },
+}
+
+impl Kind {
+    /// How many permits the request is for; `None` if it is for a lock.
+    pub(crate) fn permits(self) -> Option<u32> {
+        match self {
+            Self::Permit { weight, .. } => Some(weight),
+            Self::Exclusive | Self::Shared => None,
+        }
+    }
+
+    /// Splits a stored id into its kind and the text before it.
+    pub(crate) fn split(id: &str) -> (Self, &str) {
+        let Some((rest, last)) = id.rsplit_once(':') else {
+            return (Self::Exclusive, id);
+        };
+        let share = last.split_once('/').and_then(|(w, l)| w.parse().ok().zip(l.parse().ok()));
+        match share {
+            Some((weight, limit)) => (Self::Permit { weight, limit }, rest),
+            None if last == "shared" => (Self::Shared, rest),
+            None => (Self::Exclusive, id),
+        }
+    }
+}
+
+/// The parts that all holder ids of one client share.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientId {
+    name: Box<str>,
+    /// Names the client's channel.
+    digits: Box<str>,
+}
+
+impl ClientId {
+    pub(crate) fn new(random: Uuid, name: &str) -> Self {
+        // The last six bytes of a uuid are all random.
+        let digits = format!("{:012x}", random.as_u128() & 0xffff_ffff_ffff);
+        Self { name: name.into(), digits: digits.into() }
+    }
+
+    /// The channel on which this client is notified of handoffs. It is the same on every node.
+    pub(crate) fn channel(&self) -> String {
+        format!("{CHANNEL_PREFIX}{}", self.digits)
+    }
+}
+
+/// Identifies one request on the nodes.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct HolderId {
+    uuid: Uuid,
+    kind: Kind,
+    span: Duration,
+    text: Arc<str>,
+}
+
+impl HolderId {
+    pub(crate) fn new(
+        uuid: Uuid,
+        client: &ClientId,
+        kind: Kind,
+        span: Duration,
+        unix_millis: u64,
+    ) -> Self {
+        let ClientId { name, digits } = client;
+        let suffix = match kind {
+            Kind::Exclusive => String::new(),
+            Kind::Shared => ":shared".to_owned(),
+            Kind::Permit { weight, limit } => format!(":{weight}/{limit}"),
+        };
+        let text = format!("{uuid}:{digits}:{}:{name}:{unix_millis}{suffix}", span.as_millis());
+        Self { uuid, kind, span, text: text.into() }
+    }
+
+    pub(crate) fn uuid(&self) -> Uuid {
+        self.uuid
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// How long a vote lasts that a node hands to this request.
+    pub(crate) fn span(&self) -> Duration {
+        self.span
+    }
+
+    /// The id as the nodes store it.
+    pub(crate) fn text(&self) -> &Arc<str> {
+        &self.text
+    }
+}
+
+impl fmt::Debug for HolderId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// The uuid of a stored id. The placeholder of a shared vote has the uuid of the request that it stands in for.
+pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
+    id.strip_prefix(TAKEN_AWAY).unwrap_or(id).split_once(':')?.0.parse().ok()
+}
+
+/// The client name and the time in a stored id. Ids of other clients (redlock-py, redsync, …) have neither.
+pub(crate) fn name_and_time(id: &str) -> Option<(&str, u64)> {
+    let (_, id) = Kind::split(id);
+    let (id, unix_millis) = id.rsplit_once(':')?;
+    let mut parts = id.splitn(4, ':');
+    parts.next()?.parse::<Uuid>().ok()?;
+    Some((parts.nth(2)?, unix_millis.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_taken_apart_as_it_was_put_together() {
+        let uuid = Uuid::from_u128(7);
+        let client = ClientId::new(uuid, "web-1:3/4");
+        for kind in [Kind::Exclusive, Kind::Shared, Kind::Permit { weight: 2, limit: 10 }] {
+            let id = HolderId::new(uuid, &client, kind, Duration::from_secs(1), 1_700_000);
+            assert_eq!(Kind::split(id.text()).0, kind);
+            assert_eq!(uuid_of(id.text()), Some(uuid));
+            assert_eq!(name_and_time(id.text()), Some(("web-1:3/4", 1_700_000)));
+        }
+    }
+
+    #[test]
+    fn a_foreign_value_is_not_an_id() {
+        for text in ["", "abcde", "a:b:c:d:1", "0123456789abcdef0123", "::::"] {
+            assert_eq!((uuid_of(text), name_and_time(text)), (None, None), "{text}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Commands to a node, and its replies. `scripts/batch.lua` describes both from the node's side.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    id::{HolderId, Kind},
+    resource::Resource,
+};
+
+/// What a node is asked to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Op {
+    /// Asks for the vote, or else for a place in line.
+    Enqueue,
+    /// Like `Enqueue`, but a refusal says what is in the way (R11).
+    Try,
+    /// Removes the vote, and then enqueues (R2).
+    GiveBack,
+    /// Prolongs a holder's vote (R7).
+    Confirm,
+    /// Restores a holder's vote (R7).
+    Repair,
+    /// Removes the vote or the place.
+    Release,
+}
+
+/// One request's command to one node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Command {
+    pub(crate) op: Op,
+    pub(crate) resource: Arc<Resource>,
+    pub(crate) id: HolderId,
+    /// The ticket number; `None` in the first round.
+    pub(crate) number: Option<u64>,
+    /// The node raises its counter to this (R8).
+    pub(crate) floor: u64,
+    /// The least value of the counter after a ticket or a vote (R8).
+    pub(crate) hint: u64,
+    /// How long the vote is to last.
+    pub(crate) ttl: Duration,
+    /// When the place is to end, in milliseconds of the node's clock (R3).
+    pub(crate) stamp: u64,
+    /// For a permit's scan: a time on the node's clock, in milliseconds, at which the scan had not yet begun.
+    pub(crate) since: Option<u64>,
+    /// How long after it is sent the command may run (R1).
+    pub(crate) timeout: Duration,
+}
+
+/// A node's reply to a command.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Reply {
+    /// The request has the vote.
+    Voted {
+        counter: u64,
+        /// Whether an earlier ticket waits on this node, or the node has too many permits out.
+        outranked: bool,
+        /// For a scan, all requests that have votes.
+        owners: Option<List>,
+    },
+    /// The request has no vote.
+    Waiting {
+        number: u64,
+        /// How many waiters are ahead; `None` if the request got no place (R11).
+        ahead: Option<u64>,
+        /// How long until what is in the way expires, unless it is renewed.
+        blocked_for: Duration,
+        /// For a try, the owners of the votes, and some of the earlier waiters.
+        in_front: Option<[List; 2]>,
+    },
+    /// The holder's vote is not here.
+    Gone,
+    /// An operator has taken the holder's vote away.
+    Revoked,
+    /// The request has nothing here any more. `found` says whether it had a vote or a place.
+    Released { found: bool },
+}
+
+/// Requests that a node has listed, sorted. The answers of one call share a list.
+pub(crate) type List = Arc<[Listed]>;
+
+/// A request in a [`List`]. One for a lock takes all the room: its weight and its limit are 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Listed {
+    /// The request's uuid, or a digest of any other name.
+    pub(crate) id: u128,
+    pub(crate) weight: u32,
+    pub(crate) limit: u32,
+}
+
+impl Listed {
+    pub(crate) fn new(id: u128, kind: Kind) -> Self {
+        match kind {
+            Kind::Permit { weight, limit } => Self { id, weight, limit },
+            Kind::Exclusive | Kind::Shared => Self { id, weight: 1, limit: 1 },
+        }
+    }
+}
+
+/// A message that a node has published to the client (R3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Push {
+    pub(crate) request: uuid::Uuid,
+    /// The stamp of the place that got the vote; 0 only prompts the request to ask.
+    pub(crate) stamp: u64,
+    pub(crate) counter: u64,
+}

@@ -1,0 +1,17 @@
+//! The protocol, without I/O. `docs/protocol.md` states its rules, R1 to R12, and says where each one is.
+//!
+//! A [`request::Request`] is a state machine. The driver tells it the time and the state of the nodes, sends the
+//! commands that it asks for, and gives it the answers. Nothing here reads a clock or draws a random number, so the
+//! model and the simulation can replay any run.
+
+pub(crate) mod event;
+pub(crate) mod id;
+pub(crate) mod message;
+pub(crate) mod nodes;
+pub(crate) mod quorum;
+pub(crate) mod request;
+pub(crate) mod resource;
+pub(crate) mod scan;
+pub(crate) mod time;
+pub(crate) mod timing;
+pub(crate) mod vote;

@@ -1,0 +1,269 @@
+//! What a client knows of its nodes: their connections, their clocks, and their graces (R5).
+//!
+//! A restarted server may have forgotten leases that are still valid, so its grace runs from the start of its process.
+//! The one exception is a new deployment, which has forgotten nothing.
+
+use std::time::Duration;
+
+use super::{
+    quorum::{NodeIndex, Quorum},
+    time::Time,
+    timing::{HINT_LEAD, TOGETHER, Timing, scaled},
+};
+use crate::error::NodeError;
+
+/// One run of a server: the life of its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Run {
+    /// A digest of the run id; 0 if the server reports none.
+    pub(crate) id: u64,
+    /// The server started between these two times.
+    pub(crate) earliest_start: Time,
+    pub(crate) latest_start: Time,
+}
+
+/// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines need (R1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct NodeClock {
+    /// The node's clock had reached this, in microseconds, at the time `at`.
+    pub(crate) micros: u64,
+    pub(crate) at: Time,
+}
+
+impl NodeClock {
+    /// A lower bound on the node's clock at `time`, in microseconds. The clocks may drift apart by the factor `drift`.
+    pub(crate) fn at(self, time: Time, drift: f64) -> u64 {
+        let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+        let later = micros(scaled(time.since(self.at), 1.0 - drift));
+        let earlier = micros(scaled(self.at.since(time), 1.0 + drift));
+        self.micros.saturating_add(later).saturating_sub(earlier)
+    }
+
+    /// Takes the reading `millis` from an answer, if it gives a better bound or shows that the clock was set back.
+    pub(crate) fn learn(&mut self, millis: u64, sent: Time, received: Time, drift: f64) {
+        let micros = millis.saturating_mul(1000);
+        if self.at(received, drift) <= micros || self.at(sent, drift) > micros + 1000 {
+            *self = Self { micros, at: received };
+        }
+    }
+}
+
+/// One unbroken connection to one run of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Link {
+    /// Rises with every new connection to the node.
+    pub(crate) epoch: u64,
+    pub(crate) run: Run,
+    pub(crate) clock: NodeClock,
+    /// Whether the node pushes to this client. If not, the client polls.
+    pub(crate) pushes: bool,
+}
+
+/// The state of the connection to a node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Status {
+    /// The connection, or why there is none.
+    pub(crate) link: Result<Link, NodeError>,
+    /// When the attempt began that made the connection, or that failed. `None` if no attempt has ended yet.
+    pub(crate) attempt: Option<Time>,
+}
+
+/// The nodes of one client.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Nodes {
+    status: Vec<Status>,
+    /// For each node, the first run that this client saw, and when the attempt began that reached it.
+    first: Vec<Option<(Run, Time)>>,
+    /// Once the client has seen a new deployment: the range of times in which its servers started.
+    deployed: Option<(Time, Time)>,
+    /// When each connected node's grace ends.
+    grace_ends: Vec<Time>,
+}
+
+impl Nodes {
+    pub(crate) fn new(status: Vec<Status>, timing: &Timing) -> Self {
+        let (first, grace_ends) = (vec![None; status.len()], vec![Time::ORIGIN; status.len()]);
+        let mut nodes = Self { status: Vec::new(), first, deployed: None, grace_ends };
+        nodes.update(status, timing);
+        nodes
+    }
+
+    /// Records the present state of all connections.
+    pub(crate) fn update(&mut self, status: Vec<Status>, timing: &Timing) {
+        self.status = status;
+        for (first, status) in self.first.iter_mut().zip(&self.status) {
+            *first = first.or(status.link.as_ref().ok().map(|link| link.run).zip(status.attempt));
+        }
+        if self.deployed.is_none() && !timing.cold_start_grace && self.has_heard_all() {
+            self.deployed = self.common_start();
+        }
+        // An older server may know of leases that the others have forgotten.
+        let is_oldest = |(_, latest): &(Time, Time)| {
+            self.first_runs().all(|run| latest.since(run.earliest_start) <= TOGETHER)
+        };
+        self.deployed = self.deployed.filter(is_oldest);
+        for index in self.indices() {
+            let Ok(Link { run, .. }) = self.status[index].link else { continue };
+            let is_exempt = timing.restart_grace.is_zero() || self.is_newly_deployed(index, run);
+            self.grace_ends[index] =
+                if is_exempt { Time::ORIGIN } else { run.latest_start.plus(timing.grace()) };
+        }
+    }
+
+    /// Takes the reading of a node's clock from `status`. Returns whether nothing else has changed.
+    pub(crate) fn follow(&mut self, index: NodeIndex, status: &Status) -> bool {
+        let known = &mut self.status[index];
+        if let (Ok(known), Ok(link)) = (&mut known.link, &status.link) {
+            known.clock = link.clock;
+        }
+        known == status
+    }
+
+    pub(crate) fn quorum(&self) -> Quorum {
+        Quorum::of(self.status.len())
+    }
+
+    pub(crate) fn indices(&self) -> std::ops::Range<NodeIndex> {
+        0..self.status.len()
+    }
+
+    /// The connection to a node, or why there is none.
+    pub(crate) fn link(&self, index: NodeIndex) -> Result<&Link, &NodeError> {
+        self.status[index].link.as_ref()
+    }
+
+    /// When a connected node's grace ends.
+    pub(crate) fn grace_end(&self, index: NodeIndex) -> Time {
+        self.grace_ends[index]
+    }
+
+    /// When a quorum of the connected nodes is past its grace; `None` if too few are connected.
+    pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
+        let connected = self.indices().filter(|index| self.link(*index).is_ok());
+        self.quorum().earliest(connected.map(|index| self.grace_ends[index]))
+    }
+
+    /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes fail or are as young.
+    pub(crate) fn may_leave_grace(&self, now: Time, timing: &Timing) -> bool {
+        let may_be_new = !timing.cold_start_grace && self.common_start().is_some();
+        may_be_new && self.quorum_grace_end() > Some(now)
+    }
+
+    /// Whether a quorum of the nodes pushes to this client.
+    pub(crate) fn pushes(&self) -> bool {
+        self.links().filter(|link| link.pushes).count() >= self.quorum().size()
+    }
+
+    /// The hint for commands that are sent now: a little above the latest clock, in microseconds (R8).
+    pub(crate) fn hint(&self, now: Time, timing: &Timing) -> u64 {
+        let ahead = now.plus(HINT_LEAD);
+        let clocks = self.links().map(|link| link.clock.at(ahead, timing.clock_drift_factor));
+        clocks.max().unwrap_or(0)
+    }
+
+    fn links(&self) -> impl Iterator<Item = &Link> {
+        self.status.iter().flat_map(|status| &status.link)
+    }
+
+    fn first_runs(&self) -> impl Iterator<Item = Run> {
+        self.first.iter().flatten().map(|(run, _)| *run)
+    }
+
+    /// The range of times in which the first runs started, if they started together.
+    fn common_start(&self) -> Option<(Time, Time)> {
+        let earliest = self.first_runs().map(|run| run.earliest_start).min()?;
+        let latest = self.first_runs().map(|run| run.latest_start).max()?;
+        (latest.since(earliest) <= TOGETHER).then_some((earliest, latest))
+    }
+
+    /// Whether the client has reached all nodes, or a quorum while the rest failed. A failure counts only if its
+    /// attempt began no earlier than those that reached the quorum: before that, this client's own network may have
+    /// been down.
+    fn has_heard_all(&self) -> bool {
+        let attempts = self.first.iter().flatten().map(|(_, attempt)| *attempt);
+        let Some(reached) = self.quorum().earliest(attempts) else {
+            return false;
+        };
+        self.indices().all(|i| self.first[i].is_some() || self.status[i].attempt >= Some(reached))
+    }
+
+    /// Whether `run` belongs to a new deployment. A run that follows one that the client has seen never does.
+    fn is_newly_deployed(&self, index: NodeIndex, run: Run) -> bool {
+        let (Some((start, _)), Some((first, _))) = (self.deployed, self.first[index]) else {
+            return false;
+        };
+        let is_first = first.id == run.id && run.earliest_start <= first.latest_start;
+        is_first && first.latest_start.since(start) <= TOGETHER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Time {
+        Time::ORIGIN.plus(Duration::from_secs(seconds))
+    }
+
+    /// A node whose run `id` started at `start`, reached at 100 s.
+    fn up(id: u64, start: u64) -> Status {
+        let run = Run { id, earliest_start: at(start), latest_start: at(start) };
+        let clock = NodeClock { micros: 0, at: Time::ORIGIN };
+        Status { link: Ok(Link { epoch: id, run, clock, pushes: true }), attempt: Some(at(100)) }
+    }
+
+    fn down(attempt: Option<u64>) -> Status {
+        Status { link: Err(NodeError::TimedOut), attempt: attempt.map(at) }
+    }
+
+    /// Which of the nodes are exempt from the grace after a client has seen these states.
+    fn exempt(states: &[[Status; 3]]) -> Vec<NodeIndex> {
+        let timing = Timing::default();
+        let mut nodes = Nodes::new(vec![down(None); 3], &timing);
+        states.iter().for_each(|state| nodes.update(state.to_vec(), &timing));
+        let is_exempt = |i: &usize| nodes.link(*i).is_ok() && nodes.grace_end(*i) == Time::ORIGIN;
+        nodes.indices().filter(is_exempt).collect()
+    }
+
+    #[test]
+    fn s5_servers_that_started_together_vote_at_once() {
+        assert_eq!(exempt(&[[up(1, 94), up(1, 97), up(1, 99)]]), [0, 1, 2]);
+        assert_eq!(exempt(&[[up(1, 93), up(1, 97), up(1, 99)]]), []);
+    }
+
+    #[test]
+    fn s5_a_quorum_is_a_new_deployment_only_once_the_rest_has_failed() {
+        assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(None)]]), []);
+        assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(Some(99))]]), []);
+        assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(Some(100))]]), [0, 1]);
+        assert_eq!(exempt(&[[up(1, 99), down(Some(100)), down(Some(100))]]), []);
+    }
+
+    #[test]
+    fn s5_an_older_run_ends_the_exemption_and_a_later_one_has_no_part_in_it() {
+        let two = || [up(1, 99), up(1, 99), down(Some(100))];
+        assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 50)]]), []);
+        assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 110)]]), [0, 1]);
+    }
+
+    #[test]
+    fn s5_a_witnessed_restart_always_gets_the_grace() {
+        let all = |id| [up(id, 99), up(id, 99), up(id, 99)];
+        assert_eq!(exempt(&[all(1), all(2)]), []);
+        assert_eq!(exempt(&[all(1), [up(1, 99), up(2, 99), up(1, 99)]]), [0, 2]);
+    }
+
+    #[test]
+    fn s4_a_clock_is_estimated_from_below() {
+        let mut clock = NodeClock { micros: 1_000_000, at: at(10) };
+        assert_eq!((clock.at(at(11), 0.01), clock.at(at(9), 0.0)), (1_990_000, 0));
+        // A slow answer gives a worse bound, and a quick one a better.
+        clock.learn(2000, at(11), at(12), 0.01);
+        assert_eq!(clock.at, at(10));
+        clock.learn(3000, at(12), at(12), 0.01);
+        assert_eq!(clock.at(at(12), 0.01), 3_000_000);
+        // The clock was set back.
+        clock.learn(500, at(13), at(13), 0.01);
+        assert_eq!(clock.at(at(13), 0.01), 500_000);
+    }
+}

@@ -1,0 +1,91 @@
+//! How a request for permits makes sure that they are free (S8).
+//!
+//! A quorum of votes is not enough: with two permits, three nodes could vote for {1, 2}, {2, 3} and {3, 1}. So a request
+//! with a quorum *scans*: it asks all nodes who else has votes. An id is *cleared* once a quorum of one round's lists
+//! lack it, and stays cleared. The request enters when the ids that are not cleared fit into the limit.
+//!
+//! Of all holders at some moment, take the one whose scan began last. Each of the others has had a quorum since before
+//! then, so one list in any quorum shows it. That holder has therefore counted them all, and they fit.
+
+use super::{
+    message::{List, Listed},
+    quorum::{NodeIndex, Quorum},
+    time::Time,
+    timing::doubling,
+};
+
+/// How many rounds follow one another without a pause.
+const EAGER_ROUNDS: u32 = 3;
+
+/// The scan of a request. It lasts only while the request's quorum of votes is unbroken.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Scan {
+    /// When the first round began, and when the present one did.
+    first: Time,
+    pub(crate) began: Time,
+    rounds: u32,
+    /// The lists of the present round.
+    lists: Vec<(NodeIndex, List)>,
+    /// The requests that are not cleared; `None` until a quorum has sent lists.
+    suspects: Option<Vec<Listed>>,
+}
+
+impl Scan {
+    pub(crate) fn new(now: Time) -> Self {
+        Self { first: now, began: now, rounds: 1, lists: Vec::new(), suspects: None }
+    }
+
+    pub(crate) fn next_round(&mut self, now: Time) {
+        (self.began, self.rounds) = (now, self.rounds.saturating_add(1));
+        self.lists.clear();
+    }
+
+    /// When the next round is due, once a quorum has answered. `is_complete` says that no more answers are expected.
+    pub(crate) fn next_round_at(&self, is_complete: bool) -> Time {
+        if is_complete && self.rounds < EAGER_ROUNDS {
+            return self.began;
+        }
+        doubling(self.first, self.began)
+    }
+
+    /// Adds a node's list to the present round.
+    pub(crate) fn add(&mut self, node: NodeIndex, list: List, quorum: Quorum) {
+        self.lists.retain(|(other, _)| *other != node);
+        self.lists.push((node, list));
+        let Some(spare) = self.lists.len().checked_sub(quorum.size()) else {
+            return;
+        };
+        // A quorum lacks any request that is on no more than the spare lists.
+        let lists = self.lists.iter().map(|(_, list)| &**list);
+        let mut suspects = on_at_least(spare + 1, lists);
+        if let Some(earlier) = &self.suspects {
+            suspects.retain(|suspect| earlier.binary_search(suspect).is_ok());
+        }
+        self.suspects = Some(suspects);
+    }
+
+    /// Whether the scan has shown that there is room for `own`.
+    pub(crate) fn has_room(&self, own: Listed) -> bool {
+        self.suspects.as_ref().is_some_and(|suspects| {
+            let limit = suspects.iter().map(|it| it.limit).fold(own.limit, u32::max);
+            weight_with(own, suspects) <= limit.into()
+        })
+    }
+}
+
+/// The requests that appear in at least `least` of `lists`, sorted.
+pub(crate) fn on_at_least<'a>(
+    least: usize,
+    lists: impl Iterator<Item = &'a [Listed]>,
+) -> Vec<Listed> {
+    let mut all: Vec<Listed> = lists.flatten().copied().collect();
+    // The lists are sorted, and the stable sort merges such runs in linear time.
+    all.sort();
+    all.chunk_by(PartialEq::eq).filter(|same| same.len() >= least).map(|same| same[0]).collect()
+}
+
+/// The weight of `own` and `others` together. `own` counts once, even if it is among them.
+pub(crate) fn weight_with(own: Listed, others: &[Listed]) -> u64 {
+    let others = others.iter().filter(|other| other.id != own.id);
+    others.chain([&own]).map(|it| u64::from(it.weight)).sum()
+}

@@ -1,0 +1,198 @@
+//! The durations of the protocol. Those of a request all derive from its *span*, *place* and *timeout*.
+//!
+//! As in Redlock (redis.io, "Distributed Locks with Redis"), a vote is trusted for its length minus a drift allowance,
+//! counted from when its command was *sent*.
+
+use std::time::Duration;
+
+use super::time::Time;
+use crate::error::ArgumentError;
+
+const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// The shortest ttl and waiter ttl: three round trips and the drift must fit in.
+pub(crate) const MIN_TTL: Duration = millis(100);
+
+/// The longest ttl: about 69 years, far below what overflows a server's clock in milliseconds.
+pub(crate) const MAX_TTL: Duration = millis(1 << 41);
+
+/// Part of every drift allowance: one millisecond for the precision of key expiry, and one for rounding.
+const GRANULARITY: Duration = millis(2);
+
+/// How far the hint is ahead of the latest clock, so that no node's clock has passed it on arrival (R8).
+pub(crate) const HINT_LEAD: Duration = millis(500);
+
+/// How long a request reuses a hint, so that all nodes get the same one in a round (R8).
+pub(crate) const HINT_LIFE: Duration = millis(100);
+
+/// Servers that certainly started within this time are a new deployment (R5). Uptimes are whole seconds and arrive with
+/// a delay, so each start is only known as a range. All the ranges must fit in.
+pub(crate) const TOGETHER: Duration = millis(5000);
+
+/// How long a request waits for the other nodes' pushes after the first, before it asks. No poll comes sooner.
+pub(crate) const SETTLE: Duration = millis(10);
+
+/// The least pause before a node that failed is asked again, unless the place is too short for it.
+const LEAST_RETRY: Duration = millis(50);
+
+/// After a burst of commands to one node, a request pauses this long between them, so that no answer can cause a busy
+/// loop.
+pub(crate) const PAUSE: Duration = millis(1);
+
+/// The length of such a burst, as the sum of the pauses that it skips.
+pub(crate) const BURST: Duration = millis(32);
+
+/// The settings that the protocol depends on. The builder documents them for users.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Timing {
+    pub(crate) retry_delay: Duration,
+    pub(crate) fifo_retry_delay: Duration,
+    pub(crate) fifo_ephemeral_ttl: Duration,
+    pub(crate) node_timeout: Duration,
+    pub(crate) clock_drift_factor: f64,
+    pub(crate) restart_grace: Duration,
+    pub(crate) cold_start_grace: bool,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            retry_delay: millis(200),
+            fifo_retry_delay: millis(200),
+            fifo_ephemeral_ttl: millis(5000),
+            node_timeout: millis(500),
+            clock_drift_factor: 0.01,
+            restart_grace: millis(30_000),
+            cold_start_grace: false,
+        }
+    }
+}
+
+impl Timing {
+    /// The longest that a vote of `ttl` is trusted at a time. The restart grace outlasts it (R6).
+    pub(crate) fn span(&self, ttl: Duration) -> Duration {
+        if self.restart_grace.is_zero() { ttl } else { ttl.min(self.restart_grace) }
+    }
+
+    /// How long a place in line lasts without a keep-alive.
+    pub(crate) fn place(&self, ttl: Duration) -> Duration {
+        self.fifo_ephemeral_ttl.min(self.span(ttl))
+    }
+
+    /// How long a node has to answer a command.
+    pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
+        self.node_timeout.min(self.span(ttl) / 3)
+    }
+
+    /// How long a vote of `ttl` can be trusted after its command was sent.
+    pub(crate) fn validity(&self, ttl: Duration) -> Duration {
+        let span = self.span(ttl);
+        span.saturating_sub(self.drift(span))
+    }
+
+    /// The shortest ttl whose vote can be trusted for `validity`, if no span limits it.
+    pub(crate) fn ttl_for(&self, validity: Duration) -> Duration {
+        scaled(validity.saturating_add(GRANULARITY), 1.0 / (1.0 - self.clock_drift_factor))
+    }
+
+    /// How often a holder confirms a vote, or a waiter its place, that lasts for `ttl`.
+    pub(crate) fn refresh(&self, ttl: Duration) -> Duration {
+        self.validity(ttl) / 3
+    }
+
+    /// How often a waiter asks that cannot rely on a push.
+    pub(crate) fn poll(&self, ttl: Duration) -> Duration {
+        self.fifo_retry_delay.max(PAUSE).min(self.refresh(self.place(ttl)))
+    }
+
+    /// The pause before a node that failed is asked again.
+    pub(crate) fn retry(&self, ttl: Duration) -> Duration {
+        self.retry_delay.max(LEAST_RETRY).min(self.refresh(self.place(ttl)) / 2)
+    }
+
+    /// How long a try goes on when the nodes disagree (R11).
+    pub(crate) fn try_limit(&self) -> Duration {
+        self.node_timeout * 2
+    }
+
+    /// How long a restarted node's fresh votes do not count (R5).
+    pub(crate) fn grace(&self) -> Duration {
+        self.by_a_slow_clock(self.restart_grace)
+    }
+
+    /// How long to wait until `span` has surely passed on another clock.
+    pub(crate) fn by_a_slow_clock(&self, span: Duration) -> Duration {
+        span.saturating_add(self.drift(span))
+    }
+
+    /// How far the nodes' clocks may differ for fencing tokens to keep rising after a data loss (R8).
+    pub(crate) fn most_apart(&self) -> Option<Duration> {
+        Some(self.restart_grace / 2).filter(|half| !half.is_zero())
+    }
+
+    fn drift(&self, span: Duration) -> Duration {
+        scaled(span, self.clock_drift_factor).saturating_add(GRANULARITY)
+    }
+}
+
+/// `span * factor`. `Duration::mul_f64` is several times slower, and every answer comes through here.
+pub(crate) fn scaled(span: Duration, factor: f64) -> Duration {
+    Duration::from_nanos((span.as_secs_f64() * factor * 1e9 + 0.5) as u64)
+}
+
+/// Validates a ttl, and rounds it down to whole milliseconds as the nodes count it.
+pub(crate) fn valid_ttl(ttl: Duration) -> Result<Duration, ArgumentError> {
+    match whole_millis(ttl) {
+        _ if ttl > MAX_TTL => Err(ArgumentError::TtlTooLong { most: MAX_TTL }),
+        ttl if ttl < MIN_TTL => Err(ArgumentError::TtlTooShort { ttl, least: MIN_TTL }),
+        ttl => Ok(ttl),
+    }
+}
+
+/// `span` rounded down to whole milliseconds.
+pub(crate) fn whole_millis(span: Duration) -> Duration {
+    millis(as_millis(span))
+}
+
+/// `span` rounded up to whole milliseconds.
+pub(crate) fn whole_millis_up(span: Duration) -> Duration {
+    whole_millis(span.saturating_add(Duration::from_nanos(999_999)))
+}
+
+/// The whole milliseconds of `span`.
+pub(crate) fn as_millis(span: Duration) -> u64 {
+    span.as_secs().saturating_mul(1000).saturating_add(span.subsec_millis().into())
+}
+
+/// `interval` after `from`, or up to an eighth sooner, so that commands due at about the same time share a batch.
+pub(crate) fn about(from: Time, interval: Duration) -> Time {
+    from.plus(interval).aligned(interval / 8)
+}
+
+/// The next in a series of times whose distances from `start` double, from [`SETTLE`] on. `last` was the previous one.
+pub(crate) fn doubling(start: Time, last: Time) -> Time {
+    start.max(last).plus(last.since(start).max(SETTLE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vote_is_trusted_for_one_span_less_a_hundredth_and_two_milliseconds() {
+        let timing = Timing::default();
+        assert_eq!(timing.validity(millis(10_000)), millis(9898));
+        assert_eq!(timing.validity(millis(600_000)), millis(29_698));
+        assert_eq!(timing.validity(millis(1)), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_ttl_must_leave_time_for_answers_and_be_below_the_servers_clock() {
+        assert_eq!(valid_ttl(Duration::from_micros(100_999)), Ok(MIN_TTL));
+        let short = valid_ttl(Duration::from_micros(99_999));
+        assert!(matches!(short, Err(ArgumentError::TtlTooShort { .. })));
+        assert!(matches!(valid_ttl(Duration::MAX), Err(ArgumentError::TtlTooLong { .. })));
+    }
+}

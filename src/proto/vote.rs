@@ -1,0 +1,248 @@
+//! One request on one node: the call that is open (R1), pushes (R3), and whether the vote counts (R6).
+//!
+//! Two facts are kept apart. [`Standing`] is what the node has for the request; give-backs and repairs go by it.
+//! [`Trust`] is how long the client counts the vote; quorums go by it. A node in its grace can have a vote that does not
+//! count, and can have forgotten one that still does.
+
+use std::time::Duration;
+
+use super::{
+    message::{List, Op, Push, Reply},
+    time::Time,
+    timing::{BURST, PAUSE, Timing},
+};
+use crate::error::NodeError;
+
+/// What a node has for a request, by its last answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) enum Standing {
+    /// The node has not answered since the request began, or since a give-back.
+    #[default]
+    Unknown,
+    /// The request has had the vote from `since` on. The node keeps it for `ttl` after the last command.
+    Voted { counter: u64, since: Time, ttl: Duration },
+    /// See [`Reply::Waiting`].
+    Waiting { number: u64, ahead: Option<u64>, blocked_until: Time, in_front: Option<[List; 2]> },
+    /// The request has the vote, but must give it back (R2).
+    Outranked,
+    /// The holder's vote is not there.
+    Gone,
+    /// A release was sent. `must_find` says that only a loss of the lease explains it if the node has nothing.
+    Releasing { must_find: bool },
+    /// The node has confirmed the release. `was_missing` says that it should have found something, and did not.
+    Released { was_missing: bool },
+}
+
+/// A vote that counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Trust {
+    pub(crate) until: Time,
+    /// The node's counter when this unbroken trust began, and the highest since then (R9).
+    pub(crate) first: u64,
+    pub(crate) seen: u64,
+}
+
+/// The last command that was sent to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Sent {
+    pub(crate) op: Op,
+    pub(crate) at: Time,
+    /// The length of the vote that the command asks for.
+    pub(crate) ttl: Duration,
+    pub(crate) stamp: u64,
+    /// The request's round at that time.
+    pub(crate) round: u32,
+    /// The connection that carried the command, and the end of that server's grace.
+    pub(crate) epoch: u64,
+    pub(crate) grace_end: Time,
+    /// When the command's deadline has surely passed on the node's clock.
+    pub(crate) ends: Time,
+}
+
+/// The state of the last call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum Call {
+    /// It was answered, or nothing was sent yet.
+    #[default]
+    Answered,
+    Open,
+    /// It is open, and a push has already said "voted".
+    Pushed,
+    /// It got no answer, so the command may run until its deadline.
+    Lost,
+}
+
+/// One request's dealings with one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Vote {
+    pub(crate) standing: Standing,
+    trust: Option<Trust>,
+    last: Option<Sent>,
+    call: Call,
+    /// The round of the last command that was answered, and when the answer came.
+    pub(crate) answered: (u32, Time),
+    /// Why the last call failed.
+    pub(crate) failure: Option<NodeError>,
+    /// Whether the last call arrived after its deadline.
+    was_late: bool,
+    /// Whether to ask as soon as possible.
+    pub(crate) is_prompted: bool,
+    /// Until when the node may have a vote or a place of the request.
+    pub(crate) expires: Time,
+    /// Runs ahead by a [`PAUSE`] with each command, and so limits their rate.
+    pace: Time,
+}
+
+impl Vote {
+    /// The trust in this vote, if it counts at `now`.
+    pub(crate) fn trust(&self, now: Time) -> Option<Trust> {
+        self.trust.filter(|trust| trust.until > now)
+    }
+
+    pub(crate) fn last(&self) -> Option<&Sent> {
+        self.last.as_ref()
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.call, Call::Open | Call::Pushed)
+    }
+
+    /// The earliest time for the next command; `None` while a call is open (R1).
+    pub(crate) fn free_from(&self) -> Option<Time> {
+        let paced = self.pace.minus(BURST);
+        match (self.call, &self.last) {
+            (Call::Open | Call::Pushed, _) => None,
+            (Call::Lost, Some(last)) => Some(paced.max(last.ends)),
+            _ => Some(paced),
+        }
+    }
+
+    /// The stamp for a place that is to end at `millis`. It never repeats, and is odd if the client listens (R3, R4).
+    pub(crate) fn next_stamp(&self, millis: u64, listens: bool) -> u64 {
+        let stamp = millis.max(self.last.map_or(0, |last| last.stamp) + 1);
+        stamp + u64::from(stamp % 2 != u64::from(listens))
+    }
+
+    /// Whether the node's last answer was that the request has no vote.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self.standing, Standing::Waiting { .. } | Standing::Gone)
+    }
+
+    /// Makes the node due, and forgets its last failure, which says nothing about the next answer.
+    pub(crate) fn ask_again(&mut self) {
+        (self.is_prompted, self.failure) = (true, None);
+    }
+
+    /// Stops counting the vote, and marks it to be given back (R2).
+    pub(crate) fn give_back(&mut self) {
+        if matches!(self.standing, Standing::Voted { .. }) {
+            (self.trust, self.standing) = (None, Standing::Outranked);
+        }
+    }
+
+    /// Records a command. Whatever it gives the request on the node is over by `expires`.
+    pub(crate) fn send(&mut self, sent: Sent, expires: Time) {
+        match (sent.op, &self.standing) {
+            // The first release may have run.
+            (Op::Release, Standing::Releasing { .. }) => {
+                self.standing = Standing::Releasing { must_find: false };
+            }
+            (Op::Release, _) => {
+                // A vote that a restarted node has forgotten still counts.
+                let is_excused = self.trust(sent.at).is_some() && sent.at < sent.grace_end;
+                self.standing = Standing::Releasing { must_find: !is_excused };
+                self.trust = None;
+            }
+            (Op::GiveBack, _) => self.standing = Standing::Unknown,
+            _ => {}
+        }
+        (self.last, self.call, self.is_prompted) = (Some(sent), Call::Open, false);
+        self.expires = self.expires.max(expires);
+        self.pace = self.pace.max(sent.at).plus(PAUSE);
+    }
+
+    /// Ends the open call with its answer.
+    pub(crate) fn on_reply(&mut self, reply: &Reply, now: Time, timing: &Timing) {
+        let Some(last) = self.last else { return };
+        let was_pushed = std::mem::take(&mut self.call) == Call::Pushed;
+        (self.answered, self.failure, self.was_late) = ((last.round, now), None, false);
+        self.standing = match *reply {
+            Reply::Voted { counter, .. } => return self.on_voted(counter, last.ttl, now, timing),
+            // The push came later than this answer, and overtook it.
+            Reply::Waiting { .. } if was_pushed => return,
+            Reply::Waiting { number, ahead, blocked_for, ref in_front } => {
+                if ahead.is_none() {
+                    self.expires = Time::ORIGIN;
+                }
+                let (blocked_until, in_front) = (now.plus(blocked_for), in_front.clone());
+                Standing::Waiting { number, ahead, blocked_until, in_front }
+            }
+            Reply::Gone | Reply::Revoked => Standing::Gone,
+            Reply::Released { found } => {
+                self.expires = Time::ORIGIN;
+                let must_find = self.standing == Standing::Releasing { must_find: true };
+                Standing::Released { was_missing: must_find && !found }
+            }
+        };
+        // Nobody else counts this node before its grace ends, so a vote that it has forgotten is good until then (R6).
+        if let Some(trust) = &mut self.trust {
+            trust.until = trust.until.min(last.grace_end);
+        }
+    }
+
+    /// Records that the open call has failed.
+    pub(crate) fn on_error(&mut self, error: NodeError) {
+        let is_answer =
+            matches!(error, NodeError::Late | NodeError::Refused(_) | NodeError::NotALock);
+        self.call = if is_answer { Call::Answered } else { Call::Lost };
+        // The reading of the node's clock may have been old. The answer has brought a new one.
+        let is_late = error == NodeError::Late;
+        if !std::mem::replace(&mut self.was_late, is_late) && is_late {
+            self.is_prompted = true;
+        } else {
+            self.failure = Some(error);
+        }
+    }
+
+    /// Handles a push that came over the connection `epoch`. A handed vote lasts for `span` (R3).
+    pub(crate) fn on_push(
+        &mut self,
+        push: Push,
+        epoch: u64,
+        span: Duration,
+        now: Time,
+        timing: &Timing,
+    ) {
+        self.is_prompted |= push.stamp == 0;
+        // Any other push concerns an earlier command, and the answer to the last one tells more.
+        let is_answer = |last: &Sent| (last.stamp, last.epoch) == (push.stamp, epoch);
+        let Some(last) = self.last.filter(is_answer) else { return };
+        if self.call == Call::Open {
+            self.call = Call::Pushed;
+        }
+        self.answered = (last.round, now);
+        self.on_voted(push.counter, span, now, timing);
+    }
+
+    /// Handles the answer "voted" to the last command, for a vote of `ttl`.
+    fn on_voted(&mut self, counter: u64, ttl: Duration, now: Time, timing: &Timing) {
+        let Some(last) = self.last else { return };
+        let since = match self.standing {
+            Standing::Outranked => return,
+            Standing::Voted { since, .. } => since,
+            _ => now,
+        };
+        self.standing = Standing::Voted { counter, since, ttl };
+        // A vote counts if it continues one that still counts, or if it was asked for after the grace (R6).
+        let until = last.at.plus(timing.validity(ttl));
+        self.trust = match self.trust(now) {
+            Some(Trust { until: old, first, seen }) => {
+                Some(Trust { until: until.max(old), first, seen: seen.max(counter) })
+            }
+            None if last.at >= last.grace_end => {
+                Some(Trust { until, first: counter, seen: counter })
+            }
+            None => None,
+        };
+    }
+}

@@ -1,0 +1,72 @@
+-- The votes of a lock: one writer, or any number of readers (S1, S6). permits.lua has the same functions.
+--
+-- The key is a plain Redlock key. Its value is the writer's id, or SHARED while readers have votes. It then expires
+-- with the longest of their votes, so that a writer or a plain `SET NX` finds it taken.
+
+local SHARED = 'redlock-fifo:shared'
+
+local locks = {}
+
+local function is_reader(id) return string.sub(id, -7) == ':shared' end
+
+function locks.load(lock)
+  lock.owner = redis.call('GET', lock.key)
+  -- Readers whose list was deleted may still be working, so nothing may remove the key early.
+  if lock.owner == SHARED and last_shared_end(lock) <= now then lock.owner = 'unknown readers' end
+end
+
+-- Whether there may be room for some request.
+function locks.is_open(lock) return not lock.owner or lock.owner == SHARED end
+
+function locks.has_room(lock, id) return not lock.owner or lock.owner == SHARED and is_reader(id) end
+
+-- Gives `id` a vote for `ttl` ms. There must be room for it.
+function locks.give(lock, id, ttl)
+  if not is_reader(id) then
+    lock.owner = id
+    return redis.call('SET', lock.key, id, 'PX', digits(ttl))
+  end
+  -- If the key was free, all earlier votes are void: those from before a `DEL` must not come back.
+  redis.call('ZREMRANGEBYSCORE', lock.waiters, lock.owner and -now or '-inf', -1)
+  redis.call('ZADD', lock.waiters, -(now + ttl), id)
+  lock.owner, lock.has_changed = SHARED, true
+end
+
+-- Makes the vote of `id` last for at least `ttl` ms. Returns whether it has a vote.
+function locks.prolong(lock, id, ttl)
+  if lock.owner == id then
+    if redis.call('PTTL', lock.key) < ttl then redis.call('PEXPIRE', lock.key, digits(ttl)) end
+    return true
+  end
+  local ends = lock.owner == SHARED and shared_end(lock, id)
+  if ends and ends < now + ttl then locks.give(lock, id, ttl) end
+  return ends
+end
+
+-- Removes the vote of `id`, and no other (S4). Returns whether it had one.
+function locks.remove(lock, id)
+  if lock.owner ~= id then
+    if lock.owner ~= SHARED or not shared_end(lock, id) then return false end
+    redis.call('ZREM', lock.waiters, id)
+    lock.has_changed = true
+    if last_shared_end(lock) > now then return true end
+    redis.call('ZREMRANGEBYSCORE', lock.waiters, '-inf', -1)
+  end
+  redis.call('DEL', lock.key)
+  lock.owner = false
+  return true
+end
+
+-- The ms until the present votes end, unless they are renewed.
+function locks.time_left(lock)
+  local left = redis.call('PTTL', lock.key)
+  if left == -1 then error('WRONGTYPE a key without an expiry is not a lock', 0) end
+  return math.max(left, 0)
+end
+
+function locks.save(lock)
+  if lock.owner ~= SHARED or not lock.has_changed then return end
+  local ends = last_shared_end(lock)
+  redis.call('SET', lock.key, SHARED, 'PXAT', digits(ends))
+  keep_until(lock.waiters, ends)
+end

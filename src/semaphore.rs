@@ -1,0 +1,127 @@
+//! The handle of a semaphore. A permit is a shared vote with a weight; see [`scan`](crate::proto::scan).
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use crate::{
+    admin::{self, Holder},
+    driver::Client,
+    error::LockError,
+    guard::Permit,
+    lock::LockRequest,
+    proto::id::Kind,
+    waiter::resource,
+};
+
+/// A semaphore that processes share: it has a fixed number of permits. Returned by
+/// [`FifoRedlock::semaphore`](crate::FifoRedlock::semaphore).
+///
+/// Permits are given in the order in which they were asked for. If a process dies, its permits are free again when
+/// their ttl has run out.
+///
+/// All clients must use the same number of permits; nothing checks this. If they differ, each request is served by its
+/// own number, so the total never exceeds the largest. A request with a smaller one blocks the waiters behind it.
+///
+/// If a permit is lost, `run` stops your work. A request that the work has already sent elsewhere may still be in
+/// flight when the next holder begins.
+///
+/// # Examples
+///
+/// At most three calls to a vendor, from all replicas together:
+///
+/// ```
+/// # use std::time::Duration;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+/// let vendor = redlock.semaphore("vendor", 3);
+/// let answer = vendor.acquire(Duration::from_secs(10)).run(async |_| call_vendor().await).await?;
+/// # async fn call_vendor() -> u8 { 7 }
+/// # assert_eq!(answer, 7);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Semaphore {
+    client: Arc<Client>,
+    name: String,
+    permits: u32,
+}
+
+impl Semaphore {
+    pub(crate) fn new(client: Arc<Client>, name: String, permits: u32) -> Self {
+        Self { client, name, permits }
+    }
+
+    /// The semaphore's name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The total number of permits.
+    pub fn permits(&self) -> u32 {
+        self.permits
+    }
+
+    /// Asks for a permit, in order of arrival. Await the returned request to get it.
+    ///
+    /// `ttl` is how long the permit lasts if this process dies. See [`FifoRedlock::lock`](crate::FifoRedlock::lock) for
+    /// how to choose it, and for how long the request waits. [`try_once`](LockRequest::try_once) returns `None` if no
+    /// permit is free. [`enqueue`](LockRequest::enqueue) returns a ticket that reports its position in line.
+    pub fn acquire(&self, ttl: Duration) -> LockRequest<Permit> {
+        self.acquire_many(1, ttl)
+    }
+
+    /// Asks for several permits at once; otherwise like [`acquire`](Self::acquire).
+    ///
+    /// The request gets all of them or none, so two jobs that each need most of the permits cannot block each other.
+    /// Later requests wait behind it, even if there is room for them, so it does not starve. It fails with
+    /// [`LockError::Argument`] if `permits` is zero, or more than the semaphore has.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// let gigabytes = redlock.semaphore("scratch-disk", 100);
+    /// let export = gigabytes.acquire_many(70, Duration::from_secs(10)).await?;
+    /// assert_eq!(gigabytes.available().await?, 30);
+    /// # export.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn acquire_many(&self, permits: u32, ttl: Duration) -> LockRequest<Permit> {
+        let kind = Kind::Permit { weight: permits, limit: self.permits };
+        LockRequest::new(self.client.clone(), vec![self.name.clone()], kind, ttl)
+    }
+
+    /// How many permits are currently free. Other callers may have taken them by the time this returns.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: nothing is changed.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`FifoRedlock::inspect`](crate::FifoRedlock::inspect), and [`LockError::Argument`] for a name or a
+    /// number of permits that [`acquire`](Self::acquire) refuses.
+    pub async fn available(&self) -> Result<u32, LockError> {
+        let table = &self.client.table;
+        let kind = Kind::Permit { weight: 1, limit: self.permits };
+        let semaphore = resource(&table.config.key_prefix, &self.name, kind)?;
+        let inspection = admin::inspect(table, [semaphore]).await?;
+        let used: u32 =
+            inspection.permits().iter().filter_map(Holder::permits).fold(0, u32::saturating_add);
+        Ok(self.permits.saturating_sub(used))
+    }
+}
+
+impl fmt::Debug for Semaphore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Semaphore")
+            .field("name", &self.name)
+            .field("permits", &self.permits)
+            .finish()
+    }
+}

@@ -1,0 +1,524 @@
+//! What the crate reports: events and spans of `tracing`, and metrics ([`meter`]).
+//!
+//! All of it is listed in `docs/observability.md`, which a test compares with what is emitted. Names, levels
+//! and fields are stable: people filter and alert by them. Nothing above DEBUG is emitted while all is well,
+//! and each warning says what to do in its `help` field. Callers pass raw values, so nothing is formatted or allocated
+//! without a subscriber.
+
+pub(crate) mod meter;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use tracing::{Instrument, debug, debug_span, error, field::Empty, info, warn};
+
+use crate::{
+    error::{ClientStopped, LeaseLost, LockError, NodeError, WrongServer},
+    proto::{
+        event::{EventKind, Subject},
+        time::Time,
+        timing::as_millis as millis,
+    },
+    runtime::Clock,
+};
+
+/// The target of all events.
+const TARGET: &str = "redlock_fifo";
+
+/// The `help` of warnings about an unreachable node.
+const AWAY: &str = "locking continues while a majority of the nodes is up; otherwise no lock is granted and leases expire";
+
+/// Rate limits for warnings that many requests may trigger at once.
+#[derive(Debug, Default)]
+pub(crate) struct Limits {
+    late: Limit,
+    unpolled: Limit,
+    cut_off: Limit,
+    not_a_lock: Limit,
+    refused: Limit,
+    /// Set once the warning about the restart grace has been logged, until the next lock is acquired.
+    grace: AtomicBool,
+    unanswered: Limit,
+}
+
+/// Changes a gauge of this process.
+pub(crate) fn change(gauge: &'static str, by: i32) {
+    if by != 0 {
+        meter::change(gauge, f64::from(by), None);
+    }
+}
+
+/// The client's background task has ended with leases, waiters or releases outstanding.
+pub(crate) fn stopped(cause: ClientStopped) {
+    let help = "this client no longer renews or releases locks: await shutdown() before its runtime ends; to \
+                continue, connect a new client on a long-lived runtime";
+    error!(target: TARGET, %cause, help, "client stopped");
+}
+
+/// Lets one warning a minute through, and counts the others.
+#[derive(Debug, Default)]
+struct Limit {
+    /// When the next warning may pass, in milliseconds of the client's clock.
+    next: AtomicU64,
+    suppressed: AtomicU64,
+}
+
+impl Limit {
+    const PAUSE: Duration = Duration::from_secs(60);
+
+    /// How many warnings were held back since the last one that passed; `None` if this one does not pass.
+    fn pass(&self, now: Time) -> Option<u64> {
+        let since = |time: Time| millis(time.since(Time::default()));
+        let next = self.next.load(Ordering::Relaxed);
+        let passes = next <= since(now)
+            && self
+                .next
+                .compare_exchange(
+                    next,
+                    since(now.plus(Self::PAUSE)),
+                    Ordering::Relaxed,
+                    Ordering::Relaxed,
+                )
+                .is_ok();
+        if passes {
+            return Some(self.suppressed.swap(0, Ordering::Relaxed));
+        }
+        self.suppressed.fetch_add(1, Ordering::Relaxed);
+        None
+    }
+
+    /// Like [`pass`](Self::pass), but does nothing unless `happens` is true.
+    fn pass_if(&self, happens: bool, now: Time) -> Option<u64> {
+        happens.then(|| self.pass(now)).flatten()
+    }
+}
+
+// ---- Calls
+
+/// The span fields of a public call.
+pub(crate) struct Call<'a> {
+    pub(crate) name: &'static str,
+    pub(crate) resource: &'a str,
+    pub(crate) shared: bool,
+}
+
+/// Runs a call that may wait in its own span. `token` extracts the fencing token from the result.
+pub(crate) async fn within<T>(
+    Call { name: call, resource, shared }: Call<'_>,
+    limits: &Limits,
+    clock: Clock,
+    carry_out: impl Future<Output = Result<T, LockError>>,
+    token: impl Fn(&T) -> Option<u64>,
+) -> Result<T, LockError> {
+    let span = debug_span!(target: TARGET, "lock", call, resource, shared, fencing_token = Empty);
+    let outcome = carry_out.instrument(span.clone()).await;
+    match &outcome {
+        Ok(value) => {
+            span.record("fencing_token", token(value));
+        }
+        Err(error) => span.in_scope(|| refused(resource, error, limits, clock.now())),
+    }
+    outcome
+}
+
+/// Reports a call that ended without a guard.
+fn refused(resource: &str, error: &LockError, limits: &Limits, now: Time) {
+    let reason = match error {
+        LockError::TimedOut { .. } => Some("timed_out"),
+        LockError::QueueFull { .. } => Some("queue_full"),
+        LockError::NoQuorum(_) => Some("no_quorum"),
+        LockError::ShutDown => Some("shut_down"),
+        LockError::Stopped(_) => Some("stopped"),
+        LockError::LeaseLost(_) | LockError::TicketSpent | LockError::Argument(_) => None,
+    };
+    if let Some(reason) = reason {
+        meter::count(meter::REFUSALS, Some(("reason", reason)));
+    }
+    let unanswered = matches!(error, LockError::NoQuorum(_));
+    if let Some(suppressed) = limits.unanswered.pass_if(unanswered, now) {
+        let help = "no lock is granted until a majority of the nodes answers and may vote; `error` has the cause for each node";
+        warn!(target: TARGET, resource, %error, suppressed, help, "no quorum");
+    } else {
+        debug!(target: TARGET, resource, %error, "no lock");
+    }
+}
+
+// ---- Requests
+
+/// Emits an event with the fields that all request events share.
+macro_rules! tell {
+    ($level:ident, $subject:expr, $($rest:tt)*) => {
+        $level!(
+            target: TARGET,
+            resource = $subject.resource.name(),
+            holder_id = &*$subject.holder_id,
+            ticket = $subject.ticket,
+            $($rest)*
+        )
+    };
+}
+
+/// Reports what happened to a request, at `now`.
+pub(crate) fn emit<'a>(
+    subject: &Subject,
+    kind: EventKind,
+    name: impl Fn(usize) -> &'a str,
+    limits: &Limits,
+    now: Time,
+) {
+    match kind {
+        EventKind::InLine { position } => {
+            meter::observe(meter::AHEAD, position as f64, None);
+            tell!(debug, subject, position, "in line");
+        }
+        EventKind::Acquired { token, wait } => {
+            limits.grace.store(false, Ordering::Relaxed);
+            let end = Some(("end", "acquired"));
+            meter::observe(meter::WAIT, wait.as_secs_f64(), end);
+            meter::change(meter::HOLDERS, 1.0, None);
+            if subject.ticket.is_some() {
+                meter::count(meter::HANDOFFS, None);
+            }
+            let wait_ms = millis(wait);
+            tell!(debug, subject, fencing_token = token, wait_ms, "lock acquired");
+        }
+        EventKind::Left { position, wait } => {
+            meter::observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "left")));
+            let wait_ms = millis(wait);
+            tell!(debug, subject, position, wait_ms, "left the line");
+        }
+        EventKind::Released { token, held } => {
+            given_up(held, "released");
+            let held_ms = millis(held);
+            tell!(debug, subject, fencing_token = token, held_ms, "lock released");
+        }
+        EventKind::Lost { token, held, why, overdue, faults } => {
+            lost(subject, token, held, why, overdue, &described(&faults, name));
+        }
+        EventKind::LostUnnoticed { token } => {
+            loss(LeaseLost::QuorumLost);
+            let help = "another holder may have been working at the same time: keys were deleted or evicted, or \
+                        servers lost their data";
+            let fencing_token = token;
+            tell!(warn, subject, fencing_token, help, "lease was lost before its release");
+        }
+        EventKind::Renewed { token, margin, usual, ttl } => renewed(
+            subject,
+            token,
+            margin,
+            usual,
+            ttl,
+            limits.late.pass_if(margin < usual / 2, now),
+        ),
+        EventKind::Split => {
+            meter::count(meter::SPLIT_VOTES, None);
+            tell!(debug, subject, "votes are split, giving mine back");
+        }
+        EventKind::Unpolled { granted } => unpolled(subject, granted, limits.unpolled.pass(now)),
+        EventKind::InGrace { nodes } => {
+            // Warn only once until the next lock is acquired.
+            if limits.grace.swap(true, Ordering::Relaxed) {
+                return;
+            }
+            let help = "no lock is granted until the restart grace ends: restart nodes one at a time, restart_grace \
+                        apart, and start new ones together";
+            for (node, left) in nodes {
+                let (node, left_ms) = (name(node), millis(left));
+                warn!(target: TARGET, node, left_ms, help, "node started recently, its vote does not count yet");
+            }
+        }
+        EventKind::NotALock { node } => {
+            let Some(suppressed) = limits.not_a_lock.pass(now) else {
+                return;
+            };
+            let help = "another application uses a key of this lock: use another name, or set key_prefix on all clients";
+            let node = name(node);
+            tell!(warn, subject, node, suppressed, help, "key is not a lock");
+        }
+        EventKind::CutOff { timeout, place } => {
+            let Some(suppressed) = limits.cut_off.pass(now) else {
+                return;
+            };
+            let help = "the waiter lets others go first until a majority answers in time: check the nodes, or use a \
+                        ttl and a node_timeout of several round trips";
+            let (timeout_ms, waiter_ttl_ms) = (millis(timeout), millis(place));
+            tell!(
+                warn,
+                subject,
+                timeout_ms,
+                waiter_ttl_ms,
+                suppressed,
+                help,
+                "waiter stands aside"
+            );
+        }
+    }
+}
+
+fn described<'a>(faults: &[(usize, NodeError)], name: impl Fn(usize) -> &'a str) -> String {
+    let described = faults.iter().map(|(node, error)| format!("{}: {error}", name(*node)));
+    described.collect::<Vec<_>>().join("; ")
+}
+
+fn lost(
+    subject: &Subject,
+    token: u64,
+    held: Duration,
+    why: LeaseLost,
+    overdue: Duration,
+    faults: &str,
+) {
+    given_up(held, "lost");
+    loss(why);
+    let help = match why {
+        LeaseLost::MaxHold => "the work is stuck, or max_hold is too short for it",
+        LeaseLost::Drained => "the work is stuck, or the drain limit is too short for it",
+        LeaseLost::Revoked => "ask the operator who took the lock away",
+        LeaseLost::QuorumLost => {
+            "keys were deleted or evicted, or servers lost their data: check their logs and maxmemory-policy"
+        }
+        _ => {
+            "see `faults` for the nodes that did not answer; if there are none, this process stalled: look for \
+             blocking calls and pauses, or raise the ttl; without auto_extend, a lease expires after its ttl"
+        }
+    };
+    tell!(
+        warn,
+        subject,
+        fencing_token = token,
+        held_ms = millis(held),
+        overdue_ms = millis(overdue),
+        cause = %why,
+        %faults,
+        help,
+        "lease lost"
+    );
+}
+
+/// Reports a renewal. If it deserves a warning, `late` holds the number of suppressed warnings.
+fn renewed(
+    subject: &Subject,
+    token: u64,
+    margin: Duration,
+    usual: Duration,
+    ttl: Duration,
+    late: Option<u64>,
+) {
+    meter::count(meter::RENEWALS, None);
+    let ratio = margin.as_secs_f64() / ttl.as_secs_f64();
+    meter::observe(meter::MARGIN, ratio, None);
+    let margin_ms = millis(margin);
+    let fencing_token = token;
+    tell!(debug, subject, fencing_token, margin_ms, "lease renewed");
+    if let Some(suppressed) = late {
+        let help = "nodes are slow or unresponsive, or this process stalled: another delay could cause the lease to be \
+                    lost";
+        let usual_ms = millis(usual);
+        tell!(
+            warn,
+            subject,
+            fencing_token,
+            margin_ms,
+            usual_ms,
+            suppressed,
+            help,
+            "lease renewed late"
+        );
+    }
+}
+
+fn unpolled(subject: &Subject, granted: Duration, warned: Option<u64>) {
+    let granted_ms = millis(granted);
+    meter::count(meter::UNPOLLED, None);
+    let Some(suppressed) = warned else {
+        tell!(debug, subject, granted_ms, "granted, but nobody took it");
+        return;
+    };
+    let help = "a lock future or ticket is kept but not polled, or the runtime is blocked: await it in a task of \
+                its own, or drop it";
+    tell!(warn, subject, granted_ms, suppressed, help, "granted, but nobody took it");
+}
+
+fn given_up(held: Duration, end: &'static str) {
+    meter::observe(meter::HOLD, held.as_secs_f64(), Some(("end", end)));
+    meter::change(meter::HOLDERS, -1.0, None);
+}
+
+fn loss(why: LeaseLost) {
+    let cause = match why {
+        LeaseLost::Expired => "expired",
+        LeaseLost::QuorumLost => "quorum_lost",
+        LeaseLost::Revoked => "revoked",
+        LeaseLost::MaxHold => "max_hold",
+        LeaseLost::Drained => "drained",
+        LeaseLost::Released => return,
+    };
+    meter::count(meter::LOST, Some(("cause", cause)));
+}
+
+// ---- Nodes
+
+/// A call to a node failed.
+pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: Time) {
+    let kind = match error {
+        NodeError::Down(_) => "down",
+        NodeError::TimedOut => "timed_out",
+        NodeError::Broken => "broken",
+        NodeError::Refused(_) => "refused",
+        NodeError::NotALock => "not_a_lock",
+        NodeError::NoLease => "no_lease",
+        NodeError::Garbled => "garbled",
+        NodeError::Late => "late",
+        NodeError::RestartGrace { .. } => "restart_grace",
+        NodeError::WrongServer(_) => "wrong_server",
+    };
+    meter::count_node_error(node, kind);
+    // This was already reported when the node went down.
+    if !matches!(error, NodeError::Down(_) | NodeError::WrongServer(_)) {
+        debug!(target: TARGET, node, %error, "call failed");
+    }
+    if let NodeError::Refused(code) = error {
+        refuses(node, code, limits, now);
+    }
+}
+
+/// A node that is up refuses commands, so that it has no vote.
+fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
+    let Some(suppressed) = limits.refused.pass(now) else {
+        return;
+    };
+    let help = "the node is connected but cannot vote: free some memory (OOM), make the disk writable (MISCONF), \
+                restore its replicas (NOREPLICAS), end the running script (BUSY), or grant access to the keys \
+                (NOPERM)";
+    warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
+}
+
+/// Registers a node's gauge, so that it appears even if the node never connects.
+pub(crate) fn node_known(node: &str) {
+    meter::change(meter::NODES_UP, 0.0, Some(("node", node)));
+}
+
+/// Counts an open connection in the metric until dropped.
+pub(crate) struct Connected(Arc<str>);
+
+impl Connected {
+    /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is set. `server` compares
+    /// the server with the previous one: `same`, `restarted`, `another` or `unknown`.
+    pub(crate) fn new(
+        node: Arc<str>,
+        epoch: u64,
+        server: &str,
+        after: Option<Duration>,
+        news: bool,
+    ) -> Self {
+        meter::change(meter::NODES_UP, 1.0, Some(("node", &*node)));
+        match after.map(millis) {
+            Some(away_ms) if news => {
+                info!(target: TARGET, node = &*node, epoch, server, away_ms, "node is back")
+            }
+            _ => debug!(target: TARGET, node = &*node, epoch, "connected"),
+        }
+        Self(node)
+    }
+}
+
+impl Drop for Connected {
+    fn drop(&mut self) {
+        meter::change(meter::NODES_UP, -1.0, Some(("node", &*self.0)));
+    }
+}
+
+/// A connection ended; it was the last of `in_a_row` short ones.
+pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
+    if news {
+        warn!(target: TARGET, node, cause, in_a_row, help = AWAY, "node lost");
+    } else {
+        debug!(target: TARGET, node, cause, in_a_row, "connection ended");
+    }
+}
+
+/// The server at a node's address does not let the client listen.
+pub(crate) fn polled(node: &str) {
+    let help = "the node refuses HELLO or SUBSCRIBE, so waiters poll it every fifo_retry_delay: grant the user \
+                both commands and the channels redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling";
+    warn!(target: TARGET, node, help, "node is polled");
+}
+
+/// A server that serves as a node no longer lets the user run every command.
+pub(crate) fn withdrawn(node: &str, problem: &NodeError) {
+    let help = "locking continues where possible, but handoffs may be slower, and the node will stop voting after \
+                a reconnect: restore the permission";
+    warn!(target: TARGET, node, %problem, help, "permission revoked");
+}
+
+/// The server at a node's address cannot be used as a node.
+pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
+    let help = "this node cannot vote until its configuration is fixed";
+    warn!(target: TARGET, node, %problem, help, "not a node");
+}
+
+/// A server that connected drops keys when its memory is full.
+pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
+    let help = "if a lock key is evicted, its vote is lost: set maxmemory-policy to noeviction, or use dedicated \
+                servers for locks";
+    warn!(target: TARGET, node, policy, maxmemory, help, "node may evict locks");
+}
+
+/// The clock of a node that connected is `ahead` microseconds ahead of that of `other`, or behind if negative.
+pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration) {
+    let help = "a node that loses its data may repeat fencing tokens: synchronize the clocks with NTP, or use a \
+                longer restart_grace on all clients";
+    let (ahead_ms, limit_ms) = (ahead / 1000, millis(limit));
+    warn!(target: TARGET, node, other, ahead_ms, limit_ms, help, "clocks of nodes are far apart");
+}
+
+/// A node's address alternates between servers.
+pub(crate) fn several_servers(node: &str) {
+    let help = "a node's address must always reach the same server: a host name or load balancer in front of \
+                several servers lets two clients hold the same lock";
+    warn!(target: TARGET, node, help, "several servers behind one address");
+}
+
+/// A node's address no longer leads to the connected server.
+pub(crate) fn moved(node: &str) {
+    let help = "this client is switching to the new server; until all clients have switched, two can hold the same \
+                lock: stop a server before reassigning its address";
+    warn!(target: TARGET, node, help, "address leads to another server");
+}
+
+/// A node is still connected, but new connections to it fail.
+pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
+    let help = "the node can vote only until its current connection closes: check its address, password and \
+                certificates";
+    warn!(target: TARGET, node, %cause, help, "new connections fail");
+}
+
+/// There is no connection to a node: the first failure of an outage, or a later one.
+pub(crate) fn not_reachable(node: &str, cause: &NodeError, news: bool) {
+    if news {
+        warn!(target: TARGET, node, %cause, help = AWAY, "node not reachable");
+    } else {
+        debug!(target: TARGET, node, %cause, "attempt failed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_warning_a_minute_passes_and_tells_of_the_others() {
+        let limit = Limit::default();
+        let at = |seconds| Time::default().plus(Duration::from_secs(seconds));
+        assert_eq!(limit.pass(at(5)), Some(0));
+        assert_eq!(limit.pass(at(5)), None);
+        assert_eq!(limit.pass(at(64)), None);
+        assert_eq!(limit.pass(at(65)), Some(2));
+        assert_eq!(limit.pass(at(125)), Some(0));
+    }
+}
