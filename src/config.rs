@@ -6,15 +6,11 @@ use crate::{
     error::{ArgumentError, BuildError},
     proto::{
         resource,
-        timing::{HINT_LEAD, MAX_TTL, MIN_TTL, SETTLE, Timing},
+        timing::{
+            LEAST_INTERVAL, MAX_TTL, MAX_WAITER_TTL, MIN_GRACE, MIN_NODE_TIMEOUT, MIN_TTL, Timing,
+        },
     },
 };
-
-/// The longest waiter ttl.
-const MAX_WAITER_TTL: Duration = Duration::from_secs(3600);
-
-/// The shortest time that a node may be given to answer.
-const MIN_NODE_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The longest name of a client, in bytes.
 const MAX_CLIENT_NAME: usize = 128;
@@ -102,8 +98,7 @@ impl Config {
         if !(MIN_TTL..=MAX_WAITER_TTL).contains(&self.timing.fifo_ephemeral_ttl) {
             return refuse("fifo_ephemeral_ttl", "must be between 100 ms and an hour");
         }
-        // A counter runs half a second ahead of the latest clock, and clocks may differ by half the grace (R8).
-        if !self.timing.restart_grace.is_zero() && self.timing.restart_grace <= HINT_LEAD * 2 {
+        if !self.timing.restart_grace.is_zero() && self.timing.restart_grace <= MIN_GRACE {
             return refuse("restart_grace", "must be zero or above one second");
         }
         if self.max_hold == Some(Duration::ZERO) {
@@ -112,14 +107,13 @@ impl Config {
         let spans = [
             ("retry_delay", self.timing.retry_delay),
             ("fifo_retry_delay", self.timing.fifo_retry_delay),
-            ("fifo_ephemeral_ttl", self.timing.fifo_ephemeral_ttl),
             ("node_timeout", self.timing.node_timeout),
             ("restart_grace", self.timing.restart_grace),
         ];
         if let Some((setting, _)) = spans.iter().find(|(_, span)| *span > MAX_TTL) {
             return refuse(setting, "is longer than 68 years");
         }
-        if self.fifo_retry_count.is_some() && self.poll().is_zero() {
+        if self.fifo_retry_count.is_some() && self.python_poll().is_zero() {
             return refuse(
                 "fifo_retry_count",
                 "requires a nonzero retry_delay or fifo_retry_delay",
@@ -152,20 +146,20 @@ impl Config {
         if every.is_zero() {
             return Err(ArgumentError::ZeroInterval);
         }
-        let most = self.timing.validity(ttl) * 2 / 3;
+        let most = self.timing.longest_interval(ttl);
         if every > most {
             return Err(ArgumentError::IntervalTooLong { every, most });
         }
-        Ok(every.max(SETTLE))
+        Ok(every.max(LEAST_INTERVAL))
     }
 
     /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll takes `retry_delay`
     /// plus `fifo_retry_delay`.
     pub(crate) fn patience(&self) -> Option<Duration> {
-        self.fifo_retry_count.map(|polls| self.poll().saturating_mul(polls))
+        self.fifo_retry_count.map(|polls| self.python_poll().saturating_mul(polls))
     }
 
-    fn poll(&self) -> Duration {
+    fn python_poll(&self) -> Duration {
         self.timing.retry_delay.saturating_add(self.timing.fifo_retry_delay)
     }
 }

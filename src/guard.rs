@@ -14,7 +14,7 @@ use std::{
 };
 
 use crate::{
-    driver::Entry,
+    driver::{Entry, Step},
     error::{ExtendError, LeaseLost, ReleaseError},
     proto::{
         id::Kind,
@@ -232,16 +232,15 @@ impl LockGuard {
         ask: impl FnOnce(&mut Request, Cx<'_>) -> u32,
     ) -> Result<(), ExtendError> {
         let round = self.entry.update(ask);
-        let look = |request: &mut Request, cx: Cx<'_>, _| match (
-            lost(request),
-            request.verdict(round, cx),
-        ) {
-            (Some(why), _) => Ok(Err(ExtendError::Lost(why))),
-            (None, Some(verdict)) => {
-                Ok(verdict
-                    .map_err(|tally| ExtendError::NoQuorum(self.entry.table().no_quorum(tally))))
-            }
-            (None, None) => Err(cx.now.plus(request.validity(cx.now).unwrap_or_default())),
+        let look = |request: &mut Request, cx: Cx<'_>| {
+            Step::Ready(match (lost(request), request.verdict(round, cx)) {
+                (Some(why), _) => Err(ExtendError::Lost(why)),
+                (None, Some(Ok(()))) => Ok(()),
+                (None, Some(Err(tally))) => {
+                    Err(ExtendError::NoQuorum(self.entry.table().no_quorum(tally)))
+                }
+                (None, None) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
+            })
         };
         self.entry.wait(look).await.map_err(ExtendError::Stopped)?
     }
@@ -250,16 +249,16 @@ impl LockGuard {
 /// Ends a request, and waits until the outcome of its release is certain. Returns false if too many nodes had nothing
 /// to release. The release continues if this future is dropped.
 pub(crate) async fn release(entry: &Entry) -> Result<bool, ReleaseError> {
-    let look = |request: &mut Request, cx: Cx<'_>, _| {
+    let look = |request: &mut Request, cx: Cx<'_>| {
         request.end(End::Done, cx);
-        Ok(match (lost(request), request.release(cx)) {
+        Step::Ready(match (lost(request), request.release_outcome(cx)) {
             (Some(why), _) => Err(ReleaseError::Lost(why)),
             (None, Some(Release::Confirmed)) => Ok(true),
             (None, Some(Release::Missing)) => Ok(false),
             (None, Some(Release::Unconfirmed(tally))) => {
                 Err(ReleaseError::Unconfirmed(entry.table().no_quorum(tally)))
             }
-            (None, None) => return Err(request.timer(cx).unwrap_or(Time::NEVER)),
+            (None, None) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
         })
     };
     entry.wait(look).await.map_err(ReleaseError::Stopped)?

@@ -387,7 +387,7 @@ impl<G: Queued> Acquire for G {
     const CALLS: [&str; 2] = G::NAMES;
 
     async fn acquire(options: &Options, is_try: bool) -> Result<Self, LockError> {
-        let limit = if is_try { options.limit_of_attempt() } else { options.limit() };
+        let limit = options.limit(is_try);
         options.ask_for_one(is_try)?.guard(limit, options.hold).await.map(G::wrap)
     }
 

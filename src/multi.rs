@@ -135,7 +135,7 @@ pub(crate) async fn lock_all(options: &Options, is_try: bool) -> Result<MultiGua
     // Validate all names before sending anything.
     let resources = options.names.iter().map(|name| options.resource(name));
     let resources = resources.collect::<Result<Vec<_>, _>>()?;
-    let limit = if is_try { options.limit_of_attempt() } else { options.limit() };
+    let limit = options.limit(is_try);
     loop {
         let collected = Arc::new(Collected::default());
         attended(options, &collected, collect(options, &resources, &collected, limit, is_try))
@@ -217,7 +217,8 @@ async fn attended<T>(
         tokio::select! {
             biased;
             done = &mut work => return done,
-            () = clock.sleep_until(clock.now().plus(place / 3)) => {}
+            // This wakes the caller, so that only a future that is not polled looks idle.
+            () = clock.sleep_until(clock.now().plus(table.config.timing.refresh(place))) => {}
         }
     }
 }

@@ -64,9 +64,8 @@ pub struct Ticket<G: Queued = LockGuard> {
 
 impl<G: Queued> Ticket<G> {
     pub(crate) async fn enqueue(options: Options) -> Result<Self, LockError> {
-        let limit = options.limit();
-        let attempt =
-            || async { options.ask_for_one(false)?.recorded(options.limit_of_attempt()).await };
+        let limit = options.limit(false);
+        let attempt = || async { options.ask_for_one(false)?.recorded(options.limit(true)).await };
         let waiter = options.instrument("enqueue", options.with_retries(attempt), |_| None).await?;
         Ok(Self { waiting: Some((waiter, options)), limit, last: 0, guard: PhantomData })
     }

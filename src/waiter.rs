@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    driver::{Client, Entry},
+    driver::{Client, Entry, Step},
     error::{ArgumentError, LockError, NodeError},
     guard::LockGuard,
     proto::{
@@ -51,14 +51,12 @@ impl Options {
         Self { client, names, kind, ttl, wait, hold }
     }
 
-    /// The limit of a wait that begins now.
-    pub(crate) fn limit(&self) -> Limit {
-        Limit { wait: self.wait, since: self.client.table.clock.now() }
-    }
-
-    /// The limit of a call that does not wait in line. It only matters if the driver is blocked.
-    pub(crate) fn limit_of_attempt(&self) -> Limit {
-        Limit { wait: Wait::WhileMoving(self.client.table.config.patience()), ..self.limit() }
+    /// The limit of a wait that begins now. An attempt does not wait in line, so it needs one only in case the driver is
+    /// blocked.
+    pub(crate) fn limit(&self, is_attempt: bool) -> Limit {
+        let table = &self.client.table;
+        let wait = if is_attempt { Wait::WhileMoving(table.config.patience()) } else { self.wait };
+        Limit { wait, since: table.clock.now() }
     }
 
     /// Validates the options for the name `name`.
@@ -73,7 +71,7 @@ impl Options {
     /// Sends a request for `resource`.
     pub(crate) fn ask(&self, resource: Arc<Resource>, is_try: bool) -> Result<Waiter, LockError> {
         let entry = self.client.request(resource, self.kind, valid_ttl(self.ttl)?, is_try)?;
-        Ok(Waiter { entry, is_try })
+        Ok(Waiter { entry })
     }
 
     /// Sends a request for the only name.
@@ -145,10 +143,10 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
-    fn end(self, request: &Request, driver_ran: Time, cx: Cx<'_>) -> Time {
+    fn end(self, request: &Request, cx: Cx<'_>) -> Time {
         match self.wait {
-            Wait::AtMost(span) => self.since.plus(span),
-            Wait::WhileMoving(Some(span)) => request.progress(driver_ran, cx).plus(span),
+            Wait::AtMost(duration) => self.since.plus(duration),
+            Wait::WhileMoving(Some(duration)) => request.progress(cx).plus(duration),
             Wait::WhileMoving(None) => Time::NEVER,
         }
     }
@@ -158,7 +156,6 @@ impl Limit {
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pub(crate) entry: Entry,
-    is_try: bool,
 }
 
 impl Waiter {
@@ -170,16 +167,16 @@ impl Waiter {
 
     /// Waits for the turn, and returns the fencing token. The request is the holder then.
     pub(crate) async fn turn(&self, limit: Limit, hold: Hold) -> Result<u64, LockError> {
-        let look = |request: &mut Request, cx: Cx<'_>, driver_ran| {
+        let look = |request: &mut Request, cx: Cx<'_>| {
             request.attend(cx.now);
             if let Some(token) = request.take(hold, cx) {
-                return Ok(Ok(token));
+                return Step::Ready(Ok(token));
             }
-            let end = match (limit.wait, request.try_limit(cx).filter(|_| self.is_try)) {
+            let end = match (limit.wait, request.try_limit(cx)) {
                 (Wait::WhileMoving(_), Some(end)) => end,
-                (_, end) => limit.end(request, driver_ran, cx).min(end.unwrap_or(Time::NEVER)),
+                (_, end) => limit.end(request, cx).min(end.unwrap_or(Time::NEVER)),
             };
-            self.failure(request, cx, end).map(Err).ok_or(end)
+            self.failure(request, cx, end).map_or(Step::Until(end), |error| Step::Ready(Err(error)))
         };
         self.entry.wait(look).await.map_err(LockError::Stopped)?
     }
@@ -195,11 +192,12 @@ impl Waiter {
             None => {}
         }
         let obstacles = request.obstacles(cx);
-        let is_fatal = |error: &NodeError| self.is_try || end <= cx.now || error.is_lasting();
+        let is_fatal = |error: &NodeError| request.is_try() || end <= cx.now || error.is_lasting();
         let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
         let quorum = cx.nodes.quorum();
         // A try says that the lock is taken only if it has seen another request.
-        let is_unknown = self.is_try && holder_ttl.is_none() && obstacles.agreed < quorum.size();
+        let is_unknown =
+            request.is_try() && holder_ttl.is_none() && obstacles.agreed < quorum.size();
         if !quorum.possible_without(fatal) || end <= cx.now && is_unknown {
             return Some(self.no_quorum(obstacles));
         }
@@ -209,21 +207,20 @@ impl Waiter {
     /// Waits until a quorum has recorded the ticket. Fails if too many waiters are ahead, or too few nodes answer.
     pub(crate) async fn recorded(self, limit: Limit) -> Result<Self, LockError> {
         let most = self.entry.table().config.fifo_queue_length.unwrap_or(u64::MAX);
-        let look = |request: &mut Request, cx: Cx<'_>, driver_ran| {
+        let look = |request: &mut Request, cx: Cx<'_>| {
             request.attend(cx.now);
-            let end = limit.end(request, driver_ran, cx);
-            Ok(match request.recorded() {
+            let end = limit.end(request, cx);
+            Step::Ready(match request.recorded() {
                 _ if request.ended().is_some() => Err(LockError::ShutDown),
                 Some(waiting) if waiting >= most => Err(LockError::QueueFull { waiting }),
                 Some(_) => Ok(()),
                 None if request.is_cut_off(cx) || end <= cx.now => {
-                    Err(self.no_quorum(request.records(cx)))
+                    Err(self.no_quorum(request.record_tally(cx)))
                 }
-                None => return Err(end),
+                None => return Step::Until(end),
             })
         };
-        self.entry.wait(look).await.map_err(LockError::Stopped)??;
-        Ok(self)
+        self.entry.wait(look).await.map_err(LockError::Stopped)?.map(|()| self)
     }
 
     fn no_quorum(&self, tally: Tally) -> LockError {

@@ -23,7 +23,7 @@ use tokio::{
     task::{coop::consume_budget, unconstrained, yield_now},
 };
 
-pub(crate) use self::table::Table;
+pub(crate) use self::table::{Step, Table};
 use self::{
     queues::Lane,
     table::{Signal, wait},
@@ -42,17 +42,14 @@ use crate::{
         request::{Cx, Request},
         resource::Resource,
         time::Time,
+        timing::LONGEST_SLEEP,
     },
     runtime::{Clock, Owned, Rng, spawn},
     telemetry,
 };
 
-/// The longest the driver sleeps. Timers stop while the machine is suspended, but leases go on expiring. The driver
-/// therefore reads the clock regularly, ends the expired leases, and so wakes the callers of `lost` (S3).
-const LONGEST_SLEEP: Duration = Duration::from_secs(1);
-
 /// How many pushes, and how many calls' answers, the driver handles before it sends new commands.
-const AT_ONCE: usize = 256;
+const PER_TURN: usize = 256;
 
 /// Names a request in the table. Keys rise in order of arrival.
 type Key = u64;
@@ -154,13 +151,13 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
         tokio::select! {
             biased;
             // Pushes come before answers, which may never run out. Pushes are few, and each may be a handoff.
-            _ = pushes.recv_many(&mut pushed, AT_ONCE), if !pushes.is_closed() => {}
+            _ = pushes.recv_many(&mut pushed, PER_TURN), if !pushes.is_closed() => {}
             Some(call) = calls.next() => answered = Some(call),
             () = table.bell.notified() => {}
             () = table.clock.sleep_until(wake_at) => {}
         }
         table.wake(pushed.drain(..));
-        for _ in 0..AT_ONCE {
+        for _ in 0..PER_TURN {
             let Some(call) = answered.take().or_else(|| calls.next().now_or_never()?) else {
                 break;
             };
@@ -230,24 +227,24 @@ impl Entry {
 
     /// Changes the request. The default is never returned, because the request exists as long as this entry does.
     pub(crate) fn update<T: Default>(&self, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> T {
-        self.table().update(self.key, |request, cx, _| change(request, cx)).unwrap_or_default()
+        self.table().update(self.key, change).unwrap_or_default()
     }
 
     pub(crate) fn look<T: Default>(&self, look: impl FnOnce(&Request, Cx<'_>) -> T) -> T {
         self.table().look(self.key, look).unwrap_or_default()
     }
 
-    /// Calls `look` after each change, and at the time that it returns as its error, until it returns `Ok`. `look` also
-    /// learns when the driver last ran. Fails if the driver has stopped before then.
+    /// Calls `look` until it is ready. Fails if the driver has stopped before then.
     pub(crate) async fn wait<T>(
         &self,
-        look: impl Fn(&mut Request, Cx<'_>, Time) -> Result<T, Time>,
+        look: impl Fn(&mut Request, Cx<'_>) -> Step<T>,
     ) -> Result<T, ClientStopped> {
         let table = self.table();
         let look = || match (table.update(self.key, &look), table.stopped()) {
-            (Some(Ok(done)), _) => Ok(Ok(done)),
-            (_, Some(cause)) => Ok(Err(cause)),
-            (again, None) => Err(again.and_then(Result::err).unwrap_or(Time::NEVER)),
+            (Some(Step::Ready(done)), _) => Step::Ready(Ok(done)),
+            (_, Some(cause)) => Step::Ready(Err(cause)),
+            (Some(Step::Until(time)), None) => Step::Until(time),
+            (None, None) => Step::Until(Time::NEVER),
         };
         wait(&self.signal.changed, table.clock, look).await
     }
@@ -282,11 +279,11 @@ impl Watch {
     /// Waits for the lease to end, and returns the reason (S3).
     pub(crate) async fn lost(self) -> LeaseLost {
         let valid_until =
-            |request: &mut Request, cx: Cx<'_>, _| Some(cx.now.plus(request.validity(cx.now)?));
+            |request: &mut Request, cx: Cx<'_>| Some(cx.now.plus(request.validity(cx.now)?));
         let look =
             || match self.table.upgrade().and_then(|table| table.update(self.key, valid_until)?) {
-                Some(until) => Err(until),
-                None => Ok(self.signal.lost.get().copied().unwrap_or(LeaseLost::Released)),
+                Some(until) => Step::Until(until),
+                None => Step::Ready(self.signal.lost.get().copied().unwrap_or(LeaseLost::Released)),
             };
         wait(&self.signal.changed, self.clock, look).await
     }
@@ -298,8 +295,10 @@ impl Watch {
             let table = self.table.upgrade().filter(|table| table.stopped().is_none())?;
             table.look(self.key, |request, _| request.waits().then(|| request.position()))?
         };
-        let look =
-            || Some(position()).filter(|now| now.is_none() || *now != last).ok_or(Time::NEVER);
+        let look = || match position() {
+            same if same.is_some() && same == last => Step::Until(Time::NEVER),
+            changed => Step::Ready(changed),
+        };
         wait(&self.signal.changed, self.clock, look).await
     }
 }

@@ -1,6 +1,6 @@
 //! The table of a client: all its requests, and when each is due.
 //!
-//! One mutex guards the table. Only [`Rows::change`] modifies a request, and it also reschedules the request, so that
+//! One mutex guards the table. Only [`State::change`] modifies a request, and it also reschedules the request, so that
 //! cannot be forgotten. Wakeups, logs and metrics wait until the mutex is released, because they run user code. A
 //! request enters the table before its first round, and stays until its owner is gone and it has nothing left on any
 //! node. A shutdown therefore only has to watch the table.
@@ -48,20 +48,20 @@ pub(crate) struct Table {
     pub(crate) config: Arc<Config>,
     pub(crate) clock: Clock,
     pub(crate) limits: Limits,
-    rows: Mutex<Rows>,
+    state: Mutex<State>,
     /// Wakes the driver.
     pub(super) bell: Arc<Notify>,
     /// Wakes the callers that wait for a shutdown to begin or to make progress.
-    closing: Notify,
+    shutdown_changed: Notify,
     /// Why the driver stopped.
     stopped: OnceLock<ClientStopped>,
 }
 
 /// The state that the mutex guards.
 #[derive(Debug)]
-struct Rows {
+struct State {
     config: Arc<Config>,
-    nodes: Nodes,
+    known: Nodes,
     /// When the table was last locked. This never decreases, even though a thread outside the runtime does not see a
     /// test's paused clock.
     now: Time,
@@ -75,7 +75,7 @@ struct Rows {
     asleep_until: Option<Time>,
     /// Whether new requests are refused, and whether the last handle on the client is gone.
     is_shut_down: bool,
-    is_closed: bool,
+    has_no_handles: bool,
     effects: Effects,
 }
 
@@ -89,7 +89,7 @@ struct Row {
     /// For each node, whether the request is in one of its queues.
     is_queued: PerNode<bool>,
     /// What callers and gauges were last told.
-    outlook: Outlook,
+    outlook: Option<Outlook>,
     gauges: [bool; 2],
 }
 
@@ -108,7 +108,7 @@ struct Effects {
     events: SmallVec<[(Subject, Vec<EventKind>); 1]>,
     gauges: [i32; 2],
     wakes_driver: bool,
-    is_closing: bool,
+    wakes_shutdown: bool,
 }
 
 impl Table {
@@ -119,9 +119,9 @@ impl Table {
         clock: Clock,
         bell: Arc<Notify>,
     ) -> Self {
-        let rows = Rows {
+        let state = State {
             config: config.clone(),
-            nodes: known,
+            known,
             now: Time::ORIGIN,
             rows: BTreeMap::new(),
             keys: HashMap::new(),
@@ -131,11 +131,20 @@ impl Table {
             driver_ran: Time::ORIGIN,
             asleep_until: None,
             is_shut_down: false,
-            is_closed: false,
+            has_no_handles: false,
             effects: Effects::default(),
         };
-        let (limits, closing, stopped) = Default::default();
-        Self { nodes, config, clock, limits, rows: Mutex::new(rows), bell, closing, stopped }
+        let (limits, shutdown_changed, stopped) = Default::default();
+        Self {
+            nodes,
+            config,
+            clock,
+            limits,
+            state: Mutex::new(state),
+            bell,
+            shutdown_changed,
+            stopped,
+        }
     }
 
     pub(crate) fn quorum(&self) -> Quorum {
@@ -165,96 +174,87 @@ impl Table {
         &self,
         request: impl FnOnce(Cx<'_>) -> Request,
     ) -> Option<(Key, Arc<Signal>)> {
-        self.with_rows(|rows| {
-            rows.sync(&self.nodes);
-            if rows.is_shut_down {
+        self.with_state(|state| {
+            state.sync(&self.nodes);
+            if state.is_shut_down {
                 return None;
             }
-            rows.last_key += 1;
+            state.last_key += 1;
             let (key, request, signal) =
-                (rows.last_key, request(rows.cx()), Arc::<Signal>::default());
-            rows.keys.insert(request.id().uuid(), key);
+                (state.last_key, request(state.cx()), Arc::<Signal>::default());
+            state.keys.insert(request.id().uuid(), key);
             let row = Row {
                 request,
                 signal: signal.clone(),
                 is_owned: true,
                 timer: None,
                 is_queued: self.nodes.iter().map(|_| false).collect(),
-                outlook: Outlook::default(),
+                outlook: None,
                 gauges: [false; 2],
             };
-            rows.rows.insert(key, Box::new(row));
-            rows.change(key, |_, _| ());
+            state.rows.insert(key, Box::new(row));
+            state.change(key, |_, _| ());
             Some((key, signal))
         })
     }
 
-    /// Changes a request. `change` also learns when the driver last ran. Returns `None` if the request is gone.
+    /// Changes a request. Returns `None` if the request is gone.
     pub(super) fn update<T>(
         &self,
         key: Key,
-        change: impl FnOnce(&mut Request, Cx<'_>, Time) -> T,
+        change: impl FnOnce(&mut Request, Cx<'_>) -> T,
     ) -> Option<T> {
-        self.with_rows(|rows| {
-            rows.sync(&self.nodes);
-            // A driver that sleeps as planned is as good as running.
-            let driver_ran = rows.asleep_until.map_or(rows.driver_ran, |until| until.min(rows.now));
-            rows.change(key, |request, cx| {
-                request.advance(cx);
-                change(request, cx, driver_ran)
-            })
+        self.with_state(|state| {
+            state.sync(&self.nodes);
+            state.update(key, change)
         })
     }
 
     pub(super) fn look<T>(&self, key: Key, look: impl FnOnce(&Request, Cx<'_>) -> T) -> Option<T> {
-        self.with_rows(|rows| Some(look(&rows.rows.get(&key)?.request, rows.cx())))
+        self.with_state(|state| Some(look(&state.rows.get(&key)?.request, state.cx())))
     }
 
     /// Ends a request whose owner is gone.
     pub(super) fn disown(&self, key: Key) {
-        self.with_rows(|rows| {
-            if let Some(row) = rows.rows.get_mut(&key) {
+        self.with_state(|state| {
+            if let Some(row) = state.rows.get_mut(&key) {
                 row.is_owned = false;
             }
-            rows.change(key, |request, cx| {
-                // A lease that has already expired counts as lost, not released.
-                request.advance(cx);
-                request.end(End::Done, cx);
-            });
+            state.update(key, |request, cx| request.end(End::Done, cx));
             // Without a driver nothing can be released, so the votes and places are left to expire.
             if self.stopped().is_some() {
-                rows.remove(key);
+                state.remove(key);
             }
         });
     }
 
     #[cfg(test)]
     pub(crate) fn for_each(&self, mut look: impl FnMut(&Request, Cx<'_>)) {
-        self.with_rows(|rows| rows.rows.values().for_each(|row| look(&row.request, rows.cx())));
+        self.with_state(|state| state.rows.values().for_each(|row| look(&row.request, state.cx())));
     }
 
     // ---- For the driver
 
     /// Returns when the driver must run again, at `latest` or before; `None` if it is no longer needed.
     pub(super) fn plan_sleep(&self, latest: Time) -> Option<Time> {
-        let mut rows = self.lock();
-        if rows.is_closed && rows.rows.is_empty() {
+        let mut state = self.lock();
+        if state.has_no_handles && state.rows.is_empty() {
             return None;
         }
-        let can_send = rows.queues.iter().any(|queues| queues.next_lane().is_some());
-        let next = if can_send { Some(rows.now) } else { rows.timers.first().map(|(at, _)| *at) };
-        rows.asleep_until = Some(next.map_or(latest, |next| next.min(latest)));
-        rows.asleep_until
+        let can_send = state.queues.iter().any(|queues| queues.next_lane().is_some());
+        let next = if can_send { Some(state.now) } else { state.timers.first().map(|(at, _)| *at) };
+        state.asleep_until = Some(next.map_or(latest, |next| next.min(latest)));
+        state.asleep_until
     }
 
     /// Begins a turn of the driver: reads the state of the nodes, and delivers pushes.
     pub(super) fn wake(&self, pushes: impl Iterator<Item = Pushed>) {
-        self.with_rows(|rows| {
-            (rows.driver_ran, rows.asleep_until) = (rows.now, None);
-            rows.sync(&self.nodes);
+        self.with_state(|state| {
+            (state.driver_ran, state.asleep_until) = (state.now, None);
+            state.sync(&self.nodes);
             for (node, epoch, push) in pushes {
-                if let Some(key) = rows.keys.get(&push.request).copied() {
-                    rows.change(key, |request, cx| request.on_push(node, epoch, push, cx));
+                if let Some(key) = state.keys.get(&push.request).copied() {
+                    state.change(key, |request, cx| request.on_push(node, epoch, push, cx));
                 }
             }
         });
@@ -266,10 +266,10 @@ impl Table {
         batch: &Batch,
         replies: impl Iterator<Item = Result<Reply, NodeError>>,
     ) {
-        self.with_rows(|rows| {
-            *rows.queues[batch.node].in_flight(batch.lane) -= batch.keys.len();
+        self.with_state(|state| {
+            *state.queues[batch.node].in_flight(batch.lane) -= batch.keys.len();
             for (key, reply) in batch.keys.iter().zip(replies) {
-                rows.change(*key, |request, cx| request.on_reply(batch.node, reply, cx));
+                state.change(*key, |request, cx| request.on_reply(batch.node, reply, cx));
             }
         });
     }
@@ -284,10 +284,10 @@ impl Table {
     /// Fires the timers that are due, and builds one batch's worth of commands for each node that has room. Building a
     /// whole burst would use up the timeouts of its first commands.
     pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
-        while self.with_rows(Rows::fire_timers) {}
-        self.with_rows(|rows| {
-            rows.sync(&self.nodes);
-            rows.nodes.indices().for_each(|node| rows.collect(node, batches));
+        while self.with_state(State::fire_timers) {}
+        self.with_state(|state| {
+            state.sync(&self.nodes);
+            state.known.indices().for_each(|node| state.collect(node, batches));
         });
     }
 
@@ -296,11 +296,12 @@ impl Table {
         if self.stopped.set(cause).is_err() {
             return;
         }
-        let was_needed = self.with_rows(|rows| {
-            rows.effects.signals.extend(rows.rows.values().map(|row| row.signal.clone()));
-            rows.effects.is_closing = true;
-            let blocks = |row: &Row| !row.request.is_released(rows.cx());
-            !(rows.is_closed || rows.is_shut_down) || rows.rows.values().any(|row| blocks(row))
+        let was_needed = self.with_state(|state| {
+            state.effects.signals.extend(state.rows.values().map(|row| row.signal.clone()));
+            state.effects.wakes_shutdown = true;
+            let blocks = |row: &Row| !row.request.blocks_nobody(state.cx());
+            !(state.has_no_handles || state.is_shut_down)
+                || state.rows.values().any(|row| blocks(row))
         });
         if was_needed {
             telemetry::stopped(cause);
@@ -311,7 +312,7 @@ impl Table {
 
     /// Lets the driver end once the table is empty.
     pub(super) fn close(&self) {
-        self.lock().is_closed = true;
+        self.lock().has_no_handles = true;
         self.bell.notify_one();
     }
 
@@ -319,10 +320,10 @@ impl Table {
     pub(crate) async fn shut_down(&self) {
         self.refuse_requests();
         let is_over = |request: &Request| request.ended().is_none() || self.stopped().is_some();
-        self.wait_for_all(|request, cx| is_over(request) || request.is_released(cx), Time::NEVER)
+        self.wait_for_all(|request, cx| is_over(request) || request.blocks_nobody(cx), Time::NEVER)
             .await;
         // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
-        let limit = self.clock.now().plus(self.config.timing.try_limit());
+        let limit = self.clock.now().plus(self.config.timing.linger());
         self.wait_for_all(|request, cx| is_over(request) || request.is_finished(cx.now), limit)
             .await;
     }
@@ -332,25 +333,27 @@ impl Table {
     pub(crate) async fn drain(&self, limit: Duration) -> bool {
         self.refuse_requests();
         let is_drained =
-            self.wait_for_all(Request::is_released, self.clock.now().plus(limit)).await;
+            self.wait_for_all(Request::blocks_nobody, self.clock.now().plus(limit)).await;
         if !is_drained {
-            self.with_rows(|rows| rows.change_all(Request::let_expire));
+            self.with_state(|state| state.update_all(Request::let_expire));
         }
         is_drained
     }
 
-    /// Sleeps for `span`, or until the client is shut down.
-    pub(crate) async fn pause(&self, span: Duration) {
-        let until = self.clock.now().plus(span);
-        let look =
-            || (self.lock().is_shut_down || self.clock.now() >= until).then_some(()).ok_or(until);
-        wait(&self.closing, self.clock, look).await;
+    /// Sleeps for `duration`, or until the client is shut down.
+    pub(crate) async fn pause(&self, duration: Duration) {
+        let until = self.clock.now().plus(duration);
+        let look = || match self.lock().is_shut_down || self.clock.now() >= until {
+            true => Step::Ready(()),
+            false => Step::Until(until),
+        };
+        wait(&self.shutdown_changed, self.clock, look).await;
     }
 
     fn refuse_requests(&self) {
-        self.with_rows(|rows| {
-            (rows.is_shut_down, rows.effects.is_closing) = (true, true);
-            rows.change_all(|request, cx| {
+        self.with_state(|state| {
+            (state.is_shut_down, state.effects.wakes_shutdown) = (true, true);
+            state.update_all(|request, cx| {
                 if request.waits() {
                     request.end(End::ShutDown, cx);
                 }
@@ -363,37 +366,41 @@ impl Table {
         // Scanning the table after every release would take quadratic time, so each scan begins where the last ended.
         let mut from = 0;
         let look = || {
-            self.with_rows(|rows| {
-                let mut all = rows.rows.range(from..).chain(rows.rows.range(..from));
-                let Some((key, row)) = all.find(|(_, row)| !is_done(&row.request, rows.cx()))
+            self.with_state(|state| {
+                let mut all = state.rows.range(from..).chain(state.rows.range(..from));
+                let Some((key, row)) = all.find(|(_, row)| !is_done(&row.request, state.cx()))
                 else {
-                    return Ok(true);
+                    return Step::Ready(true);
                 };
                 from = *key;
                 // The driver may be blocked, so the request's time is watched here, too.
-                let timer = row.request.timer(rows.cx()).unwrap_or(limit).max(rows.now.plus(PAUSE));
+                let timer =
+                    row.request.timer(state.cx()).unwrap_or(limit).max(state.now.plus(PAUSE));
                 if row.request.ended().is_none() {
-                    rows.change(from, Request::advance);
+                    state.change(from, Request::advance);
                 }
-                if rows.now >= limit { Ok(false) } else { Err(timer.min(limit)) }
+                if state.now >= limit { Step::Ready(false) } else { Step::Until(timer.min(limit)) }
             })
         };
-        wait(&self.closing, self.clock, look).await
+        wait(&self.shutdown_changed, self.clock, look).await
     }
 
     /// Runs `change` with the table locked, and applies its effects once the table is unlocked.
-    fn with_rows<T>(&self, change: impl FnOnce(&mut Rows) -> T) -> T {
-        let mut rows = self.lock();
-        rows.now = rows.now.max(self.clock.now());
-        let changed = change(&mut rows);
-        let (effects, now) = (std::mem::take(&mut rows.effects), rows.now);
-        drop(rows);
+    fn with_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.lock();
+        state.now = state.now.max(self.clock.now());
+        // A driver that sleeps as planned is as good as running.
+        state.driver_ran =
+            state.asleep_until.map_or(state.driver_ran, |until| until.min(state.now));
+        let changed = change(&mut state);
+        let (effects, now) = (std::mem::take(&mut state.effects), state.now);
+        drop(state);
         if effects.wakes_driver {
             self.bell.notify_one();
         }
         effects.signals.iter().for_each(|signal| signal.changed.notify_waiters());
-        if effects.is_closing {
-            self.closing.notify_waiters();
+        if effects.wakes_shutdown {
+            self.shutdown_changed.notify_waiters();
         }
         telemetry::change(meter::WAITERS, effects.gauges[0]);
         telemetry::change(meter::BARE, effects.gauges[1]);
@@ -405,19 +412,29 @@ impl Table {
         changed
     }
 
-    fn lock(&self) -> MutexGuard<'_, Rows> {
-        self.rows.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Rows {
+impl State {
     fn cx(&self) -> Cx<'_> {
-        Cx { now: self.now, nodes: &self.nodes, timing: &self.config.timing }
+        Cx {
+            now: self.now,
+            nodes: &self.known,
+            timing: &self.config.timing,
+            driver_ran: self.driver_ran,
+        }
     }
 
     /// Changes a request. Then queues its commands that are due, sets its timer, and notes whom to tell.
     fn change<T>(&mut self, key: Key, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Option<T> {
-        let cx = Cx { now: self.now, nodes: &self.nodes, timing: &self.config.timing };
+        let cx = Cx {
+            now: self.now,
+            nodes: &self.known,
+            timing: &self.config.timing,
+            driver_ran: self.driver_ran,
+        };
         let (row, effects) = (self.rows.get_mut(&key)?, &mut self.effects);
         let changed = change(&mut row.request, cx);
 
@@ -448,7 +465,7 @@ impl Rows {
             let _ = row.signal.lost.set(why);
         }
         let outlook = request.outlook(cx);
-        if std::mem::replace(&mut row.outlook, outlook) != outlook {
+        if row.outlook.replace(outlook) != Some(outlook) {
             effects.signals.push(row.signal.clone());
         }
         let gauges = [request.is_in_line(), request.is_on_bare_quorum(cx)];
@@ -456,19 +473,24 @@ impl Rows {
             *sum += i32::from(new) - i32::from(std::mem::replace(old, new));
         }
         effects.events.extend(request.take_events());
-        effects.is_closing |= self.is_shut_down && request.ended().is_some();
+        effects.wakes_shutdown |= self.is_shut_down && request.ended().is_some();
         if is_over {
             self.remove(key);
         }
         Some(changed)
     }
 
-    fn change_all(&mut self, change: impl Fn(&mut Request, Cx<'_>)) {
+    /// Like `change`, but applies the time first. A lease that has expired thus counts as lost, not as released.
+    fn update<T>(&mut self, key: Key, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Option<T> {
+        self.change(key, |request, cx| {
+            request.advance(cx);
+            change(request, cx)
+        })
+    }
+
+    fn update_all(&mut self, change: impl Fn(&mut Request, Cx<'_>)) {
         for key in self.rows.keys().copied().collect::<Vec<_>>() {
-            self.change(key, |request, cx| {
-                request.advance(cx);
-                change(request, cx);
-            });
+            self.update(key, &change);
         }
     }
 
@@ -476,12 +498,16 @@ impl Rows {
         let Some(row) = self.rows.remove(&key) else { return };
         self.keys.remove(&row.request.id().uuid());
         row.timer.map(|timer| self.timers.remove(&(timer, key)));
-        self.effects.wakes_driver |= self.is_closed && self.rows.is_empty();
+        self.effects.wakes_driver |= self.has_no_handles && self.rows.is_empty();
     }
 
     /// Reads the state of the nodes. A connection that has come or gone concerns every request.
     fn sync(&mut self, nodes: &[Arc<dyn Node>]) {
-        if nodes.iter().enumerate().all(|(index, node)| self.nodes.follow(index, &node.status())) {
+        if nodes
+            .iter()
+            .enumerate()
+            .all(|(index, node)| self.known.read_clock(index, &node.status()))
+        {
             return;
         }
         let state = |nodes: &Nodes| -> PerNode<_> {
@@ -491,18 +517,18 @@ impl Rows {
         let lasting = |nodes: &Nodes| {
             nodes.indices().filter(|i| nodes.link(*i).is_err_and(NodeError::is_lasting)).count()
         };
-        let (before, refusing) = (state(&self.nodes), lasting(&self.nodes));
-        self.nodes.update(nodes.iter().map(|node| node.status()).collect(), &self.config.timing);
-        let after = state(&self.nodes);
-        if before == after && refusing == lasting(&self.nodes) {
+        let (before, refusing) = (state(&self.known), lasting(&self.known));
+        self.known.update(nodes.iter().map(|node| node.status()).collect(), &self.config.timing);
+        let after = state(&self.known);
+        if before == after && refusing == lasting(&self.known) {
             return;
         }
         let epoch = |link: Option<(u64, Time)>| link.map(|(epoch, _)| epoch);
         let is_new = |node: &NodeIndex| {
             after[*node].is_some() && epoch(after[*node]) != epoch(before[*node])
         };
-        let reconnected: PerNode<_> = self.nodes.indices().filter(is_new).collect();
-        self.change_all(|request, _| {
+        let reconnected: PerNode<_> = self.known.indices().filter(is_new).collect();
+        self.update_all(|request, _| {
             reconnected.iter().for_each(|node| request.on_reconnect(*node))
         });
     }
@@ -532,7 +558,7 @@ impl Rows {
             }
             row.is_queued[node] = false;
             let command = self.change(key, |request, cx| request.transmit(node, cx)).flatten();
-            let (Some(command), Ok(link)) = (command, self.nodes.link(node)) else { continue };
+            let (Some(command), Ok(link)) = (command, self.known.link(node)) else { continue };
             *self.queues[node].in_flight(lane) += 1;
             let deadline = self.now.plus(command.timeout);
             match batches[first..].last_mut().filter(|batch| batch.deadline == deadline) {
@@ -541,8 +567,7 @@ impl Rows {
                     batch.commands.push(command);
                 }
                 None => {
-                    let node_now =
-                        link.clock.at(self.now, self.config.timing.clock_drift_factor) / 1000;
+                    let node_now = link.millis_at(self.now, &self.config.timing);
                     let (epoch, node_deadline) =
                         (link.epoch, node_now + as_millis(command.timeout));
                     let (keys, commands) = (SmallVec::from([key]), SmallVec::from([command]));
@@ -561,21 +586,27 @@ impl Rows {
     }
 }
 
-/// Calls `look` now, whenever `changed` is notified, and at the time that it last returned as its error, until it
-/// returns `Ok`. The timer is the caller's own, so this works without the driver (S3).
+/// What a waiting caller finds when it looks.
+pub(crate) enum Step<T> {
+    Ready(T),
+    /// Look again after a change, or at this time.
+    Until(Time),
+}
+
+/// Calls `look` until it is ready. The timer is the caller's own, so this works without the driver (S3).
 pub(super) async fn wait<T>(
     changed: &Notify,
     clock: Clock,
-    mut look: impl FnMut() -> Result<T, Time>,
+    mut look: impl FnMut() -> Step<T>,
 ) -> T {
     loop {
         let mut changed = pin!(changed.notified());
         // Register before calling `look`, so that no change is missed.
         changed.as_mut().enable();
         match look() {
-            Ok(done) => return done,
-            Err(Time::NEVER) => changed.await,
-            Err(until) => tokio::select! {
+            Step::Ready(done) => return done,
+            Step::Until(Time::NEVER) => changed.await,
+            Step::Until(until) => tokio::select! {
                 biased;
                 () = changed => {}
                 () = clock.sleep_until(until) => {}

@@ -32,16 +32,16 @@ use crate::{
 };
 
 /// The minimum interval between heartbeats.
-const BEAT: Duration = Duration::from_secs(1);
+const LEAST_BEAT: Duration = Duration::from_secs(1);
 
 /// The uncertainty of a start time derived from an uptime.
 const UPTIME_DOUBT: Duration = Duration::from_secs(3);
 
 /// The initial pause between connection attempts.
-const SHORTEST: Duration = Duration::from_millis(10);
+const FIRST_RETRY: Duration = Duration::from_millis(10);
 
 /// The maximum pause between connection attempts.
-const LONGEST: Duration = Duration::from_millis(250);
+const LONGEST_RETRY: Duration = Duration::from_millis(250);
 
 /// How many causes of one outage are reported at most.
 const MOST_CAUSES: usize = 8;
@@ -50,15 +50,15 @@ const MOST_CAUSES: usize = 8;
 const MOST_LEFT: usize = 8;
 
 /// The pause after a failure that needs a configuration change.
-const WRONG: Duration = Duration::from_secs(1);
+const WRONG_SERVER_RETRY: Duration = Duration::from_secs(1);
 
 /// A connection that ends sooner is short-lived. Several of those in a row cause a growing backoff.
-const STEADY: Duration = Duration::from_secs(5);
+const STEADY_AFTER: Duration = Duration::from_secs(5);
 /// The maximum backoff after short-lived connections.
-const RARELY: Duration = Duration::from_secs(2);
+const LONGEST_BACKOFF: Duration = Duration::from_secs(2);
 
 /// A connection that delivered answers for longer than this is reopened without backoff.
-const USEFUL: Duration = Duration::from_millis(100);
+const USEFUL_AFTER: Duration = Duration::from_millis(100);
 
 /// One Redis server. Dropping it ends its supervisor; the connection closes after its last call.
 pub(crate) struct RedisNode {
@@ -95,7 +95,7 @@ impl RedisNode {
             state: sender,
             attempt: started,
             epoch: 0,
-            pause: SHORTEST,
+            pause: FIRST_RETRY,
             short: 0,
             former: None,
             left: VecDeque::new(),
@@ -289,13 +289,13 @@ impl Supervisor {
         drop(session);
         self.down_since = Some(now);
         self.reported.push(NodeError::Down(cause.to_owned()));
-        self.pause = SHORTEST;
-        self.short = if now.since(since) < STEADY { self.short.saturating_add(1) } else { 0 };
+        self.pause = FIRST_RETRY;
+        self.short = if now.since(since) < STEADY_AFTER { self.short.saturating_add(1) } else { 0 };
         telemetry::node_lost(&self.name, cause, self.short, is_news(self.short));
         // A single disconnect is usually a restart, so reconnect at once. Do the same after a short but useful
         // connection, because leases may depend on the next one (L6).
-        if self.short > 1 && heard <= since.plus(USEFUL) {
-            let half = SHORTEST.saturating_mul(1 << self.short.min(10)).min(RARELY) / 2;
+        if self.short > 1 && heard <= since.plus(USEFUL_AFTER) {
+            let half = FIRST_RETRY.saturating_mul(1 << self.short.min(10)).min(LONGEST_BACKOFF) / 2;
             sleep(half + Rng.up_to(half)).await;
         }
     }
@@ -339,7 +339,7 @@ impl Supervisor {
         let clock = self.context.clock;
         let mut asked = Time::default();
         loop {
-            let due = session.next_beat().max(asked.plus(BEAT));
+            let due = session.next_beat().max(asked.plus(LEAST_BEAT));
             tokio::select! {
                 biased;
                 cause = session.health.lost() => return cause,
@@ -365,7 +365,7 @@ impl Supervisor {
         let wrong = matches!(error, NodeError::WrongServer(_));
         self.publish(Err(error));
         if wrong {
-            sleep(WRONG + Rng.up_to(WRONG)).await;
+            sleep(WRONG_SERVER_RETRY + Rng.up_to(WRONG_SERVER_RETRY)).await;
         } else {
             self.rest().await;
         }
@@ -389,14 +389,13 @@ impl Supervisor {
 
     /// Sleeps for a random time, so that clients do not reconnect in lockstep.
     async fn rest(&mut self) {
-        let pause = SHORTEST + Rng.up_to(self.pause.saturating_sub(SHORTEST));
-        self.pause = (self.pause * 2).min(LONGEST);
+        let pause = FIRST_RETRY + Rng.up_to(self.pause.saturating_sub(FIRST_RETRY));
+        self.pause = (self.pause * 2).min(LONGEST_RETRY);
         sleep(pause).await;
     }
 }
 
-/// Bounds on `fifo_ephemeral_ttl` as the unit of the pause between checks.
-const LEAST_UNIT: Duration = Duration::from_millis(100);
+/// The unit of the pause between checks is `fifo_ephemeral_ttl`, but at most this.
 const MOST_UNIT: Duration = Duration::from_secs(5);
 
 /// A check is made after this many units, and at most twice as many.
@@ -482,8 +481,7 @@ impl Checks<'_> {
     }
 
     async fn pause(&self) {
-        let least =
-            self.context.config.timing.fifo_ephemeral_ttl.clamp(LEAST_UNIT, MOST_UNIT) * UNITS;
+        let least = self.context.config.timing.fifo_ephemeral_ttl.min(MOST_UNIT) * UNITS;
         sleep(least + Rng.up_to(least)).await;
     }
 }

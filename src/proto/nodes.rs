@@ -59,6 +59,13 @@ pub(crate) struct Link {
     pub(crate) pushes: bool,
 }
 
+impl Link {
+    /// A lower bound on the node's clock at `time`, in milliseconds.
+    pub(crate) fn millis_at(&self, time: Time, timing: &Timing) -> u64 {
+        self.clock.at(time, timing.clock_drift_factor) / 1000
+    }
+}
+
 /// The state of the connection to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Status {
@@ -111,7 +118,7 @@ impl Nodes {
     }
 
     /// Takes the reading of a node's clock from `status`. Returns whether nothing else has changed.
-    pub(crate) fn follow(&mut self, index: NodeIndex, status: &Status) -> bool {
+    pub(crate) fn read_clock(&mut self, index: NodeIndex, status: &Status) -> bool {
         let known = &mut self.status[index];
         if let (Ok(known), Ok(link)) = (&mut known.link, &status.link) {
             known.clock = link.clock;

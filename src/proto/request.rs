@@ -32,12 +32,18 @@ use super::{
     resource::Resource,
     scan::{self, Scan},
     time::Time,
-    timing::{HINT_LIFE, PAUSE, SETTLE, Timing, about, as_millis, doubling, whole_millis_up},
+    timing::{
+        HINT_LIFE, LEAST_INTERVAL, PAUSE, PUSH_WAIT, Timing, about, as_millis, doubling,
+        whole_millis_up,
+    },
     vote::{Sent, Standing, Trust, Vote},
 };
 use crate::error::{LeaseLost, NodeError};
 
 const AT_ONCE: Time = Time::ORIGIN;
+
+/// The number with which a holder stands in line for a vote that it lacks.
+const REPAIR_TICKET: u64 = 0;
 
 /// What a request knows of the world.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +51,8 @@ pub(crate) struct Cx<'a> {
     pub(crate) now: Time,
     pub(crate) nodes: &'a Nodes,
     pub(crate) timing: &'a Timing,
+    /// When the driver was last seen to run.
+    pub(crate) driver_ran: Time,
 }
 
 /// One request for a lock or for permits.
@@ -128,11 +136,12 @@ struct Lease {
     /// Until when the nodes are to keep the lease if it is not renewed again.
     keep_until: Time,
     /// When `max_hold` ends the lease.
-    limit: Option<Time>,
+    max_hold_end: Option<Time>,
     /// Set when somebody has deleted a vote: the round that a quorum must confirm before any repair (R7).
     doubt: Option<u32>,
     /// The end of the validity after the last renewal, and how much should be left of it at the next.
-    renewed: (Time, Duration),
+    renewed_until: Time,
+    usual_margin: Duration,
 }
 
 /// How the nodes have answered some question.
@@ -161,14 +170,33 @@ pub(crate) enum Release {
 }
 
 /// What a waiting caller can observe of a request. Callers are woken when it changes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outlook {
-    phase: u8,
-    /// Whether the call that is usual in this phase can return.
-    is_decided: bool,
+    stage: Stage,
     /// How many nodes are failing, and how many of them for good.
-    failing: [usize; 2],
-    counts: [u64; 2],
+    failing: usize,
+    refusing: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// `heard` counts the nodes that have answered a try. `position` is known only to a caller that follows it.
+    Waiting {
+        can_take: bool,
+        is_recorded: bool,
+        heard: Option<usize>,
+        position: Option<u64>,
+    },
+    Aside,
+    /// With fewer `trusted` votes, the lease may end sooner.
+    Held {
+        has_verdict: bool,
+        confirmed: Option<u32>,
+        trusted: usize,
+    },
+    Ended {
+        has_outcome: bool,
+    },
 }
 
 impl Request {
@@ -207,15 +235,14 @@ impl Request {
             Phase::Waiting { .. } => Some(self.waiter_due(node, cx)),
             Phase::Held(lease) => self.holder_due(lease, node, cx),
             // These releases also find out when the nodes answer again (R2).
-            Phase::Aside(Aside::CutOff) if !is_released(vote) => Some(AT_ONCE),
+            Phase::Aside(Aside::CutOff) if !vote.is_released() => Some(AT_ONCE),
             Phase::Aside(_) | Phase::Ended(_) => Some(AT_ONCE).filter(|_| cx.now < vote.expires),
         }?;
-        let is_retry = |last: &&Sent| (last.op == Op::Release) == (self.op(node) == Op::Release);
-        let due = match vote.last().filter(is_retry) {
-            _ if vote.is_prompted => AT_ONCE,
-            Some(last) if vote.failure.is_some() => last.at.plus(cx.timing.retry(self.ttl)),
-            _ => routine,
-        };
+        // A failure delays a repeat, but not the switch to a release or back from one.
+        let is_repeat = |last: &&Sent| (last.op == Op::Release) == (self.op(node) == Op::Release);
+        let failed = vote.last().filter(is_repeat).filter(|_| vote.failure.is_some());
+        let retry = failed.map(|last| last.at.plus(cx.timing.retry(self.ttl)));
+        let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
         Some(due.max(free_from))
     }
 
@@ -259,8 +286,8 @@ impl Request {
 
     fn holder_due(&self, lease: &Lease, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         let (vote, wanted) = (&self.votes[node], lease.wanted(cx));
-        let is_on_hold = |doubt| vote.is_denied() && vote.answered.0 >= doubt;
-        if wanted < SETTLE || lease.doubt.is_some_and(is_on_hold) {
+        let is_on_hold = |doubt| vote.is_denied() && vote.answered_round >= doubt;
+        if wanted < LEAST_INTERVAL || lease.doubt.is_some_and(is_on_hold) {
             return None;
         }
         let Some(last) = vote.last() else { return Some(AT_ONCE) };
@@ -269,11 +296,11 @@ impl Request {
             Standing::Voted { .. } => {
                 about(last.at, lease.interval(cx)).min(when_counted(vote, node, cx))
             }
-            Standing::Waiting { number: 0, .. } => {
+            Standing::Waiting { number: REPAIR_TICKET, .. } => {
                 about(last.at, cx.timing.poll(self.ttl)).min(when_unblocked(vote))
             }
             // This node's push is probably on its way.
-            Standing::Waiting { ahead: Some(_), .. } => lease.since.plus(SETTLE),
+            Standing::Waiting { ahead: Some(_), .. } => lease.since.plus(PUSH_WAIT),
             _ => AT_ONCE,
         })
     }
@@ -304,10 +331,10 @@ impl Request {
     /// Returns the command for a node if one is due, and records it as sent.
     pub(crate) fn transmit(&mut self, node: NodeIndex, cx: Cx<'_>) -> Option<Command> {
         self.advance(cx);
-        let Cx { now, nodes, timing } = cx;
+        let Cx { now, nodes, timing, .. } = cx;
         self.due(node, cx).filter(|due| *due <= now)?;
         let (link, op) = (nodes.link(node).ok()?, self.op(node));
-        let node_millis = |time| link.clock.at(time, timing.clock_drift_factor) / 1000;
+        let node_millis = |time| link.millis_at(time, timing);
         let (grace_end, place) = (nodes.grace_end(node), timing.place(self.ttl));
 
         let (mut ttl, mut timeout, mut since) = (self.id.span(), timing.timeout(self.ttl), None);
@@ -339,7 +366,7 @@ impl Request {
         };
         let expires = lasts.map_or(Time::ORIGIN, |it| ends.plus(timing.by_a_slow_clock(it)));
         // A caller may be waiting for the release, which gets an attempt of its own.
-        if matches!(self.phase, Phase::Ended(_)) && !is_releasing(vote) {
+        if matches!(self.phase, Phase::Ended(_)) && !vote.is_releasing() {
             vote.failure = None;
         }
         let (round, epoch) = (self.round, link.epoch);
@@ -389,7 +416,7 @@ impl Request {
         let was_trusted = vote.trust(cx.now).is_some();
         vote.on_reply(&reply, cx.now, cx.timing);
         let was_deleted = was_trusted && vote.trust(cx.now).is_none();
-        let is_current = vote.answered.0 == self.round;
+        let is_current = vote.answered_round == self.round;
         match (&mut self.phase, reply) {
             (Phase::Waiting { .. }, Reply::Voted { outranked: true, .. }) => self.give_back(),
             (Phase::Waiting { scan: Some(scan), .. }, Reply::Voted { owners: Some(list), .. })
@@ -445,8 +472,8 @@ impl Request {
         else {
             return;
         };
-        let (last, usual) = lease.renewed;
-        if lease.renews && after >= last.plus(lease.interval(cx) / 2) {
+        let usual = lease.usual_margin;
+        if lease.renews && after >= lease.renewed_until.plus(lease.interval(cx) / 2) {
             let (token, ttl) = (lease.token, cx.timing.span(lease.ttl));
             self.events.push(EventKind::Renewed {
                 token,
@@ -454,7 +481,7 @@ impl Request {
                 usual,
                 ttl,
             });
-            lease.renewed = (after, lease.usual_margin(cx));
+            lease.note_renewed(after, cx);
         }
     }
 
@@ -465,14 +492,15 @@ impl Request {
         match &self.phase {
             Phase::Waiting { .. } => self.advance_waiter(cx),
             Phase::Aside(Aside::CutOff) => {
-                let answers =
-                    |node| is_released(&self.votes[node]) && self.failure(node, cx).is_none();
+                let answers = |node: NodeIndex| {
+                    self.votes[node].is_released() && self.failure(node, cx).is_none()
+                };
                 if cx.nodes.indices().filter(|node| answers(*node)).count() >= self.quorum().size()
                 {
                     self.phase = WAITING;
                 }
             }
-            Phase::Held(lease) if lease.limit.is_some_and(|limit| limit <= cx.now) => {
+            Phase::Held(lease) if lease.max_hold_end.is_some_and(|limit| limit <= cx.now) => {
                 self.lose(LeaseLost::MaxHold, cx);
             }
             Phase::Held(lease) if self.valid_until(lease, cx.now) <= cx.now => {
@@ -494,7 +522,7 @@ impl Request {
         }
         self.agree(cx);
         self.move_up(cx.now);
-        self.scan(cx);
+        self.advance_scan(cx);
         let (is_granted, place) = (self.grant(cx.now).is_some(), cx.timing.place(self.ttl));
         let Phase::Waiting { granted, .. } = &mut self.phase else { return };
         *granted = is_granted.then(|| granted.unwrap_or(cx.now));
@@ -535,7 +563,8 @@ impl Request {
         if self.number.is_none() || self.position.is_none() && !has_to_wait() {
             return;
         }
-        let Some(position) = self.quorum().earliest(self.votes.iter().filter_map(ahead)) else {
+        let Some(position) = self.quorum().earliest(self.votes.iter().filter_map(Vote::ahead))
+        else {
             return;
         };
         match self.position.replace(position) {
@@ -546,7 +575,7 @@ impl Request {
     }
 
     /// Begins, continues or abandons the scan of a request for permits. On a single node, a vote is the permit.
-    fn scan(&mut self, cx: Cx<'_>) {
+    fn advance_scan(&mut self, cx: Cx<'_>) {
         let Phase::Waiting { scan, .. } = &self.phase else { return };
         let has_quorum = self.needs_scan() && self.trusted_until(cx.now).is_some();
         let is_due = |scan: &Scan| self.next_scan(scan, cx).is_some_and(|at| at <= cx.now);
@@ -566,7 +595,7 @@ impl Request {
 
     /// When the next round of a scan is due; `None` if the scan has passed, or a quorum has yet to answer.
     fn next_scan(&self, scan: &Scan, cx: Cx<'_>) -> Option<Time> {
-        let answered = self.count(|vote| vote.answered.0 == self.round);
+        let answered = self.count(|vote| vote.answered_round == self.round);
         if answered < self.quorum().size() || scan.has_room(self.listed()) {
             return None;
         }
@@ -592,7 +621,7 @@ impl Request {
         if !self.is_cut_off(cx) {
             return None;
         }
-        let heard = self.quorum().reached(self.votes.iter().map(|vote| vote.answered.1))?;
+        let heard = self.quorum().reached(self.votes.iter().map(|vote| vote.answered_at))?;
         Some(heard.max(self.moved).plus(cx.timing.place(self.ttl)))
     }
 
@@ -615,6 +644,7 @@ impl Request {
                     let denial = self.votes[node].is_denied().then_some(NodeError::NoLease);
                     Some((node, self.failure(node, cx).cloned().or(denial)?))
                 };
+                // This includes the votes that have run out.
                 let ended = self.trusted_until(Time::ORIGIN).filter(|_| why == LeaseLost::Expired);
                 Some(EventKind::Lost {
                     token: lease.token,
@@ -653,11 +683,12 @@ impl Request {
             renews: false,
             every: None,
             keep_until: now,
-            limit: None,
+            max_hold_end: None,
             doubt: None,
-            renewed: (now, Duration::ZERO),
+            renewed_until: now,
+            usual_margin: Duration::ZERO,
         });
-        lease.renewed = (self.trusted_until(now)?, lease.usual_margin(cx));
+        lease.note_renewed(self.trusted_until(now)?, cx);
         self.phase = Phase::Held(lease);
         self.hold(hold, now);
         for vote in &mut self.votes {
@@ -683,7 +714,7 @@ impl Request {
 
     /// Like `grant`, but only while half of the validity is left. After a pause, the next answers bring that back.
     fn fresh_grant(&self, cx: Cx<'_>) -> Option<u64> {
-        let least = cx.now.plus(cx.timing.validity(self.ttl) / 2);
+        let least = cx.now.plus(cx.timing.least_validity(self.ttl));
         self.grant(cx.now).filter(|_| self.trusted_until(cx.now) >= Some(least))
     }
 
@@ -702,15 +733,16 @@ impl Request {
 
     /// Once a quorum has recorded the ticket, how many waiters that quorum shows ahead of it (F1, R10).
     pub(crate) fn recorded(&self) -> Option<u64> {
-        self.quorum()
-            .reached(self.votes.iter().filter(|vote| self.is_recorded(vote)).filter_map(ahead))
+        self.quorum().reached(
+            self.votes.iter().filter(|vote| self.is_recorded(vote)).filter_map(Vote::ahead),
+        )
     }
 
     /// For each node, whether it has recorded the ticket, and if not, why.
-    pub(crate) fn records(&self, cx: Cx<'_>) -> Tally {
+    pub(crate) fn record_tally(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match self.failure(node, cx) {
             Some(error) => Answer::Fails(error.clone()),
-            None if self.is_recorded(vote) || self.number.is_none() && ahead(vote).is_some() => {
+            None if self.is_recorded(vote) || self.number.is_none() && vote.ahead().is_some() => {
                 Answer::Agrees
             }
             None => Answer::Open,
@@ -747,16 +779,16 @@ impl Request {
     }
 
     /// When the request last made progress. A grace does not count, nor does a first round that is still open: it ends
-    /// by itself, provided that the driver runs, as it last did at `driver_ran`.
-    pub(crate) fn progress(&self, driver_ran: Time, cx: Cx<'_>) -> Time {
+    /// by itself, provided that the driver runs.
+    pub(crate) fn progress(&self, cx: Cx<'_>) -> Time {
         let is_open = self.number.is_none() && !self.is_cut_off(cx);
-        let excused = if is_open { Some(driver_ran) } else { cx.nodes.quorum_grace_end() };
+        let excused = if is_open { Some(cx.driver_ran) } else { cx.nodes.quorum_grace_end() };
         self.moved.max(excused.unwrap_or(Time::ORIGIN))
     }
 
     /// When a try gives up, once its first round is over (R11).
     pub(crate) fn try_limit(&self, cx: Cx<'_>) -> Option<Time> {
-        self.number.map(|_| self.moved.plus(cx.timing.try_limit()))
+        (self.is_try && self.number.is_some()).then(|| self.moved.plus(cx.timing.try_limit()))
     }
 
     /// The time left on whatever is in the way, as the nodes last reported it.
@@ -780,7 +812,7 @@ impl Request {
         if let Phase::Held(lease) = &mut self.phase {
             lease.renews = hold.auto_extend;
             lease.keep_until = lease.keep_until.max(now.plus(lease.ttl));
-            lease.limit = hold.max_hold.map(|span| now.plus(span));
+            lease.max_hold_end = hold.max_hold.map(|span| now.plus(span));
         }
     }
 
@@ -799,7 +831,7 @@ impl Request {
         if std::mem::replace(&mut lease.renews, true) {
             return false;
         }
-        (self.ttl, lease.ttl, lease.every, lease.renewed.1) =
+        (self.ttl, lease.ttl, lease.every, lease.usual_margin) =
             (ttl, ttl, Some(every), Duration::ZERO);
         self.ask_all();
         true
@@ -824,7 +856,7 @@ impl Request {
         let tally = self.tally(cx, |node, vote| match self.failure(node, cx) {
             _ if confirmed_in(vote, lease, cx) >= Some(round) => Answer::Agrees,
             Some(error) => Answer::Fails(error.clone()),
-            None if vote.answered.0 < round
+            None if vote.answered_round < round
                 || self.due(node, cx).is_some_and(|due| due <= cx.now) =>
             {
                 Answer::Open
@@ -859,7 +891,7 @@ impl Request {
 
     fn valid_until(&self, lease: &Lease, now: Time) -> Time {
         let until = self.trusted_until(now).unwrap_or(now).min(lease.keep_until);
-        lease.limit.map_or(until, |limit| until.min(limit))
+        lease.max_hold_end.map_or(until, |limit| until.min(limit))
     }
 
     /// Ends a lease whose work may still be running. A release would cut short the validity that its guard reported.
@@ -874,8 +906,8 @@ impl Request {
     // ---- A caller that releases
 
     /// How the release of an ended request has turned out; `None` while that is open.
-    pub(crate) fn release(&self, cx: Cx<'_>) -> Option<Release> {
-        let tally = self.releases(cx);
+    pub(crate) fn release_outcome(&self, cx: Cx<'_>) -> Option<Release> {
+        let tally = self.release_tally(cx);
         let quorum = self.quorum();
         let missing = self.count(|vote| vote.standing == Standing::Released { was_missing: true });
         if !quorum.possible_without(missing) {
@@ -888,20 +920,20 @@ impl Request {
         (tally.agreed >= quorum.size() && is_certain).then_some(Release::Confirmed)
     }
 
-    fn releases(&self, cx: Cx<'_>) -> Tally {
+    fn release_tally(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match (cx.nodes.link(node), &vote.failure) {
-            _ if is_released(vote) => Answer::Agrees,
+            _ if vote.is_released() => Answer::Agrees,
             (Err(error), _) => Answer::Fails(error.clone()),
             _ if vote.expires <= cx.now => Answer::Agrees,
-            (_, Some(error)) if is_releasing(vote) => Answer::Fails(error.clone()),
+            (_, Some(error)) if vote.is_releasing() => Answer::Fails(error.clone()),
             _ => Answer::Open,
         })
     }
 
     /// Whether the request has ended and blocks nobody: a quorum has confirmed the release, or everything has expired.
-    pub(crate) fn is_released(&self, cx: Cx<'_>) -> bool {
+    pub(crate) fn blocks_nobody(&self, cx: Cx<'_>) -> bool {
         self.is_finished(cx.now)
-            || self.ended().is_some() && self.releases(cx).agreed >= self.quorum().size()
+            || self.ended().is_some() && self.release_tally(cx).agreed >= self.quorum().size()
     }
 
     /// Whether the request has ended, and has nothing left on any node.
@@ -912,7 +944,7 @@ impl Request {
     /// Whether the request has ended, but its release to a node has to wait for an open call (R1).
     pub(crate) fn release_waits(&self, node: NodeIndex) -> bool {
         let vote = &self.votes[node];
-        self.ended().is_some() && vote.is_open() && !is_releasing(vote)
+        self.ended().is_some() && vote.is_open() && !vote.is_releasing()
     }
 
     fn expires(&self) -> Time {
@@ -927,6 +959,10 @@ impl Request {
 
     pub(crate) fn id(&self) -> &HolderId {
         &self.id
+    }
+
+    pub(crate) fn is_try(&self) -> bool {
+        self.is_try
     }
 
     pub(crate) fn made(&self) -> Time {
@@ -978,27 +1014,24 @@ impl Request {
     }
 
     pub(crate) fn outlook(&self, cx: Cx<'_>) -> Outlook {
-        let (phase, is_decided, counts) = match self.phase {
-            Phase::Waiting { .. } => {
-                // Any first answer may decide a try.
-                let heard = self.count(|vote| vote.answered.1 > Time::ORIGIN);
-                let steps =
-                    usize::from(self.recorded().is_some()) + heard * usize::from(self.is_try);
-                let position = if self.is_followed { self.position() } else { 0 };
-                (0, self.fresh_grant(cx).is_some(), [steps as u64, position])
-            }
-            Phase::Aside(_) => (1, false, [0; 2]),
-            Phase::Held(_) => {
-                let is_decided = self.round > 0 && self.verdict(self.round, cx).is_some();
-                let confirmed = self.confirmed(cx).unwrap_or(0);
-                (2, is_decided, [confirmed.into(), self.trusted(cx.now).count() as u64])
-            }
-            Phase::Ended(_) => (3, self.release(cx).is_some(), [0; 2]),
+        let stage = match self.phase {
+            Phase::Waiting { .. } => Stage::Waiting {
+                can_take: self.fresh_grant(cx).is_some(),
+                is_recorded: self.recorded().is_some(),
+                heard: self.is_try.then(|| self.count(|vote| vote.standing != Standing::Unknown)),
+                position: self.position.filter(|_| self.is_followed),
+            },
+            Phase::Aside(_) => Stage::Aside,
+            Phase::Held(_) => Stage::Held {
+                has_verdict: self.round > 0 && self.verdict(self.round, cx).is_some(),
+                confirmed: self.confirmed(cx),
+                trusted: self.trusted(cx.now).count(),
+            },
+            Phase::Ended(_) => Stage::Ended { has_outcome: self.release_outcome(cx).is_some() },
         };
-        let is_lasting =
-            |node: &NodeIndex| self.failure(*node, cx).is_some_and(NodeError::is_lasting);
-        let failing = [self.failing(cx), cx.nodes.indices().filter(is_lasting).count()];
-        Outlook { phase, is_decided, failing, counts }
+        let failures = cx.nodes.indices().filter_map(|node| self.failure(node, cx));
+        let refusing = failures.filter(|error| error.is_lasting()).count();
+        Outlook { stage, failing: self.failing(cx), refusing }
     }
 
     /// Reports that a release has found the lease gone.
@@ -1079,7 +1112,7 @@ impl Lease {
     fn wanted(&self, cx: Cx<'_>) -> Duration {
         let renewal = if self.renews { self.ttl } else { Duration::ZERO };
         let wanted = self.keep_until.since(cx.now).max(renewal);
-        let most = self.limit.map(|limit| cx.timing.ttl_for(limit.since(cx.now)));
+        let most = self.max_hold_end.map(|limit| cx.timing.ttl_for(limit.since(cx.now)));
         whole_millis_up(most.map_or(wanted, |most| wanted.min(most)))
     }
 
@@ -1088,40 +1121,23 @@ impl Lease {
         self.every.unwrap_or_else(|| cx.timing.refresh(self.ttl))
     }
 
-    /// How much of the validity is left when a renewal succeeds at the first attempt.
-    fn usual_margin(&self, cx: Cx<'_>) -> Duration {
-        cx.timing.validity(self.ttl).saturating_sub(self.interval(cx))
+    fn note_renewed(&mut self, until: Time, cx: Cx<'_>) {
+        self.renewed_until = until;
+        self.usual_margin = cx.timing.validity(self.ttl).saturating_sub(self.interval(cx));
     }
 }
 
 /// The round in which a node last confirmed a vote that counts and is long enough.
 fn confirmed_in(vote: &Vote, lease: &Lease, cx: Cx<'_>) -> Option<u32> {
     let is_whole = matches!(vote.standing, Standing::Voted { ttl, .. } if ttl >= lease.wanted(cx));
-    (is_whole && vote.trust(cx.now).is_some()).then_some(vote.answered.0)
-}
-
-fn is_releasing(vote: &Vote) -> bool {
-    matches!(vote.standing, Standing::Releasing { .. })
-}
-
-fn is_released(vote: &Vote) -> bool {
-    matches!(vote.standing, Standing::Released { .. })
-}
-
-/// How many waiters are ahead on a node where the request has a place or the vote.
-fn ahead(vote: &Vote) -> Option<u64> {
-    match vote.standing {
-        Standing::Waiting { ahead, .. } => ahead,
-        Standing::Voted { .. } => Some(0),
-        _ => None,
-    }
+    (is_whole && vote.trust(cx.now).is_some()).then_some(vote.answered_round)
 }
 
 /// When to ask a node because what is in the way expires. An expiry runs no script, so it sends no push (L2, F3).
 fn when_unblocked(vote: &Vote) -> Time {
     match vote.standing {
         Standing::Waiting { blocked_until, .. } => {
-            blocked_until.plus(PAUSE).max(vote.answered.1.plus(SETTLE))
+            blocked_until.plus(PAUSE).max(vote.answered_at.plus(LEAST_INTERVAL))
         }
         _ => Time::NEVER,
     }

@@ -19,14 +19,14 @@ impl Time {
         Duration::from_nanos(self.0.get().saturating_sub(earlier.0.get()))
     }
 
-    /// Adds `span`, saturating on overflow.
-    pub(crate) fn plus(self, span: Duration) -> Self {
-        Self(self.0.saturating_add(nanos(span)))
+    /// Adds `duration`, saturating on overflow.
+    pub(crate) fn plus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(nanos(duration)))
     }
 
-    /// Subtracts `span`, saturating at the origin.
-    pub(crate) fn minus(self, span: Duration) -> Self {
-        NonZeroU64::new(self.0.get().saturating_sub(nanos(span))).map_or(Self::ORIGIN, Self)
+    /// Subtracts `duration`, saturating at the origin.
+    pub(crate) fn minus(self, duration: Duration) -> Self {
+        NonZeroU64::new(self.0.get().saturating_sub(nanos(duration))).map_or(Self::ORIGIN, Self)
     }
 
     /// Rounds down to a multiple of `grid`, so that commands due at about the same time share a batch.
@@ -42,8 +42,8 @@ impl Default for Time {
     }
 }
 
-fn nanos(span: Duration) -> u64 {
-    span.as_secs().saturating_mul(1_000_000_000).saturating_add(span.subsec_nanos().into())
+fn nanos(duration: Duration) -> u64 {
+    duration.as_secs().saturating_mul(1_000_000_000).saturating_add(duration.subsec_nanos().into())
 }
 
 #[cfg(test)]

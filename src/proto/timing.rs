@@ -18,6 +18,20 @@ pub(crate) const MIN_TTL: Duration = millis(100);
 /// The longest ttl: about 69 years, far below what overflows a server's clock in milliseconds.
 pub(crate) const MAX_TTL: Duration = millis(1 << 41);
 
+/// The longest waiter ttl.
+pub(crate) const MAX_WAITER_TTL: Duration = millis(3_600_000);
+
+/// The shortest time that a node may be given to answer.
+pub(crate) const MIN_NODE_TIMEOUT: Duration = millis(10);
+
+/// A restart grace must be longer than this. A counter runs [`HINT_LEAD`] ahead of the latest clock, and clocks may
+/// differ by half the grace (R8).
+pub(crate) const MIN_GRACE: Duration = HINT_LEAD.saturating_mul(2);
+
+/// The longest the driver sleeps. Timers stop while the machine is suspended, but leases go on expiring. The driver
+/// therefore reads the clock regularly, ends the expired leases, and so wakes the callers of `lost` (S3).
+pub(crate) const LONGEST_SLEEP: Duration = millis(1000);
+
 /// Part of every drift allowance: one millisecond for the precision of key expiry, and one for rounding.
 const GRANULARITY: Duration = millis(2);
 
@@ -31,8 +45,11 @@ pub(crate) const HINT_LIFE: Duration = millis(100);
 /// a delay, so each start is only known as a range. All the ranges must fit in.
 pub(crate) const TOGETHER: Duration = millis(5000);
 
-/// How long a request waits for the other nodes' pushes after the first, before it asks. No poll comes sooner.
-pub(crate) const SETTLE: Duration = millis(10);
+/// How long a request waits for the other nodes' pushes after the first, before it asks.
+pub(crate) const PUSH_WAIT: Duration = millis(10);
+
+/// The shortest interval between renewals or between polls for an expiry, and the shortest vote worth asking for.
+pub(crate) const LEAST_INTERVAL: Duration = millis(10);
 
 /// The least pause before a node that failed is asked again, unless the place is too short for it.
 const LEAST_RETRY: Duration = millis(50);
@@ -97,6 +114,16 @@ impl Timing {
         scaled(validity.saturating_add(GRANULARITY), 1.0 / (1.0 - self.clock_drift_factor))
     }
 
+    /// The least validity that a guard starts with.
+    pub(crate) fn least_validity(&self, ttl: Duration) -> Duration {
+        self.validity(ttl) / 2
+    }
+
+    /// The longest interval between renewals that leaves time for an answer.
+    pub(crate) fn longest_interval(&self, ttl: Duration) -> Duration {
+        self.validity(ttl) * 2 / 3
+    }
+
     /// How often a holder confirms a vote, or a waiter its place, that lasts for `ttl`.
     pub(crate) fn refresh(&self, ttl: Duration) -> Duration {
         self.validity(ttl) / 3
@@ -117,14 +144,19 @@ impl Timing {
         self.node_timeout * 2
     }
 
+    /// How long a shutdown waits for the nodes beyond the quorum.
+    pub(crate) fn linger(&self) -> Duration {
+        self.node_timeout * 2
+    }
+
     /// How long a restarted node's fresh votes do not count (R5).
     pub(crate) fn grace(&self) -> Duration {
         self.by_a_slow_clock(self.restart_grace)
     }
 
-    /// How long to wait until `span` has surely passed on another clock.
-    pub(crate) fn by_a_slow_clock(&self, span: Duration) -> Duration {
-        span.saturating_add(self.drift(span))
+    /// How long to wait until `duration` has surely passed on another clock.
+    pub(crate) fn by_a_slow_clock(&self, duration: Duration) -> Duration {
+        duration.saturating_add(self.drift(duration))
     }
 
     /// How far the nodes' clocks may differ for fencing tokens to keep rising after a data loss (R8).
@@ -132,14 +164,14 @@ impl Timing {
         Some(self.restart_grace / 2).filter(|half| !half.is_zero())
     }
 
-    fn drift(&self, span: Duration) -> Duration {
-        scaled(span, self.clock_drift_factor).saturating_add(GRANULARITY)
+    fn drift(&self, duration: Duration) -> Duration {
+        scaled(duration, self.clock_drift_factor).saturating_add(GRANULARITY)
     }
 }
 
-/// `span * factor`. `Duration::mul_f64` is several times slower, and every answer comes through here.
-pub(crate) fn scaled(span: Duration, factor: f64) -> Duration {
-    Duration::from_nanos((span.as_secs_f64() * factor * 1e9 + 0.5) as u64)
+/// `duration * factor`. `Duration::mul_f64` is several times slower, and every answer comes through here.
+pub(crate) fn scaled(duration: Duration, factor: f64) -> Duration {
+    Duration::from_nanos((duration.as_secs_f64() * factor * 1e9 + 0.5) as u64)
 }
 
 /// Validates a ttl, and rounds it down to whole milliseconds as the nodes count it.
@@ -151,19 +183,19 @@ pub(crate) fn valid_ttl(ttl: Duration) -> Result<Duration, ArgumentError> {
     }
 }
 
-/// `span` rounded down to whole milliseconds.
-pub(crate) fn whole_millis(span: Duration) -> Duration {
-    millis(as_millis(span))
+/// `duration` rounded down to whole milliseconds.
+pub(crate) fn whole_millis(duration: Duration) -> Duration {
+    millis(as_millis(duration))
 }
 
-/// `span` rounded up to whole milliseconds.
-pub(crate) fn whole_millis_up(span: Duration) -> Duration {
-    whole_millis(span.saturating_add(Duration::from_nanos(999_999)))
+/// `duration` rounded up to whole milliseconds.
+pub(crate) fn whole_millis_up(duration: Duration) -> Duration {
+    whole_millis(duration.saturating_add(Duration::from_nanos(999_999)))
 }
 
-/// The whole milliseconds of `span`.
-pub(crate) fn as_millis(span: Duration) -> u64 {
-    span.as_secs().saturating_mul(1000).saturating_add(span.subsec_millis().into())
+/// The whole milliseconds of `duration`.
+pub(crate) fn as_millis(duration: Duration) -> u64 {
+    duration.as_secs().saturating_mul(1000).saturating_add(duration.subsec_millis().into())
 }
 
 /// `interval` after `from`, or up to an eighth sooner, so that commands due at about the same time share a batch.
@@ -171,9 +203,9 @@ pub(crate) fn about(from: Time, interval: Duration) -> Time {
     from.plus(interval).aligned(interval / 8)
 }
 
-/// The next in a series of times whose distances from `start` double, from [`SETTLE`] on. `last` was the previous one.
+/// The next in a series of times whose distances from `start` double, from [`PUSH_WAIT`] on. `last` was the previous one.
 pub(crate) fn doubling(start: Time, last: Time) -> Time {
-    start.max(last).plus(last.since(start).max(SETTLE))
+    start.max(last).plus(last.since(start).max(PUSH_WAIT))
 }
 
 #[cfg(test)]

@@ -80,7 +80,8 @@ pub(crate) struct Vote {
     last: Option<Sent>,
     call: Call,
     /// The round of the last command that was answered, and when the answer came.
-    pub(crate) answered: (u32, Time),
+    pub(crate) answered_round: u32,
+    pub(crate) answered_at: Time,
     /// Why the last call failed.
     pub(crate) failure: Option<NodeError>,
     /// Whether the last call arrived after its deadline.
@@ -128,6 +129,23 @@ impl Vote {
         matches!(self.standing, Standing::Waiting { .. } | Standing::Gone)
     }
 
+    pub(crate) fn is_releasing(&self) -> bool {
+        matches!(self.standing, Standing::Releasing { .. })
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
+        matches!(self.standing, Standing::Released { .. })
+    }
+
+    /// How many waiters are ahead, if the request has a place or the vote.
+    pub(crate) fn ahead(&self) -> Option<u64> {
+        match self.standing {
+            Standing::Waiting { ahead, .. } => ahead,
+            Standing::Voted { .. } => Some(0),
+            _ => None,
+        }
+    }
+
     /// Makes the node due, and forgets its last failure, which says nothing about the next answer.
     pub(crate) fn ask_again(&mut self) {
         (self.is_prompted, self.failure) = (true, None);
@@ -165,7 +183,8 @@ impl Vote {
     pub(crate) fn on_reply(&mut self, reply: &Reply, now: Time, timing: &Timing) {
         let Some(last) = self.last else { return };
         let was_pushed = std::mem::take(&mut self.call) == Call::Pushed;
-        (self.answered, self.failure, self.was_late) = ((last.round, now), None, false);
+        (self.answered_round, self.answered_at) = (last.round, now);
+        (self.failure, self.was_late) = (None, false);
         self.standing = match *reply {
             Reply::Voted { counter, .. } => return self.on_voted(counter, last.ttl, now, timing),
             // The push came later than this answer, and overtook it.
@@ -196,8 +215,9 @@ impl Vote {
             matches!(error, NodeError::Late | NodeError::Refused(_) | NodeError::NotALock);
         self.call = if is_answer { Call::Answered } else { Call::Lost };
         // The reading of the node's clock may have been old. The answer has brought a new one.
-        let is_late = error == NodeError::Late;
-        if !std::mem::replace(&mut self.was_late, is_late) && is_late {
+        let is_first_late = error == NodeError::Late && !self.was_late;
+        self.was_late = error == NodeError::Late;
+        if is_first_late {
             self.is_prompted = true;
         } else {
             self.failure = Some(error);
@@ -220,7 +240,7 @@ impl Vote {
         if self.call == Call::Open {
             self.call = Call::Pushed;
         }
-        self.answered = (last.round, now);
+        (self.answered_round, self.answered_at) = (last.round, now);
         self.on_voted(push.counter, span, now, timing);
     }
 

@@ -24,11 +24,11 @@ local COMMANDS = {
   enqueue = enqueue, try = enqueue, ['give back'] = enqueue, confirm = confirm, repair = confirm, release = release,
 }
 
-local function run(position)
-  local name, id, number, floor, hint, ttl, stamp, since = unpack(ARGV, 8 * position - 6, 8 * position + 1)
-  local lock = open(4 * position - 3, votes_of(id))
+local function run(index)
+  local name, id, number, floor, hint, ttl, stamp, since = unpack(ARGV, 8 * index - 6, 8 * index + 1)
+  local lock = open(4 * index - 3, kind_of(id))
   local answer = COMMANDS[name](lock, {
-    position = position, name = name, id = id, number = tonumber(number), floor = tonumber(floor),
+    index = index, name = name, id = id, number = tonumber(number), floor = tonumber(floor),
     hint = tonumber(hint), ttl = tonumber(ttl), stamp = tonumber(stamp), since = tonumber(since),
   })
   close(lock)
@@ -37,9 +37,9 @@ end
 
 local answers = { now }
 if now > tonumber(ARGV[1]) then return answers end
-for position = 1, #KEYS / 4 do
-  local ok, answer = pcall(run, position)
+for index = 1, #KEYS / 4 do
+  local ok, answer = pcall(run, index)
   -- Depending on the server, an error is a string or a table.
-  answers[position + 1] = ok and answer or { 'error', type(answer) == 'table' and answer.err or answer }
+  answers[index + 1] = ok and answer or { 'error', type(answer) == 'table' and answer.err or answer }
 end
 return answers

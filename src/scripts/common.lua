@@ -29,11 +29,11 @@ local REVOKED = 'revoked:'
 -- A whole number as text. Lua's own conversion keeps only 14 digits, and a counter has 16.
 local function digits(number) return string.format('%.0f', number) end
 
--- Reads the state of the four keys from KEYS[first] on. `votes` is the table of functions that manages their votes.
-local function open(first, votes)
+-- Reads the state of the four keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages their votes.
+local function open(first, kind)
   local key, queue, waiters, counter = unpack(KEYS, first, first + 3)
-  local lock = { key = key, queue = queue, waiters = waiters, counter = counter, votes = votes, pushes = {} }
-  votes.load(lock)
+  local lock = { key = key, queue = queue, waiters = waiters, counter_key = counter, kind = kind, pushes = {} }
+  kind.load(lock)
   return lock
 end
 
@@ -49,18 +49,18 @@ end
 ---- The counter (R8)
 
 local function read_counter(lock)
-  lock.count = lock.count or tonumber(redis.call('GET', lock.counter) or 0) or 0
-  return lock.count
+  lock.counter = lock.counter or tonumber(redis.call('GET', lock.counter_key) or 0) or 0
+  return lock.counter
 end
 
 -- Raises the counter to `least` if it is lower, and returns it. The key lasts until the clock is a minute past its
 -- value, so a counter that has expired starts again above that value (S2).
 local function raise_counter(lock, least)
   if least > read_counter(lock) then
-    lock.count = least
-    redis.call('SET', lock.counter, digits(least), 'PXAT', digits(math.max(least, micros) / 1000 + MINUTE))
+    lock.counter = least
+    redis.call('SET', lock.counter_key, digits(least), 'PXAT', digits(math.max(least, micros) / 1000 + MINUTE))
   end
-  return lock.count
+  return lock.counter
 end
 
 -- Counts a ticket or a vote. The hint is a little ahead of every node's clock, so all nodes reach the same value.
@@ -138,14 +138,14 @@ end
 local function hand_off(lock, hint, caller)
   local counter, has_served_caller = nil, false
   for _ = 1, line_budget() do
-    local head = lock.votes.is_open(lock) and head_of(lock)
-    if not head or not lock.votes.has_room(lock, head) then return has_served_caller end
+    local head = lock.kind.is_open(lock) and head_of(lock)
+    if not head or not lock.kind.has_room(lock, head) then return has_served_caller end
     budget = budget - 1
     local stamp = stamp_of(lock, head)
     remove_place(lock, head)
     if head == caller or not has_gone(head, stamp) then
       counter = counter or count(lock, hint)
-      lock.votes.give(lock, head, tonumber(string.match(head, '^[%x-]+:%x+:(%d+):')))
+      lock.kind.give(lock, head, tonumber(string.match(head, '^[%x-]+:%x+:(%d+):')))
       if head == caller then has_served_caller = true else push(lock, head, stamp, counter) end
     end
   end
@@ -157,6 +157,6 @@ end
 
 -- Stores what has changed, and then publishes. A script that fails is not rolled back, so the order matters.
 local function close(lock)
-  lock.votes.save(lock)
+  lock.kind.save(lock)
   for _, message in ipairs(lock.pushes) do redis.pcall('PUBLISH', message[1], message[2]) end
 end

@@ -17,17 +17,17 @@ local function ask_back(lock, command)
 end
 
 local function confirm(lock, command)
-  local id, votes = command.id, lock.votes
+  local id, kind = command.id, lock.kind
   skip_memory_check(lock)
-  if votes.prolong(lock, id, command.ttl) then return voted(lock, command) end
+  if kind.prolong(lock, id, command.ttl) then return voted(lock, command) end
   if stamp_of(lock, REVOKED .. id) > now then return { 'revoked' } end
   if command.name == 'confirm' then return { 'gone' } end
 
   -- A reader joins the other readers even if a writer is waiting. A permit may overfill the node; the requests that
   -- have votes there but no permit then give their votes back.
-  if votes == locks and not locks.has_room(lock, id) then return ask_back(lock, command) end
+  if kind == locks and not locks.has_room(lock, id) then return ask_back(lock, command) end
   remove_place(lock, id)
   count(lock, command.hint)
-  votes.give(lock, id, command.ttl)
+  kind.give(lock, id, command.ttl)
   return voted(lock, command)
 end

@@ -7,6 +7,12 @@
 --
 -- Upholds F1, F2, F3, F4, F5, F7, S4, S7, S8.
 
+-- The most earlier waiters that a try for permits is told of.
+local MOST_LISTED = 64
+
+-- What a try for a lock is told is in its way. Another client's value may be of any length.
+local function name_of(owner) return owner and string.sub(owner, 1, 64) or 'a line' end
+
 -- Whether the head of the queue comes before the ticket `number` of `id`. Ties are broken as in a sorted set, by the
 -- bytes of the ids; Lua's `<` would use the server's locale.
 local function is_behind_head(lock, id, number)
@@ -20,25 +26,25 @@ local function is_behind_head(lock, id, number)
   return #head < #id
 end
 
--- For each semaphore, the position of the answer in this call that lists its votes.
+-- For each semaphore, the index of the answer in this call that lists its votes.
 local listed_by = {}
 
 -- The ids that have a semaphore's votes. A list can be long, so later answers of the call refer to the first.
 local function list_votes(lock, command)
   if listed_by[lock.key] then return listed_by[lock.key] end
-  listed_by[lock.key] = command.position
+  listed_by[lock.key] = command.index
   return shared_votes(lock, -1)
 end
 
 -- The counter is raised to the clock, which after a grace is above every token that the node has forgotten (R8).
-local function voted(lock, command, is_outranked, votes)
-  return { 'voted', raise_counter(lock, math.max(command.floor, micros)), is_outranked and 1 or 0, votes or 0 }
+local function voted(lock, command, is_outranked, owners)
+  return { 'voted', raise_counter(lock, math.max(command.floor, micros)), is_outranked and 1 or 0, owners or 0 }
 end
 
 -- The answer to a request that already had the vote.
 local function still_voted(lock, command)
   local is_outranked = command.number and is_behind_head(lock, command.id, command.number)
-  if lock.votes ~= permits then return voted(lock, command, is_outranked) end
+  if lock.kind ~= permits then return voted(lock, command, is_outranked) end
   -- A vote that lapsed during the scan may be a holder's, so the list would prove nothing. The node forgets a lapse
   -- after a minute.
   local may_list = command.since and math.max(lock.lapsed, now - MINUTE) <= command.since
@@ -47,23 +53,23 @@ end
 
 -- The answer to a request that has a place. If there is room for it, the head is in its way, and may be dead (F3).
 local function waiting(lock, command, number)
-  local ahead, blocked_for = redis.call('ZRANK', lock.queue, command.id), lock.votes.time_left(lock)
-  if lock.votes.has_room(lock, command.id) then
+  local ahead, blocked_for = redis.call('ZRANK', lock.queue, command.id), lock.kind.time_left(lock)
+  if lock.kind.has_room(lock, command.id) then
     blocked_for = math.min(blocked_for, math.max(stamp_of(lock, head_of(lock)) - now, 0))
   end
   if command.name ~= 'try' then return { 'waiting', number, ahead, blocked_for, 0, {} } end
-  if lock.votes == locks then
-    return { 'waiting', number, ahead, blocked_for, { string.sub(lock.owner or 'a line', 1, 64) }, {} }
+  if lock.kind == locks then
+    return { 'waiting', number, ahead, blocked_for, { name_of(lock.owner) }, {} }
   end
-  local earlier = ahead > 0 and redis.call('ZRANGE', lock.queue, 0, math.min(ahead, 64) - 1) or {}
+  local earlier = ahead > 0 and redis.call('ZRANGE', lock.queue, 0, math.min(ahead, MOST_LISTED) - 1) or {}
   return { 'waiting', number, ahead, blocked_for, list_votes(lock, command), earlier }
 end
 
 local function enqueue(lock, command)
-  local id, number, votes = command.id, command.number, lock.votes
+  local id, number, kind = command.id, command.number, lock.kind
   if number then skip_memory_check(lock) end
-  if command.name == 'give back' then votes.remove(lock, id) end
-  if votes.prolong(lock, id, command.ttl) then return still_voted(lock, command) end
+  if command.name == 'give back' then kind.remove(lock, id) end
+  if kind.prolong(lock, id, command.ttl) then return still_voted(lock, command) end
 
   local has_line = head_of(lock)
   if has_line then
@@ -78,12 +84,12 @@ local function enqueue(lock, command)
       has_line = head_of(lock)
     end
     number = count(lock, command.hint)
-    if not has_line and votes.has_room(lock, id) then
-      votes.give(lock, id, command.ttl)
+    if not has_line and kind.has_room(lock, id) then
+      kind.give(lock, id, command.ttl)
       return voted(lock, command)
     end
-    if command.name == 'try' and votes == locks then
-      return { 'refused', number, votes.time_left(lock), { has_line and 'a line' or string.sub(lock.owner, 1, 64) } }
+    if command.name == 'try' and kind == locks then
+      return { 'refused', number, kind.time_left(lock), { name_of(not has_line and lock.owner) } }
     end
   end
 

@@ -8,7 +8,7 @@
 --           line    {id, number, ms left of its place} for each waiter, in order
 
 local most, is_semaphore = tonumber(ARGV[1]), ARGV[2] == '1'
-local lock = { key = KEYS[1], queue = KEYS[2], waiters = KEYS[3], counter = KEYS[4] }
+local lock = { key = KEYS[1], queue = KEYS[2], waiters = KEYS[3], counter_key = KEYS[4] }
 
 -- Another client's value may be of any length. Our own ids are always shorter than this.
 local owner = is_semaphore and '' or string.sub(redis.call('GET', lock.key) or '', 1, 1024)

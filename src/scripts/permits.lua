@@ -73,4 +73,4 @@ function permits.save(lock)
 end
 
 -- The functions that manage the votes of `id`.
-local function votes_of(id) return weight_and_limit(id) and permits or locks end
+local function kind_of(id) return weight_and_limit(id) and permits or locks end

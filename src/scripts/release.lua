@@ -4,7 +4,7 @@
 -- Upholds S4, C1, C3.
 
 local function release(lock, command)
-  local had_vote = lock.votes.remove(lock, command.id)
+  local had_vote = lock.kind.remove(lock, command.id)
   local had_place = not had_vote and remove_place(lock, command.id)
   if not had_vote and not had_place then redis.call('ZREM', lock.waiters, REVOKED .. command.id) end
   hand_off(lock, command.hint)

@@ -20,7 +20,7 @@ local left = is_shared and (shared_end(lock, id) or 0) - now or lock.owner == id
 if left > 0 then
   skip_memory_check(lock)
   if at_once then
-    lock.votes.remove(lock, id)
+    lock.kind.remove(lock, id)
   elseif is_shared then
     local placeholder = PLACEHOLDER .. ':' .. string.gsub(id, '^' .. PLACEHOLDER .. ':', '')
     redis.call('ZADD', lock.waiters, -(now + left), placeholder)
