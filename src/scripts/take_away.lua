@@ -4,7 +4,7 @@
 -- holder must have noticed (S1). A mark tells the holder what happened, and keeps it from repairing the vote.
 --
 -- KEYS    the four keys of the lock or semaphore; see common.lua
--- ARGV    id
+-- ARGV    id            the holder's, or SHARED for all readers
 --         at_once       1 to delete the vote
 --         is_semaphore  1 or 0
 -- answer  {clock, {'released', 1 if the holder had this node's vote or else 0}}
@@ -13,7 +13,7 @@ local PLACEHOLDER = 'taken away'
 
 local id, at_once, is_semaphore = ARGV[1], ARGV[2] == '1', ARGV[3] == '1'
 local lock = open(1, is_semaphore and permits or locks)
-local is_shared = is_semaphore or lock.owner == SHARED
+local is_shared = is_semaphore or lock.owner == SHARED and id ~= SHARED
 
 -- A key without an expiry is not a lock, and belongs to another program.
 local left = is_shared and (shared_end(lock, id) or 0) - now or lock.owner == id and redis.call('PTTL', lock.key) or 0
