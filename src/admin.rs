@@ -460,6 +460,11 @@ impl NodeInspection {
         self.view.as_ref().map_or(&[], |view| &view.readers)
     }
 
+    /// The requests that have a semaphore's votes on this node, up to 1000.
+    pub fn permits(&self) -> &[Holder] {
+        self.view.as_ref().map_or(&[], |view| &view.permits)
+    }
+
     /// The number of waiters on this node.
     pub fn waiting(&self) -> u64 {
         self.view.as_ref().map_or(0, |view| view.waiting)

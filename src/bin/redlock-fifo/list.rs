@@ -40,11 +40,17 @@ pub(crate) async fn all(redlock: &FifoRedlock) -> Result<Vec<Inspection>, LockEr
 /// Formats the locks as aligned columns with a heading for people, or as tab-separated lines for programs.
 fn table(locks: &[Inspection], aligned: bool) -> String {
     let row = |seen: &Inspection| {
-        let left = seen.holder().into_iter().chain(seen.readers()).map(Holder::ttl).max();
+        let left = seen
+            .holder()
+            .into_iter()
+            .chain(seen.readers())
+            .chain(seen.permits())
+            .map(Holder::ttl)
+            .max();
         let left = left.map_or("-".into(), |left| format!("{left:.1?}"));
         [
             plain(seen.resource()),
-            who(seen.holder(), seen.readers()),
+            who(seen.holder(), seen.readers(), seen.permits()),
             left,
             waiting(seen).to_string(),
         ]

@@ -21,6 +21,9 @@ pub(crate) async fn take_away(redlock: &FifoRedlock, args: args::TakeAway) -> Re
             let seen = redlock.inspect(name).await?;
             let Some(holder) = seen.holder() else {
                 let why = match seen.readers() {
+                    [] if !seen.permits().is_empty() => {
+                        "this is a semaphore; name a holder with --holder"
+                    }
                     [] => "no one holds the lock on a majority of the nodes",
                     _ => "readers hold the lock; name one of them with --holder",
                 };

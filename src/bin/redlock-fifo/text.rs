@@ -37,10 +37,14 @@ pub(crate) fn is_taken_away(id: &str) -> bool {
     id.starts_with("taken away")
 }
 
-/// Describes the holder: its client name, its id if another Redlock client wrote it, or the number of readers.
-pub(crate) fn who(holder: Option<&Holder>, readers: &[Holder]) -> String {
+/// Describes the holder: its client name, its id if another Redlock client wrote it, or the number of readers
+/// or permits.
+pub(crate) fn who(holder: Option<&Holder>, readers: &[Holder], permits: &[Holder]) -> String {
     let is_live = |holder: &&Holder| !is_taken_away(holder.id());
     match (holder.filter(is_live), readers.iter().filter(is_live).count()) {
+        (None, 0) if !permits.is_empty() => {
+            format!("{} with permits", permits.len())
+        }
         (None, 0) if holder.is_none() && readers.is_empty() => "nobody".into(),
         (None, 0) => "nobody (taken away)".into(),
         (None, 1) => "1 reader".into(),
@@ -58,7 +62,9 @@ pub(crate) fn waiting(seen: &Inspection) -> u64 {
 
 /// Whether the lock has a holder or a waiter on any node.
 pub(crate) fn is_used(seen: &Inspection) -> bool {
-    let is_held = |node: &NodeInspection| node.holder().is_some() || !node.readers().is_empty();
+    let is_held = |node: &NodeInspection| {
+        node.holder().is_some() || !node.readers().is_empty() || !node.permits().is_empty()
+    };
     !seen.waiters().is_empty() || seen.nodes().iter().any(is_held)
 }
 
@@ -67,7 +73,7 @@ pub(crate) fn is_used(seen: &Inspection) -> bool {
 pub(crate) fn describe(seen: &Inspection, ids: bool) -> String {
     let mut lines = vec![format!("{}, {} waiting", plain(seen.resource()), waiting(seen))];
     let holder = seen.holder();
-    let mut held = format!("  held by {}", who(holder, seen.readers()));
+    let mut held = format!("  held by {}", who(holder, seen.readers(), seen.permits()));
     if let Some(holder) = holder {
         let _ = write!(held, "{}, {:.1?} left", asked(holder.since()), holder.ttl());
         if let Some(counter) = holder.counter() {
@@ -78,8 +84,8 @@ pub(crate) fn describe(seen: &Inspection, ids: bool) -> String {
     if let (true, Some(holder)) = (ids, holder) {
         lines.push(format!("     {}", plain(holder.id())));
     }
-    for reader in seen.readers() {
-        let (who, asked) = (who(Some(reader), &[]), asked(reader.since()));
+    for reader in seen.readers().iter().chain(seen.permits()) {
+        let (who, asked) = (who(Some(reader), &[], &[]), asked(reader.since()));
         lines.push(format!("  - {who}{asked}, {:.1?} left", reader.ttl()));
         if ids {
             lines.push(format!("     {}", plain(reader.id())));
@@ -103,7 +109,7 @@ pub(crate) fn describe(seen: &Inspection, ids: bool) -> String {
             lines.push(format!("  ! {name}: {error}"));
         } else if !same || numbers(node.waiters()) != numbers(seen.waiters()) {
             let waiting = node.waiters().len();
-            let who = who(holds, node.readers());
+            let who = who(holds, node.readers(), node.permits());
             lines.push(format!("  ! {name}: held by {who}, {waiting} waiting"));
         }
     }
