@@ -72,9 +72,9 @@ impl FifoRedlock {
     /// scans all its keys (`SCAN`) in steps of about a millisecond, so keep this off hot paths. A node's scan stops at
     /// 10,000 names or ten million keys; see [`Resources::is_complete`].
     ///
-    /// A name is found by its counter, which is kept for a minute or two after somebody asked for the lock. Locks
-    /// of other Redlock clients may be missing, because those clients create no counter. A held lock may be missing if
-    /// nobody has requested or extended it for a minute; with default renewal, that takes a ttl above three minutes.
+    /// A name is found by its counter, which is kept for a minute after the last request or renewal. Locks of other
+    /// Redlock clients may be missing, because those clients create no counter. A held lock may be missing if its
+    /// holder has died, or if its renewals are more than a minute apart, which the default `restart_grace` prevents.
     ///
     /// # Cancel safety
     ///
@@ -113,7 +113,8 @@ impl FifoRedlock {
         Ok(Resources { names: names.into_iter().collect(), complete })
     }
 
-    /// Takes the lock or the permits of `resource` away from the holder `holder_id`, as reported by [`inspect`](Self::inspect).
+    /// Takes the lock or the permits of `resource` away from the holder `holder_id`, as reported by
+    /// [`inspect`](Self::inspect).
     ///
     /// Each node compares the id first, so a newer lease is left alone. `how` decides when the next in line may have
     /// the lock. The holder sees [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. This
@@ -377,7 +378,8 @@ impl Holder {
     }
 
     /// The resource's counter, an upper bound on the holder's fencing token; nodes do not store the token itself. The
-    /// counter follows the clock, and rises with later requests and renewals. `None` if no client of this crate has requested the lock recently.
+    /// counter follows the clock, and rises with later requests and renewals. `None` if no client of this crate has
+    /// requested the lock recently.
     pub fn counter(&self) -> Option<u64> {
         self.counter
     }
@@ -521,8 +523,7 @@ pub enum TakeAway {
     /// a second holder.
     AfterTtl,
     /// At once. If the old holder is still alive, it keeps working beside the new one until its next renewal fails, for
-    /// up to a third of its ttl (or for all that is left of it, if the guard is not extended in the background).
-    /// S1 is void for that long. Meant for holders that are known to be dead.
+    /// up to a third of its ttl. S1 is void for that long. Meant for holders that are known to be dead.
     Now,
 }
 

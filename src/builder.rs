@@ -149,8 +149,8 @@ impl FifoRedlockBuilder {
     /// How long a node keeps a silent waiter's place, from 100 ms to an hour. If a request's ttl is shorter, that ttl
     /// applies instead.
     ///
-    /// Defaults to 5 s, as in Python. All dead waiters together delay the next live one by at most this long.
-    /// A client that is cut off for longer loses its places.
+    /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it is back. A dead
+    /// waiter's place is gone after this time, so it can cause no delay later.
     pub fn fifo_ephemeral_ttl(mut self, ttl: Duration) -> Self {
         self.config.timing.fifo_ephemeral_ttl = ttl;
         self
@@ -279,8 +279,9 @@ impl FifoRedlockBuilder {
     ///
     /// A node that is down is not an error. Once it has a quorum, this call waits up to `node_timeout` for the other
     /// nodes, to detect unsuitable servers. If the servers have only just started, it waits until the other nodes have
-    /// answered or failed, to tell a new deployment from a restart. Call this within a tokio runtime, which will run the client's background
-    /// task. After that runtime ends, every call fails with [`ClientStopped`](crate::ClientStopped).
+    /// answered or failed, to tell a new deployment from a restart. Call this within a tokio runtime, which will run
+    /// the client's background task. After that runtime ends, every call fails with
+    /// [`ClientStopped`](crate::ClientStopped).
     ///
     /// # Cancel safety
     ///

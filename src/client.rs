@@ -102,9 +102,9 @@ impl FifoRedlock {
     /// Asks for the lock on `resource`, in order of arrival. Await the returned request to get the guard.
     ///
     /// `ttl` is how long the lease lasts if nothing extends it, in whole milliseconds, at least 100. The guard extends
-    /// the lease each time a third of the ttl has passed. A short ttl frees the lock sooner after a crash; a long one
-    /// tolerates longer pauses. 10 s suits most jobs. The order is decided when a quorum of the nodes records the
-    /// request, not when this is called.
+    /// the lease at least three times per ttl. A short ttl frees the lock sooner after a crash; a long one tolerates
+    /// longer pauses, up to `restart_grace`. 10 s suits most jobs. The order is decided when a quorum of the nodes
+    /// records the request, not when this is called.
     ///
     /// With the default settings the request gives up after 12 s without moving forward. If a holder may work for
     /// longer, set [`LockRequest::wait_forever`] or [`LockRequest::wait_timeout`].

@@ -27,7 +27,7 @@
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
 //! | many readers, one writer | [`lock(name, ttl).shared()`](LockRequest#method.shared) for the readers |
-//! | at most *n* at a time | [`semaphore`](FifoRedlock::semaphore) |
+//! | at most *n* at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
 //! | one leader | [`lead`](FifoRedlock::lead) |
 //! | to see the holder and the waiters | [`inspect`](FifoRedlock::inspect) |
 //!

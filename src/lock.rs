@@ -40,8 +40,8 @@ use crate::{
 /// # Errors
 ///
 /// [`LockError::TimedOut`] when the time to wait is over; [`LockError::NoQuorum`] if too few nodes could vote
-/// by then, or at once if a majority refuses the password, the user's rights or the key; [`LockError::ShutDown`]; [`LockError::Stopped`] if the
-/// client's runtime has ended; [`LockError::Argument`] before anything is sent.
+/// by then, or at once if a majority refuses the password, the user's rights or the key; [`LockError::ShutDown`];
+/// [`LockError::Stopped`] if the client's runtime has ended; [`LockError::Argument`] before anything is sent.
 ///
 /// # Examples
 ///

@@ -73,8 +73,8 @@ pub(crate) enum Command {
     /// List all locks that have a holder or waiters
     ///
     /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters. If the output is
-    /// not a terminal, the columns are separated by tabs. Locks of other Redlock clients are not listed, and locks with
-    /// a ttl over three minutes may be missing. The exit code is 1 if no locks are found.
+    /// not a terminal, the columns are separated by tabs. Locks of other Redlock clients are not listed, and those of
+    /// dead holders may be missing after a minute. The exit code is 1 if no locks are found.
     List {
         /// Print a JSON array
         #[arg(long)]
