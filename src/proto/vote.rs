@@ -166,8 +166,9 @@ impl Vote {
                 self.standing = Standing::Releasing { must_find: false };
             }
             (Op::Release, _) => {
-                // A vote that a restarted node has forgotten still counts.
-                let is_excused = self.trust(sent.at).is_some() && sent.at < sent.grace_end;
+                // A vote that counts may be gone: a restarted node has forgotten it, or it expires on the release's way.
+                let may_be_gone = |it: Trust| sent.at < sent.grace_end || it.until < sent.ends;
+                let is_excused = self.trust(sent.at).is_some_and(may_be_gone);
                 self.standing = Standing::Releasing { must_find: !is_excused };
                 self.trust = None;
             }
