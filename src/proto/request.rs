@@ -286,7 +286,8 @@ impl Request {
 
     fn holder_due(&self, lease: &Lease, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         let (vote, wanted) = (&self.votes[node], lease.wanted(cx));
-        let is_on_hold = |doubt| vote.is_denied() && vote.answered_round >= doubt;
+        let is_on_hold =
+            |doubt| vote.is_denied() && vote.answered_round >= doubt && !vote.is_prompted;
         if wanted < LEAST_INTERVAL || lease.doubt.is_some_and(is_on_hold) {
             return None;
         }
