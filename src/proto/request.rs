@@ -505,7 +505,8 @@ impl Request {
                 self.lose(LeaseLost::MaxHold, cx);
             }
             Phase::Held(lease) if self.valid_until(lease, cx.now) <= cx.now => {
-                self.lose(LeaseLost::Expired, cx);
+                // A deleted vote is the cause if no quorum has confirmed the lease since.
+                self.lose(lease.doubt.map_or(LeaseLost::Expired, |_| LeaseLost::QuorumLost), cx);
             }
             Phase::Held(lease) => {
                 let is_settled = lease.doubt.is_some_and(|doubt| self.confirmed(cx) >= Some(doubt));
