@@ -822,6 +822,8 @@ impl Request {
     pub(crate) fn extend(&mut self, ttl: Duration, now: Time) -> u32 {
         if let Phase::Held(lease) = &mut self.phase {
             lease.ttl = ttl.max(self.ttl);
+            // The next renewal is not late just because the last one asked for more.
+            lease.usual_margin = Duration::ZERO;
             lease.keep_until = lease.keep_until.max(now.plus(ttl));
         }
         self.ask_all()
