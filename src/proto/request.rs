@@ -1122,7 +1122,11 @@ impl Lease {
 
     /// How often the votes are confirmed.
     fn interval(&self, cx: Cx<'_>) -> Duration {
-        self.every.unwrap_or_else(|| cx.timing.refresh(self.ttl))
+        let (timing, usual) = (cx.timing, cx.timing.refresh(self.ttl));
+        let Some(every) = self.every else { return usual };
+        // A renewal must go out early enough for an answer that takes the whole timeout (L6).
+        let answer = timing.by_a_slow_clock(timing.timeout(self.ttl));
+        every.min(timing.validity(self.ttl).saturating_sub(answer).max(usual))
     }
 
     fn note_renewed(&mut self, until: Time, cx: Cx<'_>) {
