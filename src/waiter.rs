@@ -176,16 +176,16 @@ impl Waiter {
                 (Wait::WhileMoving(_), Some(end)) => end,
                 (_, end) => limit.end(request, cx).min(end.unwrap_or(Time::NEVER)),
             };
-            self.failure(request, cx, end).map_or(Step::Until(end), |error| Step::Ready(Err(error)))
+            self.failure(request, cx, limit.since, end)
+                .map_or(Step::Until(end), |error| Step::Ready(Err(error)))
         };
         self.entry.wait(look).await.map_err(LockError::Stopped)?
     }
 
-    /// Why the request cannot be served by `end`, if that is certain.
-    fn failure(&self, request: &Request, cx: Cx<'_>, end: Time) -> Option<LockError> {
+    /// Why a call that began at `since` cannot be served by `end`, if that is certain.
+    fn failure(&self, request: &Request, cx: Cx<'_>, since: Time, end: Time) -> Option<LockError> {
         let (position, holder_ttl) = (request.position(), request.blocked_for(cx.now));
-        let timed_out =
-            LockError::TimedOut { position, holder_ttl, waited: cx.now.since(request.made()) };
+        let timed_out = LockError::TimedOut { position, holder_ttl, waited: cx.now.since(since) };
         match request.ended() {
             Some(End::NotFree) => return Some(timed_out),
             Some(_) => return Some(LockError::ShutDown),

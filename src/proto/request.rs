@@ -969,10 +969,6 @@ impl Request {
         self.is_try
     }
 
-    pub(crate) fn made(&self) -> Time {
-        self.made
-    }
-
     pub(crate) fn position(&self) -> u64 {
         self.position.unwrap_or(0)
     }
