@@ -235,28 +235,28 @@ mod tests {
     #[test]
     fn s5_servers_that_started_together_vote_at_once() {
         assert_eq!(exempt(&[[up(1, 94), up(1, 97), up(1, 99)]]), [0, 1, 2]);
-        assert_eq!(exempt(&[[up(1, 93), up(1, 97), up(1, 99)]]), []);
+        assert_eq!(exempt(&[[up(1, 93), up(1, 97), up(1, 99)]]), [0; 0]);
     }
 
     #[test]
     fn s5_a_quorum_is_a_new_deployment_only_once_the_rest_has_failed() {
-        assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(None)]]), []);
-        assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(Some(99))]]), []);
+        assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(None)]]), [0; 0]);
+        assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(Some(99))]]), [0; 0]);
         assert_eq!(exempt(&[[up(1, 99), up(1, 99), down(Some(100))]]), [0, 1]);
-        assert_eq!(exempt(&[[up(1, 99), down(Some(100)), down(Some(100))]]), []);
+        assert_eq!(exempt(&[[up(1, 99), down(Some(100)), down(Some(100))]]), [0; 0]);
     }
 
     #[test]
     fn s5_an_older_run_ends_the_exemption_and_a_later_one_has_no_part_in_it() {
         let two = || [up(1, 99), up(1, 99), down(Some(100))];
-        assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 50)]]), []);
+        assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 50)]]), [0; 0]);
         assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 110)]]), [0, 1]);
     }
 
     #[test]
     fn s5_a_witnessed_restart_always_gets_the_grace() {
         let all = |id| [up(id, 99), up(id, 99), up(id, 99)];
-        assert_eq!(exempt(&[all(1), all(2)]), []);
+        assert_eq!(exempt(&[all(1), all(2)]), [0; 0]);
         assert_eq!(exempt(&[all(1), [up(1, 99), up(2, 99), up(1, 99)]]), [0, 2]);
     }
 
