@@ -135,7 +135,7 @@ pub(crate) async fn lock_all(options: &Options, is_try: bool) -> Result<MultiGua
     // Validate all names before sending anything.
     let resources = options.names.iter().map(|name| options.resource(name));
     let resources = resources.collect::<Result<Vec<_>, _>>()?;
-    let limit = options.limit(is_try);
+    let (limit, mut first_restart) = (options.limit(is_try), None);
     loop {
         let collected = Arc::new(Collected::default());
         attended(options, &collected, collect(options, &resources, &collected, limit, is_try))
@@ -144,6 +144,16 @@ pub(crate) async fn lock_all(options: &Options, is_try: bool) -> Result<MultiGua
         if guard.guards.len() == resources.len() && guard.is_held() {
             guard.guards.iter().for_each(|guard| guard.hold(options.hold));
             return Ok(guard);
+        }
+        // Starting again is no progress, although the new requests cannot tell.
+        let now = options.client.table.clock.now();
+        let restarting = now.since(*first_restart.get_or_insert(now));
+        if matches!(limit.wait, Wait::WhileMoving(Some(patience)) if restarting >= patience) {
+            return Err(LockError::TimedOut {
+                position: 0,
+                holder_ttl: None,
+                waited: now.since(limit.since),
+            });
         }
     }
 }
