@@ -136,7 +136,8 @@ impl<G: Queued> Ticket<G> {
     }
 
     /// Whether [`acquire`](Self::acquire) returns at once: the turn has come, or the ticket is no longer usable, as
-    /// after a `shutdown`. The turn passes to the next in line if `acquire` is not called in time.
+    /// after a `shutdown`. The turn passes to the next in line if `acquire` is not called in time. This
+    /// then returns false until `acquire` is called, which brings the ticket back.
     pub fn is_ready(&self) -> bool {
         self.entry().is_none_or(|entry| {
             let is_ready = entry.look(|request, _| request.is_granted() || !request.waits());
