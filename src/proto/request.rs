@@ -33,8 +33,8 @@ use super::{
     scan::{self, Scan},
     time::Time,
     timing::{
-        HINT_LIFE, LEAST_INTERVAL, PAUSE, PUSH_WAIT, Timing, about, as_millis, doubling,
-        whole_millis_up,
+        HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, Timing, about, as_millis,
+        doubling, whole_millis_up,
     },
     vote::{Sent, Standing, Trust, Vote},
 };
@@ -71,7 +71,7 @@ pub(crate) struct Request {
     round: u32,
     /// The hint that the present commands carry, and when it was taken (R8).
     hint: Option<(u64, Time)>,
-    /// When the request was made, and when it last moved up in line.
+    /// When the request was made, and when it last moved up in line or ended.
     made: Time,
     moved: Time,
     /// How many waiters are ahead; `None` if the request has never had to wait.
@@ -241,7 +241,12 @@ impl Request {
         // A failure delays a repeat, but not the switch to a release or back from one.
         let is_repeat = |last: &&Sent| (last.op == Op::Release) == (self.op(node) == Op::Release);
         let failed = vote.last().filter(is_repeat).filter(|_| vote.failure.is_some());
-        let retry = failed.map(|last| last.at.plus(cx.timing.retry(self.ttl)));
+        let retry = failed.map(|last| {
+            let backoff = self
+                .ended()
+                .map_or(Duration::ZERO, |_| last.at.since(self.moved).min(LONGEST_RETRY));
+            last.at.plus(cx.timing.retry(self.ttl).max(backoff))
+        });
         let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
         Some(due.max(free_from))
     }
@@ -370,8 +375,11 @@ impl Request {
         if matches!(self.phase, Phase::Ended(_)) && !vote.is_releasing() {
             vote.failure = None;
         }
-        let (round, epoch) = (self.round, link.epoch);
-        vote.send(Sent { op, at: now, ttl, stamp, round, epoch, grace_end, ends }, expires);
+        let (round, epoch, expired) = (self.round, link.epoch, vote.expires);
+        vote.send(
+            Sent { op, at: now, ttl, stamp, round, epoch, grace_end, ends, expired },
+            expires,
+        );
         let (resource, id, number) = (self.resource.clone(), self.id.clone(), self.number);
         Some(Command { op, resource, id, number, floor, hint, ttl, stamp, since, timeout })
     }
@@ -662,7 +670,9 @@ impl Request {
             _ => position.map(|position| EventKind::Left { position, wait: now.since(self.made) }),
         };
         self.events.extend(event);
-        (self.phase, self.hint) = (Phase::Ended(end), None);
+        (self.phase, self.hint, self.moved) = (Phase::Ended(end), None, now);
+        // The client's next request must not overtake the release (R1).
+        self.votes.iter_mut().for_each(Vote::reset_pace);
     }
 
     // ---- A caller that waits
@@ -707,11 +717,8 @@ impl Request {
     /// The fencing token, if the request may become the holder: a quorum of its votes count and have the token (R9).
     fn grant(&self, now: Time) -> Option<u64> {
         let Phase::Waiting { scan, .. } = &self.phase else { return None };
-        let token = self.token(now)?;
-        let has_token = self.trusted(now).filter(|it| (it.first..=it.seen).contains(&token));
         let has_room = || scan.as_ref().is_some_and(|scan| scan.has_room(self.listed()));
-        (has_token.count() >= self.quorum().size() && (!self.needs_scan() || has_room()))
-            .then_some(token)
+        self.token(now).filter(|_| !self.needs_scan() || has_room())
     }
 
     /// Like `grant`, but only while half of the validity is left. After a pause, the next answers bring that back.
@@ -720,17 +727,26 @@ impl Request {
         self.grant(cx.now).filter(|_| self.trusted_until(cx.now) >= Some(least))
     }
 
-    /// The lowest value that a quorum's counters had not passed when their votes began to count (R9).
+    /// The lowest value that a quorum's counters have reached, and had not passed when their votes began to count (R9).
     fn token(&self, now: Time) -> Option<u64> {
-        match &self.phase {
-            Phase::Held(lease) => Some(lease.token),
-            _ => self.quorum().earliest(self.trusted(now).map(|trust| trust.first)),
-        }
+        let is_agreed = |token: &u64| {
+            let has_it =
+                self.trusted(now).filter(|trust| (trust.first..=trust.seen).contains(token));
+            has_it.count() >= self.quorum().size()
+        };
+        self.trusted(now).map(|trust| trust.first).filter(is_agreed).min()
     }
 
-    /// What every command raises the node's counter to (R8).
+    /// What every command raises the node's counter to (R8). If a quorum of votes has no token, that is the highest of
+    /// their counters: any quorum can agree on it, whichever node fails meanwhile.
     fn floor(&self, now: Time) -> u64 {
-        self.number.max(self.token(now)).unwrap_or(0)
+        let highest =
+            || self.trusted_until(now).and(self.trusted(now).map(|trust| trust.first).max());
+        let token = match &self.phase {
+            Phase::Held(lease) => Some(lease.token),
+            _ => self.token(now).or_else(highest),
+        };
+        self.number.max(token).unwrap_or(0)
     }
 
     /// Once a quorum has recorded the ticket, how many waiters that quorum shows ahead of it (F1, R10).

@@ -54,6 +54,9 @@ pub(crate) const LEAST_INTERVAL: Duration = millis(10);
 /// The least pause before a node that failed is asked again, unless the place is too short for it.
 const LEAST_RETRY: Duration = millis(50);
 
+/// The pauses between the releases to a node that fails double up to this.
+pub(crate) const LONGEST_RETRY: Duration = millis(1000);
+
 /// After a burst of commands to one node, a request pauses this long between them, so that no answer can cause a busy
 /// loop.
 pub(crate) const PAUSE: Duration = millis(1);

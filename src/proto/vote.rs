@@ -16,7 +16,7 @@ use crate::error::NodeError;
 /// What a node has for a request, by its last answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Standing {
-    /// The node has not answered since the request began, or since a give-back.
+    /// The node has not answered since the request began, or since it gave back or came back.
     #[default]
     Unknown,
     /// The request has had the vote from `since` on. The node keeps it for `ttl` after the last command.
@@ -57,6 +57,8 @@ pub(crate) struct Sent {
     pub(crate) grace_end: Time,
     /// When the command's deadline has surely passed on the node's clock.
     pub(crate) ends: Time,
+    /// The vote's `expires` before this command.
+    pub(crate) expired: Time,
 }
 
 /// The state of the last call.
@@ -151,6 +153,11 @@ impl Vote {
         (self.is_prompted, self.failure) = (true, None);
     }
 
+    /// Lets the next command go without a pause.
+    pub(crate) fn reset_pace(&mut self) {
+        self.pace = Time::ORIGIN;
+    }
+
     /// Stops counting the vote, and marks it to be given back (R2).
     pub(crate) fn give_back(&mut self) {
         if matches!(self.standing, Standing::Voted { .. }) {
@@ -172,7 +179,9 @@ impl Vote {
                 self.standing = Standing::Releasing { must_find: !is_excused };
                 self.trust = None;
             }
-            (Op::GiveBack, _) => self.standing = Standing::Unknown,
+            (Op::GiveBack, _) | (_, Standing::Releasing { .. } | Standing::Released { .. }) => {
+                self.standing = Standing::Unknown;
+            }
             _ => {}
         }
         (self.last, self.call, self.is_prompted) = (Some(sent), Call::Open, false);
@@ -212,8 +221,12 @@ impl Vote {
 
     /// Records that the open call has failed.
     pub(crate) fn on_error(&mut self, error: NodeError) {
-        let is_answer =
-            matches!(error, NodeError::Late | NodeError::Refused(_) | NodeError::NotALock);
+        // A command that was refused has left nothing to release.
+        let has_not_run = matches!(error, NodeError::Late | NodeError::Refused(_));
+        if let (true, Some(last)) = (has_not_run, self.last) {
+            self.expires = last.expired;
+        }
+        let is_answer = has_not_run || error == NodeError::NotALock;
         self.call = if is_answer { Call::Answered } else { Call::Lost };
         // The reading of the node's clock may have been old. The answer has brought a new one.
         let is_first_late = error == NodeError::Late && !self.was_late;
