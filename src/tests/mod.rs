@@ -1,6 +1,6 @@
 //! The tests that need the inside of the crate. `tests/README.md` says what each family proves.
 
-// mod conformance;
+// mod scripts;
 // mod model;
 // mod simulation;
 
