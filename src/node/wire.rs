@@ -400,3 +400,192 @@ fn digits(text: &str) -> Option<u64> {
     let all = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|value| all && *value < EXACT)
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::{config::Config, error::WrongServer, proto::nodes::NodeClock};
+
+    const TOO_MUCH: i64 = 1 << 53;
+    const ID: &str = "00000000-0000-0000-0000-000000000007:0a:100:c:0:2/3";
+
+    fn bulk(text: &str) -> Value {
+        Value::BulkString(text.as_bytes().to_vec())
+    }
+
+    /// An answer from its words. Numbers become integers, `[]` an empty list, and `[id]` a list of one id.
+    fn answer(words: &str) -> Value {
+        let value = |word: &str| match word {
+            "[]" => Value::Array(Vec::new()),
+            "[id]" => Value::Array(vec![bulk(ID)]),
+            word => word.parse().map_or_else(|_| bulk(word), Value::Int),
+        };
+        Value::Array(words.split(' ').map(value).collect())
+    }
+
+    /// The answers in the reply to a call of one command.
+    fn answers(reply: Value) -> Result<Vec<Value>, NodeError> {
+        let clock = SharedClock::new(NodeClock { micros: 0, at: Time::ORIGIN }, &Config::default());
+        Invocation::resources("", 0).answers(reply, &clock, Time::ORIGIN, Time::ORIGIN)
+    }
+
+    #[test]
+    fn every_script_is_below_16_kib() {
+        for script in Script::ALL {
+            assert!(script.code().len() < 16 * 1024, "{script:?}: {}", script.code().len());
+        }
+    }
+
+    #[test]
+    fn every_answer_of_a_batch_is_understood() {
+        let (one, none) = (List::from([Listed { id: 7, weight: 2, limit: 3 }]), List::default());
+        let blocked_for = Duration::from_millis(70);
+        let waiting = |ahead, in_front| Reply::Waiting { number: 5, ahead, blocked_for, in_front };
+        let (words, expected): (Vec<_>, Vec<_>) = [
+            ("voted 5 1 0", Reply::Voted { counter: 5, outranked: true, owners: None }),
+            (
+                "voted 5 0 [id]",
+                Reply::Voted { counter: 5, outranked: false, owners: Some(one.clone()) },
+            ),
+            ("waiting 5 1 70 0 []", waiting(Some(1), None)),
+            // The votes are those that the second answer lists.
+            ("waiting 5 1 70 2 [id]", waiting(Some(1), Some([one.clone(), one.clone()]))),
+            ("refused 5 70 [id]", waiting(None, Some([one, none]))),
+            ("gone", Reply::Gone),
+            ("revoked", Reply::Revoked),
+            ("released 0", Reply::Released { found: false }),
+        ]
+        .into_iter()
+        .map(|(words, reply)| (answer(words), Ok(reply)))
+        .unzip();
+        assert_eq!(replies(&words), expected);
+    }
+
+    #[test]
+    fn an_answer_of_any_other_shape_or_range_is_not() {
+        let garbled = [
+            "voted",
+            "voted 5 0",
+            "voted 5 2 0",
+            "voted 5 0 0 0",
+            "voted -1 0 0",
+            "voted five 0 0",
+            "voted 9007199254740992 0 0",
+            // The first answer has no list, and the second is this one.
+            "voted 5 0 1",
+            "voted 5 0 2",
+            "voted 5 0 -1",
+            "waiting 5 -1 70 0 []",
+            "waiting 5 1 -2 0 []",
+            "waiting 5 1 70 [id] 0",
+            "refused 5 70",
+            "released 2",
+            "gone 0",
+            "won",
+            "error 1",
+        ];
+        let others =
+            [Value::Nil, Value::Okay, Value::Array(vec![]), Value::Set(vec![bulk("gone")])];
+        for value in garbled.map(answer).into_iter().chain(others).chain([bulk("gone")]) {
+            let replies = replies(&[answer("voted 5 0 0"), value.clone()]);
+            assert_eq!(replies[1], Err(NodeError::Garbled), "{value:?}");
+        }
+    }
+
+    #[test]
+    fn a_reply_has_the_clock_and_one_answer_for_each_command_unless_it_was_late() {
+        assert_eq!(answers(answer("8 gone")), Ok(vec![bulk("gone")]));
+        assert_eq!(answers(answer("8")), Err(NodeError::Late));
+        let garbled = ["8 gone gone", "gone", "9007199254740992 gone"].map(answer);
+        for reply in garbled.into_iter().chain([Value::Array(vec![]), Value::Nil]) {
+            assert_eq!(answers(reply), Err(NodeError::Garbled));
+        }
+    }
+
+    #[test]
+    fn a_failed_command_is_known_by_its_code_as_any_server_words_it() {
+        let refused = |code: &str| NodeError::Refused(code.to_owned());
+        for (message, expected) in [
+            ("WRONGTYPE Operation against a key holding the wrong kind", NodeError::NotALock),
+            ("OOM command not allowed when used memory > 'maxmemory'.", refused("OOM")),
+            ("@user_script: 12: -OOM command not allowed when used memory", refused("OOM")),
+            ("@user_script: 12: -READONLY You can't write", WrongServer::Replica.into()),
+            ("user_script:40: attempt to compare nil with number", refused("ERR")),
+            ("@user_script: 3: The user executing the script can't access SECRET", refused("ERR")),
+        ] {
+            let failed = Value::Array(vec![bulk("error"), bulk(message)]);
+            assert_eq!(replies(&[failed]), [Err(expected)], "{message}");
+        }
+    }
+
+    #[test]
+    fn a_report_shows_values_that_other_programs_wrote() {
+        let report_of = |owner: &[u8], waiter: &str| {
+            let Value::Array(mut values) = answer("report owner 8 0 1 []") else { unreachable!() };
+            values[1] = Value::BulkString(owner.to_vec());
+            values.push(Value::Array(vec![answer(waiter)]));
+            report(&[Value::Array(values)])
+        };
+        let (listed, millis) =
+            (report_of(&[0xff], "w 3 4").expect("a report"), Duration::from_millis);
+        assert_eq!(listed.owner, Some(("\u{fffd}".to_owned(), millis(8))));
+        assert_eq!((listed.counter, listed.waiting), (None, 1));
+        assert_eq!(listed.line, [("w".to_owned(), 3, millis(4))]);
+        assert_eq!(report_of(b"", "w 3 4").expect("a report").owner, None);
+        assert_eq!(report_of(b"h", "w 3"), Err(NodeError::Garbled));
+    }
+
+    #[test]
+    fn a_push_is_read_strictly() {
+        let request = Uuid::from_u128(7);
+        assert_eq!(push(&format!("5 9 {ID}")), Some(Push { request, stamp: 5, counter: 9 }));
+        for payload in
+            ["", "5", "5 9", "5 9 a:b", "-5 9 ID", "+5 9 ID", "5 9007199254740992 ID", "a b ID"]
+        {
+            assert_eq!(push(&payload.replace("ID", ID)), None, "{payload}");
+        }
+    }
+
+    #[test]
+    fn a_clock_is_seconds_and_microseconds() {
+        let reply = |seconds: &str, micros: &str| Value::Array(vec![bulk(seconds), bulk(micros)]);
+        assert_eq!(time(&reply("1700000000", "123456")), Some(1_700_000_000_123));
+        for garbled in [reply("9007199254740991", "0"), reply("-1", "0"), answer("x"), Value::Nil] {
+            assert_eq!(time(&garbled), None);
+        }
+    }
+
+    /// Any value, with a bias towards what the scripts return.
+    fn any_value() -> impl Strategy<Value = Value> {
+        let edges = prop::sample::select(vec![i64::MIN, -1, 0, 1, 2, TOO_MUCH - 1, TOO_MUCH]);
+        let leaf = prop_oneof![
+            6 => edges.prop_map(Value::Int),
+            1 => any::<i64>().prop_map(Value::Int),
+            1 => any::<Vec<u8>>().prop_map(Value::BulkString),
+            1 => "[0-9 :/-]{0,20}".prop_map(|text| bulk(&text)),
+            1 => Just(Value::Nil),
+        ];
+        leaf.prop_recursive(3, 40, 8, |inner| {
+            prop::collection::vec(inner, 0..8).prop_map(Value::Array)
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn no_answer_panics_or_yields_a_number_out_of_range(
+            word in "voted|waiting|refused|gone|released|report|page|error|forbidden",
+            values in prop::collection::vec(any_value(), 0..8),
+        ) {
+            let whole = Value::Array(values.clone());
+            let _ = (time(&whole), answers(whole), values.iter().filter_map(text).find_map(push));
+            let answer = [Value::Array([bulk(&word)].into_iter().chain(values).collect())];
+            let _ = (report(&answer), page(&answer), taken_away(&answer));
+            if let Ok(Reply::Voted { counter: number, .. } | Reply::Waiting { number, .. }) = replies(&answer)[0] {
+                prop_assert!(number < EXACT);
+            }
+        }
+    }
+}
