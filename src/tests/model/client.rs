@@ -1,179 +1,185 @@
-//! A client with one request: what its user does, and what the crate's core makes of what it hears.
+//! A client with one request. It does for the real [`Request`] and [`Nodes`] what the driver and a caller do.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::node::Push;
+use super::{
+    scenario::{Ask, TIMING, TTL},
+    server::Call,
+};
 use crate::{
-    config::Config,
     error::NodeError,
-    event::Interest,
-    holder::{ClientId, HolderId},
-    message::{Answer, Reply},
-    quorum::Quorum,
-    request::servers::Servers,
-    request::{Cx, End, HoldOptions, Outgoing, Request, Taken},
-    resource::{Resource, Ttl},
-    time::Time,
+    proto::{
+        id::{ClientId, HolderId, Kind},
+        message::{Op, Push, Reply},
+        nodes::{Link, Nodes, Status},
+        request::{Cx, End, Hold, Request},
+        resource::Resource,
+        time::Time,
+        timing::{Timing, as_millis},
+    },
 };
 
-pub(crate) const TTL: Duration = Duration::from_secs(20);
-
-/// More rounds than follow from one event.
-const ROUNDS: usize = 20;
-
-#[derive(Clone, Debug)]
-pub(crate) struct Client {
-    pub(crate) stage: Stage,
-    /// Whether its request is shared.
-    pub(crate) reads: bool,
-    pub(crate) request: Option<Request>,
-    pub(crate) servers: Servers,
-    pub(crate) channel: String,
-    /// How many nodes were asked to take their vote back.
-    pub(crate) given_back: u16,
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(super) struct Client {
+    /// `None` until the caller asks.
+    pub(super) request: Option<Request>,
+    pub(super) nodes: Nodes,
+    pub(super) lines: Vec<Line>,
+    /// Whether the process has begun to connect.
+    pub(super) is_running: bool,
+    pub(super) is_paused: bool,
+    /// How many of its calls have failed; a longer outage counts as many.
+    pub(super) mishaps: u8,
+    pub(super) give_backs: u8,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
-    Idle,
-    Waiting,
-    /// Has the guard, with this token.
-    Held(u64),
-    /// The guard was lost.
-    Lost,
-    Over,
+/// The way between a client and a server.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(super) struct Line {
+    pub(super) status: Status,
+    pub(super) epoch: u64,
+    pub(super) fault: Option<Fault>,
+    /// The open call, and when the client stops waiting for it.
+    pub(super) open: Option<(Open, Time)>,
+    /// The stamp of the last command.
+    pub(super) stamp: u64,
+    /// The pushes on their way. They arrive in any order, before or after the answer.
+    pub(super) pushes: Vec<Push>,
 }
 
-/// What a step of a client comes to.
-#[derive(Debug, Default)]
-pub(crate) struct Outcome {
-    pub(crate) outgoing: Vec<Outgoing>,
-    /// It is due again and again without anything to ask.
-    pub(crate) spins: bool,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Fault {
+    /// There is no connection, and every attempt fails.
+    Cut,
+    /// The connection stands, but nothing gets through.
+    Jammed,
+}
+
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(super) enum Open {
+    Sent(Call),
+    Answered(Result<Reply, NodeError>),
 }
 
 impl Client {
-    pub(crate) fn new(config: &Config, nodes: usize, number: usize) -> Self {
-        Self {
-            stage: Stage::Idle,
-            reads: false,
-            request: None,
-            servers: Servers::new(Quorum::of(nodes), config.grace(), config.cold_start_grace),
-            channel: ClientId::new(uuid(number), "client").channel(),
-            given_back: 0,
-        }
+    pub(super) fn new(servers: usize) -> Self {
+        let status = Status { link: Err(NodeError::TimedOut), attempt: None };
+        let nodes = Nodes::new(vec![status.clone(); servers], &TIMING);
+        let line = Line { status, epoch: 0, fault: None, open: None, stamp: 0, pushes: Vec::new() };
+        let lines = vec![line; servers];
+        let (is_running, is_paused) = (false, false);
+        Self { request: None, nodes, lines, is_running, is_paused, mishaps: 0, give_backs: 0 }
     }
 
-    /// Its user calls `lock`.
-    pub(crate) fn start(&mut self, number: usize, config: &Arc<Config>, quorum: Quorum, now: Time) {
-        let id = HolderId::new(uuid(number), &ClientId::new(uuid(number), "client"), 0);
-        let resource = Arc::new(Resource::new("", "r").expect("a name"));
-        let ttl = Ttl::new(TTL).expect("a ttl");
-        let room = config.fifo_queue_length;
-        let request = Request::new(config.clone(), quorum, resource, id, ttl, room, now);
-        self.request = Some(if self.reads { request.shared() } else { request });
-        self.stage = Stage::Waiting;
-    }
-
-    /// Its user drops what it has.
-    pub(crate) fn end(&mut self, now: Time) {
-        self.stage = Stage::Over;
-        self.change(now, |request, cx| request.end(End::Done, cx.now));
-    }
-
-    /// What a node has answered, or why it has not.
-    pub(crate) fn hear(
-        &mut self,
-        outgoing: &Outgoing,
-        outcome: Result<Answer<Reply>, NodeError>,
-        now: Time,
-    ) {
-        self.change(now, |request, cx| request.on_reply(outgoing, cx, outcome));
-    }
-
-    pub(crate) fn hear_push(&mut self, node: usize, push: &Push, now: Time) {
-        self.change(now, |request, cx| {
-            request.on_push(node, &push.id, push.waiter_end, push.seq, cx);
-        });
-    }
-
-    pub(crate) fn hear_reconnect(&mut self, node: usize, now: Time) {
-        self.change(now, |request, _| request.on_reconnect(node));
-    }
-
-    /// What follows from what has just changed: its user looks, and what is due is asked.
-    pub(crate) fn go_on(&mut self, now: Time) -> Outcome {
-        let mut outcome = Outcome::default();
-        let Some(mut request) = self.request.take() else {
-            return outcome;
+    pub(super) fn ask(&mut self, me: usize, ask: Ask, now: Time) {
+        let resource = match ask.kind {
+            Kind::Permit { .. } => Resource::semaphore("", "r"),
+            Kind::Exclusive | Kind::Shared => Resource::lock("", "r"),
         };
-        let servers = &self.servers;
-        let cx = Cx { now, servers };
-        for _ in 0..ROUNDS {
-            self.stage = look(self.stage, &mut request, cx);
-            drop(request.take_news(Interest::default()));
-            let due = request.due(cx).is_some_and(|due| due <= now);
-            if !due {
-                break;
-            }
-            let asked = outcome.outgoing.len();
-            let mut due = Vec::new();
-            request.take_due(cx, |node, _| due.push(node));
-            for node in due {
-                outcome.outgoing.extend(request.next_command(node, cx));
-            }
-            outcome.spins =
-                outcome.outgoing.len() == asked && request.due(cx).is_some_and(|due| due <= now);
+        let resource = Arc::new(resource.expect("a name"));
+        let id = HolderId::new(uuid(me), &ClientId::new(uuid(me), "c"), ask.kind, TTL, 0);
+        let cx = cx(&self.nodes, now);
+        self.request = Some(Request::new(resource, id, TTL, ask.is_try, cx));
+    }
+
+    /// Calls the request, if there is one.
+    pub(super) fn with<T>(
+        &mut self,
+        now: Time,
+        call: impl FnOnce(&mut Request, Cx<'_>) -> T,
+    ) -> Option<T> {
+        Some(call(self.request.as_mut()?, cx(&self.nodes, now)))
+    }
+
+    /// Records the end of a connection attempt.
+    pub(super) fn connect(&mut self, node: usize, link: Option<Link>, cold: bool, now: Time) {
+        let line = &mut self.lines[node];
+        line.status = Status { link: link.ok_or(NodeError::Broken), attempt: Some(now) };
+        line.epoch = link.map_or(line.epoch, |link| link.epoch);
+        self.update_nodes(cold);
+        if link.is_some() {
+            self.with(now, |request, _| request.on_reconnect(node));
         }
-        self.request =
-            Some(request).filter(|request| self.stage != Stage::Over || !request.is_clean());
-        outcome
     }
 
-    /// When something is due next.
-    pub(crate) fn due(&self, now: Time) -> Option<Time> {
-        let servers = &self.servers;
-        self.request.as_ref()?.due(Cx { now, servers })
+    pub(super) fn update_nodes(&mut self, cold_start_grace: bool) {
+        let status = self.lines.iter().map(|line| line.status.clone()).collect();
+        self.nodes.update(status, &Timing { cold_start_grace, ..TIMING });
     }
 
-    pub(crate) fn is_held(&self, now: Time) -> bool {
-        let held = |request: &Request| request.is_held(now);
-        matches!(self.stage, Stage::Held(_)) && self.request.as_ref().is_some_and(held)
+    /// Ends the open call without an answer. Returns its command if that has yet to arrive.
+    pub(super) fn fail(&mut self, node: usize, error: NodeError, now: Time) -> Option<Call> {
+        let (open, _) = self.lines[node].open.take()?;
+        self.mishaps = self.mishaps.saturating_add(1);
+        self.with(now, |request, cx| request.on_reply(node, Err(error), cx));
+        if let Open::Sent(call) = open { Some(call) } else { None }
     }
 
-    /// Whether it is in line, and whoever asks from now on comes later (F1).
-    pub(crate) fn is_recorded(&self) -> bool {
-        self.stage == Stage::Waiting && self.request.as_ref().is_some_and(Request::is_recorded)
+    /// Polls the caller's future. Returns the token if that yields the guard.
+    pub(super) fn poll(&mut self, is_try: bool, now: Time) -> Option<u64> {
+        self.with(now, |request, cx| {
+            request.attend(now);
+            request.advance(cx);
+            let token = request.take(Hold { auto_extend: true, max_hold: None }, cx);
+            if is_try && request.waits() && request.try_limit(cx).is_some_and(|it| it <= now) {
+                request.end(End::Done, cx);
+            }
+            token
+        })?
     }
 
-    fn change(&mut self, now: Time, change: impl FnOnce(&mut Request, Cx<'_>)) {
-        let servers = &self.servers;
-        if let Some(request) = &mut self.request {
-            change(request, Cx { now, servers });
+    /// Sends what is due.
+    pub(super) fn transmit(&mut self, now: Time) {
+        let Some(request) = &mut self.request else { return };
+        let cx = cx(&self.nodes, now);
+        for (node, line) in self.lines.iter_mut().enumerate() {
+            let Some(command) = request.transmit(node, cx) else { continue };
+            assert!(line.open.is_none(), "R1: a second call to one node");
+            self.give_backs = self.give_backs.saturating_add((command.op == Op::GiveBack).into());
+            let until = now.plus(command.timeout);
+            let clock = self.nodes.link(node).expect("a connection").clock;
+            let deadline =
+                clock.at(now, TIMING.clock_drift_factor) / 1000 + as_millis(command.timeout);
+            line.stamp = command.stamp;
+            line.open = Some((Open::Sent(Call { command, deadline }), until));
         }
+        request.take_events();
+    }
+
+    /// When the client has something to do next.
+    pub(super) fn next_moment(&self, is_try: bool, now: Time) -> Option<Time> {
+        let request = self.request.as_ref().filter(|_| !self.is_paused)?;
+        let cx = cx(&self.nodes, now);
+        let commands = self.nodes.indices().filter_map(|node| request.due(node, cx));
+        let timeouts = self.lines.iter().filter_map(|line| Some(line.open.as_ref()?.1));
+        let limit = request.try_limit(cx).filter(|it| is_try && request.waits() && *it > now);
+        commands.chain(timeouts).chain(request.timer(cx)).chain(limit).min()
+    }
+
+    pub(super) fn is(&self, test: impl FnOnce(&Request) -> bool) -> bool {
+        self.request.as_ref().is_some_and(test)
+    }
+
+    pub(super) fn holds(&self, now: Time) -> bool {
+        self.is(|request| request.validity(now).is_some_and(|left| !left.is_zero()))
     }
 }
 
-/// Follows from the client's number, so that equal states are equal.
+fn cx(nodes: &Nodes, now: Time) -> Cx<'_> {
+    Cx { now, driver_ran: now, nodes, timing: &TIMING }
+}
+
+/// The uuid of a client and of its request. It follows from the number, so that equal states are equal.
 fn uuid(client: usize) -> Uuid {
-    Uuid::from_bytes([client as u8 + 1; 16])
+    Uuid::from_bytes([client as u8; 16])
 }
 
-/// Its user looks, as `lock` and the guard do whenever there is news.
-fn look(stage: Stage, request: &mut Request, cx: Cx<'_>) -> Stage {
-    match stage {
-        Stage::Waiting if request.first_round_failed() => {
-            request.end(End::Done, cx.now);
-            Stage::Over
-        }
-        Stage::Waiting => match request.take(cx, HoldOptions::default()) {
-            Taken::Lease(majority) => Stage::Held(majority.token()),
-            Taken::NotYet => Stage::Waiting,
-            Taken::Ended(_) => Stage::Over,
-        },
-        Stage::Held(_) if request.detect_loss(cx.now).is_some() => Stage::Lost,
-        stage => stage,
-    }
+pub(super) fn channel_of(client: usize) -> String {
+    ClientId::new(uuid(client), "c").channel()
+}
+
+pub(super) fn addressee(push: &Push) -> usize {
+    push.request.as_bytes()[0].into()
 }

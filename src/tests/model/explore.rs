@@ -1,214 +1,230 @@
-//! What may happen next, and what must hold whatever does.
+//! The model as stateright sees it: which actions are possible, and the two ways to search.
 
-use std::thread::available_parallelism;
+use std::{collections::BTreeSet, thread::available_parallelism};
 
-use stateright::{
-    Checker, CheckerBuilder, Expectation, HasDiscoveries, Model, Property, UniformChooser,
-};
+use stateright::{Checker, CheckerBuilder, Chooser, HasDiscoveries, Model, Property};
 
 use super::{
-    client::{Client, Stage},
-    scenario::Scenario,
-    world::World,
+    client::Fault,
+    promises::{Promise, Sight},
+    scenario::{Budget, Grain, Scenario},
+    shared::digest,
+    world::{Action, World},
 };
+use crate::proto::request::Request;
 
-/// More votes that one request gives back than in a few round trips, on up to five nodes.
-const MANY: u16 = 25;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Start(usize),
-    /// Releases, or leaves.
-    End(usize),
-    Deliver {
-        client: usize,
-        node: usize,
-    },
-    /// A request is carried out, and the answer is long under way.
-    Slowly {
-        client: usize,
-        node: usize,
-    },
-    Hear {
-        client: usize,
-        node: usize,
-    },
-    Break {
-        client: usize,
-        node: usize,
-    },
-    DeliverLate(usize),
-    Forget(usize),
-    Wait,
-}
+/// A little over a third of a span, so that three such steps outlast a vote or a grace.
+const STEP: u64 = 410;
 
 impl Model for Scenario {
     type State = World;
     type Action = Action;
 
     fn init_states(&self) -> Vec<World> {
-        let mut world = World::new(self.clients, self.nodes, self.lie, self.left);
-        self.readers.iter().for_each(|reader| world.clients[*reader].reads = true);
-        if self.held {
-            world.start(0);
-            (0..self.nodes).for_each(|node| world.deliver(0, node, false));
-        }
-        vec![world]
+        vec![World::new(self)]
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        if self.served > 0 && world.facts.served >= self.served {
+        if world.record.is_finished || world.record.has_broken_any() {
             return;
         }
-        let left = &world.left;
-        for (me, client) in world.clients.iter().enumerate() {
-            match client.stage {
-                Stage::Idle => actions.push(Action::Start(me)),
-                Stage::Held(_) => actions.push(Action::End(me)),
-                Stage::Lost => actions.push(Action::End(me)),
-                Stage::Waiting if left.leavers > 0 => actions.push(Action::End(me)),
+        let mut faults = Vec::new();
+        for arrival in world.arrivals() {
+            actions.push(arrival);
+            match arrival {
+                Action::Deliver(me, node) => faults.push(Action::Run(me, node)),
+                Action::Push(me, node, nth) => faults.push(Action::Repeat(me, node, nth)),
                 _ => {}
             }
-            for (node, link) in world.links[me].iter().enumerate() {
-                if !link.there.is_empty() {
-                    actions.push(Action::Deliver { client: me, node });
+        }
+        for (me, client) in world.clients.iter().enumerate() {
+            match &client.request {
+                _ if client.is_paused => actions.push(Action::Resume(me)),
+                None => actions.push(Action::Start(me)),
+                Some(_) if client.holds(world.now) => actions.push(Action::Release(me)),
+                Some(request) if request.waits() => faults.push(Action::Leave(me)),
+                Some(_) => {}
+            }
+            if client.is(|request| request.ended().is_none()) && !client.is_paused {
+                faults.push(Action::Pause(me));
+            }
+            if self.lazy == Some(me) && client.is(Request::is_granted) && !client.is_paused {
+                actions.push(Action::Poll(me));
+            }
+            let is_done = client.is(|request| request.is_finished(world.now));
+            for (node, line) in client.lines.iter().enumerate().filter(|_| !is_done) {
+                match line.fault {
+                    Some(Fault::Cut | Fault::Jammed) => actions.push(Action::Heal(me, node)),
+                    None => faults.extend([Action::Cut(me, node), Action::Jam(me, node)]),
                 }
-                if left.slow > 0 && link.next_is_awaited() {
-                    actions.push(Action::Slowly { client: me, node });
-                }
-                if !link.back.is_empty() {
-                    actions.push(Action::Hear { client: me, node });
-                }
-                if left.breaks > 0 && !(link.there.is_empty() && link.back.is_empty()) {
-                    actions.push(Action::Break { client: me, node });
+                if line.open.is_some() || !line.pushes.is_empty() {
+                    faults.push(Action::Break(me, node));
                 }
             }
         }
-        actions.extend((0..world.loose.len()).map(Action::DeliverLate));
-        if left.forgets > 0 {
-            actions.extend((0..self.nodes).map(Action::Forget));
+        let is_calm = actions.is_empty();
+        actions.extend((0..world.strays.len()).map(Action::Stray));
+        if !world.is_over() || !is_calm {
+            faults.extend((0..self.nodes).map(Action::Restart).chain([Action::Pass(STEP)]));
         }
-        let held = world.holders() > 0;
-        let may_wait = match (world.is_busy(), held) {
-            (true, _) => left.waits > 0,
-            (false, true) => left.holds > 0,
-            (false, false) => left.moments > 0 && !world.is_over(),
-        };
-        let idle = world.clients.iter().any(|client| client.stage == Stage::Idle);
-        if may_wait && !idle && world.next_moment().is_some() {
-            actions.push(Action::Wait);
+        if self.grain == Grain::Messages && world.next_moment().is_some() {
+            faults.push(Action::Wait);
+        }
+        let is_allowed =
+            |it: &Action| cost(&mut { world.left }, world, *it).is_none_or(|it| *it > 0);
+        actions.extend(faults.into_iter().filter(is_allowed));
+        if is_calm {
+            actions.push(Action::Finish);
         }
     }
 
     fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
-        match action {
-            Action::Start(me) => world.start(me),
-            Action::End(me) => {
-                world.left.leavers -= u8::from(world.clients[me].stage == Stage::Waiting);
-                world.end(me);
-            }
-            Action::Deliver { client, node } => world.deliver(client, node, false),
-            Action::Slowly { client, node } => {
-                world.left.slow -= 1;
-                world.deliver(client, node, true);
-            }
-            Action::Hear { client, node } => world.hear(client, node),
-            Action::Break { client, node } => {
-                world.left.breaks -= 1;
-                world.break_link(client, node, true);
-            }
-            Action::DeliverLate(place) => world.deliver_late(place),
-            Action::Forget(node) => {
-                world.left.forgets -= 1;
-                world.forget(node);
-            }
-            Action::Wait => {
-                let left = &mut world.left;
-                let of = match (last.is_busy(), last.holders() > 0) {
-                    (true, _) => &mut left.waits,
-                    (false, true) => &mut left.holds,
-                    (false, false) => &mut left.moments,
-                };
-                *of -= 1;
-                world.wait();
-            }
+        if let Some(left) = cost(&mut world.left, last, action) {
+            *left -= 1;
+        }
+        world.apply(action);
+        if self.grain == Grain::Faults {
+            world.settle();
         }
         Some(world)
     }
 
-    fn within_boundary(&self, world: &World) -> bool {
-        self.served == 0 || world.facts.served <= self.served
-    }
-
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
-            Property::always("S1, S6: a writer is alone", |_, world: &World| !world.is_overlap()),
-            Property::always("S2, S7: tokens rise", |_, world: &World| !world.facts.fell),
-            Property::always("F1, F5: in ticket order", |_, world: &World| !world.facts.passed),
-            Property::always("L1: nobody is stuck", |scenario: &Self, world: &World| {
-                let mut actions = Vec::new();
-                scenario.actions(world, &mut actions);
-                let served = scenario.served > 0 && world.facts.served >= scenario.served;
-                !actions.is_empty() || world.is_over() || served
-            }),
-            Property::always("L3: split votes resolve", |_, world: &World| {
-                let few = |client: &Client| client.given_back < MANY;
-                world.clients.iter().all(few)
-            }),
-            // One that has just begun may stand on a bare quorum, which a node that forgets ends.
-            Property::always("L6: no lease is lost", |scenario: &Self, world: &World| {
-                !world.facts.lost || scenario.left.forgets > 0
-            }),
-            Property::always("C1: nothing is left", |_, world: &World| {
-                !world.is_over() || !world.loose.is_empty() || world.is_clean()
-            }),
-            Property::always("nothing is due without end", |_, world: &World| !world.facts.spun),
-            // That there is something to see.
-            Property::sometimes("all are served", |_, world: &World| {
-                usize::from(world.facts.served) == world.clients.len()
-            }),
-            Property::sometimes("readers hold together", |scenario: &Self, world: &World| {
-                scenario.readers.len() < 2 || world.holders() > 1
-            }),
-            Property::sometimes("votes are given back", |_, world: &World| {
-                world.clients.iter().any(|client| client.given_back > 0)
-            }),
-        ]
+        // A property is a plain function, so each promise and each sight needs its own.
+        macro_rules! always {
+            ($($it:ident),+) => {[$(Property::always(stringify!($it), |_, world: &World| {
+                !world.record.has_broken(Promise::$it)
+            })),+]};
+        }
+        macro_rules! sometimes {
+            ($($it:ident),+) => {[$((Sight::$it, Property::sometimes(stringify!($it), |_, world: &World| {
+                world.shows(Sight::$it)
+            }))),+]};
+        }
+        let promises = always!(
+            Exclusion,
+            OneCount,
+            CountedVoteStands,
+            RisingTokens,
+            Order,
+            NobodyStuck,
+            SplitsResolve,
+            OneTryWins,
+            NoRevival,
+            LeaseSurvives,
+            NothingLeft,
+            NoSpin
+        );
+        let sights = sometimes!(
+            AllServed,
+            TwoHolders,
+            GiveBack,
+            Refusal,
+            LostLease,
+            StrayGiveBack,
+            StrayRelease,
+            StalePush,
+            OvertakingPush,
+            ForgottenVote,
+            InheritedVote,
+            UncountedVote,
+            ExemptRun
+        );
+        let sights = sights.into_iter().filter(|(sight, _)| self.shows.contains(sight));
+        promises.into_iter().chain(sights.map(|(_, property)| property)).collect()
     }
 }
 
-/// What was violated, each with the way there, and how many states there were.
-pub(crate) type Findings = (Vec<(&'static str, String)>, usize);
-
-/// Explores all there is, or all up to the depth.
-pub(crate) fn explore(scenario: Scenario) -> Findings {
-    let checker = checker(&scenario);
-    let checker =
-        if scenario.depth > 0 { checker.target_max_depth(scenario.depth) } else { checker };
-    findings(&scenario, &checker.spawn_bfs().join())
+/// The part of the budget that an action uses.
+fn cost<'a>(left: &'a mut Budget, world: &World, action: Action) -> Option<&'a mut u8> {
+    Some(match action {
+        Action::Leave(_) => &mut left.leavers,
+        Action::Run(..) => &mut left.slow,
+        Action::Repeat(..) => &mut left.repeats,
+        Action::Break(..) => &mut left.breaks,
+        Action::Cut(..) => &mut left.cuts,
+        Action::Jam(..) => &mut left.jams,
+        Action::Pause(_) => &mut left.pauses,
+        Action::Restart(_) => &mut left.restarts,
+        Action::Pass(_) => &mut left.steps,
+        Action::Wait if world.arrivals().next().is_some() => &mut left.delays,
+        Action::Wait => &mut left.waits,
+        _ => return None,
+    })
 }
 
-/// Walks at random from the beginning to the end, again and again, until so many states were seen, or `enough` was
-/// found.
-pub(crate) fn walk(scenario: Scenario, states: usize, enough: HasDiscoveries) -> Findings {
-    let checker = checker(&scenario).target_state_count(states).finish_when(enough);
-    findings(&scenario, &checker.spawn_simulation(1, UniformChooser).join())
+/// The result of a search.
+#[derive(Debug)]
+pub(super) struct Findings {
+    /// How many states were reached, and the most actions that led to one.
+    pub(super) states: usize,
+    pub(super) depth: usize,
+    /// The promises that were broken, each with the actions that follow the opening.
+    pub(super) broken: Vec<(&'static str, Vec<Action>)>,
+    /// The sights that no state has shown.
+    pub(super) unseen: Vec<Sight>,
 }
 
-fn checker(scenario: &Scenario) -> CheckerBuilder<Scenario> {
+/// Explores breadth first, until there is no new state or about `states` have been reached.
+pub(super) fn explore(scenario: &Scenario, states: usize) -> Findings {
+    findings(scenario, &checker(scenario, states).spawn_bfs().join())
+}
+
+/// Walks at random from the opening to the end, again and again, until about `states` have been reached. With
+/// `sought`, only that promise ends the search early.
+pub(super) fn walk(scenario: &Scenario, states: usize, sought: Option<Promise>) -> Findings {
+    let names = scenario.properties().into_iter().map(|property| property.name);
+    let names: BTreeSet<_> = names.filter(|name| format!("{sought:?}").contains(name)).collect();
+    let enough = sought.map_or(HasDiscoveries::AnyFailures, |_| HasDiscoveries::AnyOf(names));
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
+    // With one thread, a seed always gives the same walks.
+    let checker = checker(scenario, states).threads(1).finish_when(enough);
+    findings(scenario, &checker.spawn_simulation(seed, RareFaults).join())
+}
+
+fn checker(scenario: &Scenario, states: usize) -> CheckerBuilder<Scenario> {
     let threads = available_parallelism().map_or(1, usize::from);
-    scenario.clone().checker().threads(threads)
+    let checker = scenario.clone().checker().threads(threads);
+    checker.target_state_count(states).finish_when(HasDiscoveries::AnyFailures)
 }
 
 fn findings(scenario: &Scenario, checker: &impl Checker<Scenario>) -> Findings {
-    let found = checker.discoveries();
-    let violated = scenario.properties().into_iter().filter_map(|property| {
-        let path = found.get(property.name);
-        match property.expectation {
-            Expectation::Sometimes => path.is_none().then(|| (property.name, "never".to_owned())),
-            _ => path.map(|path| (property.name, format!("{:?}", path.clone().into_actions()))),
-        }
-    });
-    (violated.collect(), checker.unique_state_count())
+    let mut found = checker.discoveries();
+    let mut unseen = scenario.shows.to_vec();
+    unseen.retain(|sight| found.remove(&*format!("{sight:?}")).is_none());
+    let broken = found.into_iter().map(|(name, path)| (name, path.into_actions())).collect();
+    Findings { states: checker.unique_state_count(), depth: checker.max_depth(), broken, unseen }
+}
+
+/// Chooses so that the faults spread over a walk. A uniform choice would spend them all in its first steps.
+#[derive(Clone)]
+struct RareFaults;
+
+impl Chooser<Scenario> for RareFaults {
+    type State = u64;
+
+    fn new_state(&self, seed: u64) -> u64 {
+        seed
+    }
+
+    fn choose_initial_state(&self, _: &mut u64, _: &[World]) -> usize {
+        0
+    }
+
+    fn choose_action(&self, chance: &mut u64, _: &World, actions: &[Action]) -> usize {
+        let weight = |action: &Action| match action {
+            Action::Deliver(..) | Action::Dial(..) => 60,
+            Action::Start(_) | Action::Wait | Action::Push(..) | Action::Hear(..) => 30,
+            Action::Run(..) | Action::Repeat(..) | Action::Stray(_) | Action::Poll(_) => 12,
+            Action::Release(_) | Action::Pass(_) => 8,
+            Action::Break(..) | Action::Heal(..) | Action::Resume(_) => 4,
+            Action::Restart(_) | Action::Leave(_) | Action::Pause(_) | Action::Finish => 2,
+            Action::Cut(..) | Action::Jam(..) => 1,
+        };
+        *chance = digest(chance);
+        let mut rest = *chance % actions.iter().map(weight).sum::<u64>();
+        let is_hit = |action| rest.checked_sub(weight(action)).map(|left| rest = left).is_none();
+        actions.iter().position(is_hit).expect("less than the sum")
+    }
 }

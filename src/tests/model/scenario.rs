@@ -1,114 +1,250 @@
 //! What is explored.
 
-use super::{node::Lie, world::Budget};
+use std::{
+    hash::{Hash, Hasher},
+    time::Duration,
+};
+
+use super::{
+    promises::Sight::{self, *},
+    server::Lie,
+    world::Action::{self, *},
+};
+use crate::proto::{id::Kind, timing::Timing};
+
+/// The ttl, span, place and grace. It is short, so that few polls lie between a fault and its consequences.
+pub(super) const TTL: Duration = Duration::from_millis(1200);
+
+pub(super) const TIMING: Timing = Timing {
+    retry_delay: Duration::from_millis(200),
+    fifo_retry_delay: Duration::from_millis(200),
+    fifo_ephemeral_ttl: TTL,
+    node_timeout: Duration::from_millis(250),
+    clock_drift_factor: 0.01,
+    restart_grace: TTL,
+    cold_start_grace: false,
+};
+
+/// What a client asks for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ask {
+    pub(super) kind: Kind,
+    pub(super) is_try: bool,
+}
+
+pub(super) const WRITE: Ask = Ask { kind: Kind::Exclusive, is_try: false };
+const READ: Ask = Ask { kind: Kind::Shared, is_try: false };
+const TRY: Ask = Ask { kind: Kind::Exclusive, is_try: true };
+const TRY_READ: Ask = Ask { kind: Kind::Shared, is_try: true };
+pub(super) const ONE_OF_TWO: Ask = permits(1, 2, false);
+
+const fn permits(weight: u32, limit: u32, is_try: bool) -> Ask {
+    Ask { kind: Kind::Permit { weight, limit }, is_try }
+}
+
+/// How often each of these [`Action`]s may still happen.
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(super) struct Budget {
+    pub(super) leavers: u8,
+    /// `Run`: answers that take a while.
+    pub(super) slow: u8,
+    pub(super) repeats: u8,
+    pub(super) breaks: u8,
+    pub(super) cuts: u8,
+    pub(super) jams: u8,
+    pub(super) pauses: u8,
+    pub(super) restarts: u8,
+    /// `Pass`.
+    pub(super) steps: u8,
+    /// `Wait`, while something is on its way and while nothing is.
+    pub(super) delays: u8,
+    pub(super) waits: u8,
+}
+
+const NONE: Budget = Budget {
+    leavers: 0,
+    slow: 0,
+    repeats: 0,
+    breaks: 0,
+    cuts: 0,
+    jams: 0,
+    pauses: 0,
+    restarts: 0,
+    steps: 0,
+    delays: 0,
+    waits: 0,
+};
+
+/// Where a search branches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Grain {
+    /// At every message.
+    Messages,
+    /// Only at faults and at what callers do. Messages arrive at once, so the search gets through whole graces.
+    Faults,
+}
 
 #[derive(Clone, Debug)]
-pub(crate) struct Scenario {
-    pub(crate) name: &'static str,
-    pub(crate) clients: usize,
-    /// The clients whose requests are shared.
-    pub(crate) readers: &'static [usize],
-    pub(crate) nodes: usize,
-    /// Whether the first client begins as the holder.
-    pub(crate) held: bool,
-    /// It ends when so many were served; 0: when all are done.
-    pub(crate) served: u8,
-    pub(crate) left: Budget,
-    pub(crate) lie: Lie,
-    /// How many steps are taken at most; 0: all there are.
-    pub(crate) depth: usize,
+pub(super) struct Scenario {
+    pub(super) name: &'static str,
+    /// One for each client; four at most.
+    pub(super) asks: &'static [Ask],
+    pub(super) nodes: usize,
+    /// What happens before the search begins.
+    pub(super) opening: &'static [Action],
+    pub(super) budget: Budget,
+    pub(super) grain: Grain,
+    pub(super) shows: &'static [Sight],
+    /// The client that connects only when it asks, and so has witnessed nothing.
+    pub(super) newcomer: Option<usize>,
+    /// The client whose caller is slow to poll.
+    pub(super) lazy: Option<usize>,
+    /// Whether the servers have just started.
+    pub(super) is_new: bool,
+    pub(super) cold_start_grace: bool,
+    /// Whether the servers' clocks differ and drift.
+    pub(super) is_skewed: bool,
+    /// Whether a restart loses only the last change, instead of all data.
+    pub(super) has_backups: bool,
+    /// Whether some try must succeed.
+    pub(super) needs_winner: bool,
+    pub(super) lie: Lie,
 }
 
-/// What is walked at random to its end.
-pub(crate) fn walks() -> Vec<Scenario> {
-    let whole = |name, clients, held| Scenario {
-        name,
-        clients,
-        readers: &[],
-        nodes: 3,
-        held,
-        served: 0,
-        left: Budget {
-            slow: 2,
-            breaks: 2,
-            leavers: 1,
-            waits: 2,
-            holds: 2,
-            moments: 100,
-            ..Budget::default()
-        },
-        lie: Lie::None,
-        depth: 0,
-    };
-    let forgets = |mut scenario: Scenario| {
-        scenario.left.forgets = 1;
-        scenario
-    };
-    vec![
-        whole("2 clients, to the end", 2, false),
-        whole("3 clients, to the end", 3, false),
-        whole("2 behind a holder, to the end", 3, true),
-        forgets(whole("3 clients and a node that forgets", 3, false)),
-        Scenario {
-            lie: Lie::TellsNobody,
-            ..whole("2 behind a holder, and nobody is told", 3, true)
-        },
-        Scenario { nodes: 5, ..whole("2 clients and 5 nodes", 2, false) },
-        Scenario { readers: &[0, 2], ..whole("2 readers and a writer, to the end", 3, false) },
-        Scenario {
-            readers: &[1],
-            ..forgets(whole("a reader, 2 writers, a node forgets", 3, false))
-        },
-    ]
+// All states of a search have the same scenario.
+impl Hash for Scenario {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-/// What has to hold.
-pub(crate) fn scenarios() -> Vec<Scenario> {
-    let two = Scenario {
-        name: "2 clients, until one is served",
-        clients: 2,
-        readers: &[],
-        nodes: 3,
-        held: false,
-        served: 1,
-        left: Budget { moments: 4, ..Budget::default() },
-        lie: Lie::None,
-        depth: 0,
+impl PartialEq for Scenario {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+}
+
+/// Two writers on three nodes, without faults.
+pub(super) const PLAIN: Scenario = Scenario {
+    name: "",
+    asks: &[WRITE, WRITE],
+    nodes: 3,
+    opening: &[],
+    budget: NONE,
+    grain: Grain::Messages,
+    shows: &[],
+    newcomer: None,
+    lazy: None,
+    is_new: false,
+    cold_start_grace: false,
+    is_skewed: false,
+    has_backups: false,
+    needs_winner: false,
+    lie: Lie::None,
+};
+
+/// Client 0 holds.
+const HELD: &[Action] = &[Start(0), Pass(0)];
+
+/// Client 0 holds, and client 1 waits.
+const QUEUED: &[Action] = &[Start(0), Pass(0), Start(1), Pass(0)];
+
+/// Client 0 holds on a bare quorum, without node 2.
+const BARE: &[Action] = &[Cut(0, 2), Start(0), Pass(0)];
+
+/// Client 0 has the vote of node 0 and client 1 that of node 1, and both are about to learn who is first.
+const SPLIT: &[Action] = &[
+    Cut(0, 2),
+    Cut(1, 2),
+    Start(0),
+    Start(1),
+    Deliver(0, 0),
+    Deliver(1, 1),
+    Deliver(0, 1),
+    Deliver(1, 0),
+];
+
+/// A table of scenarios: each is its name, its budget, and how else it differs from `$base`.
+macro_rules! table {
+    ($base:expr; $($name:literal { $($fault:ident: $times:expr),* } $($field:ident: $value:expr),*;)+) => {
+        vec![$(Scenario {
+            name: $name,
+            budget: Budget { $($fault: $times,)* ..$base.budget },
+            $($field: $value,)*
+            ..$base
+        }),+]
     };
-    let with = |name, change: fn(&mut Budget), depth| {
-        let mut scenario = Scenario { name, depth, ..two.clone() };
-        change(&mut scenario.left);
-        scenario
+}
+
+/// Every order of the messages, with few faults.
+pub(super) fn orders() -> Vec<Scenario> {
+    table! { PLAIN;
+        "two writers" {} shows: &[AllServed];
+        "a reader and a writer" {} asks: &[READ, WRITE], shows: &[AllServed];
+        "two tries" {} asks: &[TRY, TRY], needs_winner: true, shows: &[Refusal];
+        "three tries" {} asks: &[TRY, TRY, TRY], needs_winner: true;
+        "two behind a holder" {} asks: &[WRITE; 3], opening: HELD;
+        "both kinds behind a reader" {} asks: &[READ, WRITE, READ], opening: HELD, shows: &[TwoHolders];
+        "three for two permits" {} asks: &[ONE_OF_TWO; 3], opening: HELD, shows: &[TwoHolders];
+        "a waiter leaves" { leavers: 1 } opening: HELD, shows: &[AllServed];
+        "R1: a handoff and a broken call" { breaks: 1, waits: 1 } opening: QUEUED, shows: &[StrayRelease];
+        "R1: a split and a broken call" { breaks: 1, waits: 3 } opening: SPLIT, shows: &[StrayGiveBack];
+        "R1: a split and a delay" { delays: 2, waits: 2 } opening: SPLIT, shows: &[GiveBack];
+        "R3: a slow answer and a repeated push" { slow: 1, repeats: 1 } opening: HELD, shows: &[OvertakingPush];
+        "R3: a handoff and a poll" { delays: 1, waits: 1 } opening: QUEUED, shows: &[StalePush];
+        "R3: a split and its pushes" { slow: 1, repeats: 1, waits: 2 } opening: SPLIT, shows: &[OvertakingPush];
+        "R5: two restarts and a newcomer" { restarts: 2 } opening: HELD, newcomer: Some(1), shows: &[UncountedVote];
+        "R6: a restart under a holder" { restarts: 1 } opening: QUEUED, shows: &[ForgottenVote, InheritedVote];
+    }
+}
+
+/// Every order of the faults, with long steps of time between them.
+pub(super) fn outages() -> Vec<Scenario> {
+    const BASE: Scenario =
+        Scenario { grain: Grain::Faults, budget: Budget { steps: 4, ..NONE }, ..PLAIN };
+    table! { BASE;
+        "R5: a restart that a newcomer has missed" { restarts: 1, cuts: 1 }
+            opening: BARE, newcomer: Some(1), shows: &[UncountedVote, AllServed];
+        "R5: witnessed restarts of a new deployment" { restarts: 2 }
+            opening: BARE, is_new: true, shows: &[ExemptRun, UncountedVote];
+        "R5: cold_start_grace" { restarts: 2, cuts: 1 }
+            opening: BARE, newcomer: Some(1), cold_start_grace: true, shows: &[LostLease];
+        "R6: a bare quorum and two restarts" { restarts: 2, cuts: 1 }
+            opening: BARE, is_skewed: true, shows: &[InheritedVote, LostLease];
+        "R6: old data" { restarts: 1, jams: 1 } opening: QUEUED, has_backups: true, shows: &[InheritedVote];
+        "R6: readers" { restarts: 1 } asks: &[READ, WRITE, READ], opening: BARE, shows: &[InheritedVote];
+        "R7: a pause" { pauses: 1, jams: 1 } opening: QUEUED, is_skewed: true, shows: &[LostLease];
+        "one node" { restarts: 1, pauses: 1, cuts: 1 } nodes: 1, opening: HELD, shows: &[LostLease];
+        "S8: permits and a restart" { restarts: 1 } asks: &[ONE_OF_TWO; 3], opening: BARE, shows: &[InheritedVote];
+    }
+}
+
+/// Many faults at once, too many for anything but random walks.
+pub(super) fn storms() -> Vec<Scenario> {
+    const BASE: Scenario = Scenario {
+        asks: &[WRITE; 3],
+        budget: Budget { leavers: 1, slow: 4, repeats: 2, breaks: 2, delays: 3, waits: 20, ..NONE },
+        shows: &[AllServed],
+        ..PLAIN
     };
-    let behind = |name, change: fn(&mut Budget), depth| Scenario {
-        held: true,
-        served: 0,
-        ..with(name, change, depth)
-    };
-    let three =
-        |name, change: fn(&mut Budget), depth| Scenario { clients: 3, ..with(name, change, depth) };
-    vec![
-        Scenario { depth: 18, ..two.clone() },
-        Scenario { name: "1 behind a holder, to the end", held: true, served: 0, ..two.clone() },
-        with("an answer is slow", |left| left.slow = 1, 14),
-        with("time passes meanwhile", |left| left.waits = 1, 14),
-        with("a connection breaks", |left| left.breaks = 1, 12),
-        with("a node forgets", |left| left.forgets = 1, 11),
-        with("one may leave", |left| left.leavers = 1, 14),
-        three("3 clients", |_| {}, 11),
-        behind("behind a holder, an answer is slow", |left| left.slow = 1, 18),
-        behind("behind a holder, time passes", |left| left.waits = 1, 16),
-        behind("behind a holder that renews", |left| left.holds = 2, 16),
-        behind("behind a holder, a connection breaks", |left| left.breaks = 1, 14),
-        behind("behind a holder, a node forgets", |left| left.forgets = 1, 12),
-        Scenario { clients: 3, ..behind("2 behind a holder", |_| {}, 13) },
-        Scenario { readers: &[0], ..with("a reader and a writer", |_| {}, 18) },
-        Scenario { readers: &[0], ..behind("a writer behind a reader, to the end", |_| {}, 0) },
-        Scenario { readers: &[1], ..behind("a reader behind a writer, to the end", |_| {}, 0) },
-        Scenario {
-            readers: &[0, 2],
-            clients: 3,
-            ..behind("both kinds behind a reader", |_| {}, 13)
-        },
-    ]
+    const MIXED: &[Ask] =
+        &[permits(1, 3, false), permits(2, 3, false), permits(2, 3, true), permits(3, 3, false)];
+    const LIMITS: &[Ask] = &[permits(1, 1, false), ONE_OF_TWO, permits(2, 3, false), ONE_OF_TWO];
+    table! { BASE;
+        "writers" {} shows: &[AllServed, StrayGiveBack, StrayRelease, StalePush, OvertakingPush];
+        "writers and outages" { restarts: 2, cuts: 2, jams: 2, pauses: 1, steps: 6 }
+            is_skewed: true, shows: &[AllServed, InheritedVote, ForgottenVote, LostLease];
+        "old data" { restarts: 2, cuts: 1, steps: 4 } has_backups: true;
+        "five nodes" { restarts: 2, cuts: 2, steps: 3 } nodes: 5;
+        "one node" { restarts: 1, cuts: 1, pauses: 1, steps: 4 } nodes: 1;
+        "no pushes" {} lie: Lie::TellsNobody;
+        "a lazy caller" { steps: 6, jams: 1 } lazy: Some(0);
+        "a new deployment" { restarts: 2, cuts: 1, steps: 3 } is_new: true, shows: &[ExemptRun];
+        "a newcomer" { restarts: 1, cuts: 2, steps: 3 } newcomer: Some(2);
+        "readers" { restarts: 1, cuts: 1, jams: 1, steps: 4 } asks: &[READ, WRITE, READ, WRITE], shows: &[TwoHolders];
+        "tries" { restarts: 1, steps: 1 } asks: &[TRY, WRITE, TRY_READ, TRY], shows: &[Refusal];
+        "permits" {} asks: &[ONE_OF_TWO; 4], shows: &[TwoHolders, GiveBack];
+        "weights" { restarts: 1, cuts: 2, jams: 2, pauses: 1, steps: 6 }
+            asks: MIXED, is_skewed: true, shows: &[TwoHolders, Refusal];
+        "limits that differ" { restarts: 1, cuts: 1, steps: 3 } asks: LIMITS, shows: &[TwoHolders];
+        "permits on one node" { restarts: 1, cuts: 1, steps: 4 } asks: MIXED, nodes: 1, shows: &[TwoHolders];
+    }
 }

@@ -1,409 +1,358 @@
-//! Everything that there is at a moment: clients, nodes, and what is under way between them.
+//! One state of the model, and what each action does to it.
 
-use std::{
-    cell::RefCell,
-    collections::VecDeque,
-    fmt::{self, Write},
-    hash::{DefaultHasher, Hash, Hasher},
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    client::{Client, Stage},
-    node::{Lie, Node, Push},
+    client::{Client, Fault, Open, addressee},
+    promises::Record,
+    scenario::{Budget, Scenario, TTL},
+    server::{Call, Lie, Server},
+    shared::Shared,
 };
 use crate::{
-    config::Config,
     error::NodeError,
-    message::{Answer, CallParams, Command, Incarnation, Reply},
-    quorum::Quorum,
-    request::Outgoing,
-    request::servers,
-    time::Time,
+    proto::{
+        request::{End, Request},
+        time::Time,
+    },
 };
 
-/// The nodes' clocks, in microseconds, at the origin of the clients'.
-pub(crate) const CLOCK: i64 = 1_700_000_000_000_000;
+/// What can happen. A pair of numbers is a client and a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// A caller asks.
+    Start(usize),
+    /// A lazy caller polls its future.
+    Poll(usize),
+    /// A holder drops its guard.
+    Release(usize),
+    /// A waiter drops its future.
+    Leave(usize),
 
-#[derive(Clone)]
-pub(crate) struct World {
-    pub(crate) config: Arc<Config>,
-    pub(crate) quorum: Quorum,
-    pub(crate) lie: Lie,
-    pub(crate) now: Time,
-    pub(crate) clients: Vec<Client>,
-    pub(crate) nodes: Vec<Node>,
-    /// By client and node.
-    pub(crate) links: Vec<Vec<Link>>,
-    /// What went over connections that have broken, and may still arrive.
-    pub(crate) loose: Vec<(usize, Asked)>,
-    pub(crate) left: Budget,
-    pub(crate) facts: Facts,
+    /// A first connection attempt ends.
+    Dial(usize, usize),
+    /// A command runs, and its answer arrives at once.
+    Deliver(usize, usize),
+    /// A command runs, and its answer stays on its way.
+    Run(usize, usize),
+    /// That answer arrives.
+    Hear(usize, usize),
+    /// The nth push of a line arrives.
+    Push(usize, usize, usize),
+    /// The same, and it will arrive again.
+    Repeat(usize, usize, usize),
+
+    /// A connection breaks, and is replaced at once. Its command may still run.
+    Break(usize, usize),
+    /// The nth of the commands that nobody waits for runs.
+    Stray(usize),
+    Cut(usize, usize),
+    Jam(usize, usize),
+    Heal(usize, usize),
+    Pause(usize),
+    Resume(usize),
+    Restart(usize),
+
+    /// Time goes on until a client has something to do, while nothing arrives.
+    Wait,
+    /// So many milliseconds pass, while everything arrives at once.
+    Pass(u64),
+    /// All faults end, holders release at once, and time passes until everybody is done.
+    Finish,
 }
 
-/// How much may still go wrong.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Budget {
-    /// Answers that come later than something else that happens.
-    pub(crate) slow: u8,
-    /// Connections that break.
-    pub(crate) breaks: u8,
-    /// Nodes that restart and have forgotten all.
-    pub(crate) forgets: u8,
-    /// Clients that leave before they are served.
-    pub(crate) leavers: u8,
-    /// Moments that pass while something is under way.
-    pub(crate) waits: u8,
-    /// Moments that pass while somebody holds the lease.
-    pub(crate) holds: u8,
-    /// Moments that pass when nothing else can happen.
-    pub(crate) moments: u8,
-}
-
-/// What has happened.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Facts {
-    pub(crate) served: u8,
-    /// The highest token of all, and that of the last writer.
-    pub(crate) token: u64,
-    pub(crate) written: u64,
-    /// A token was not higher than the one before.
-    pub(crate) fell: bool,
-    /// Whose ticket was recorded before which client asked: `before[later][earlier]`.
-    pub(crate) before: Vec<Vec<bool>>,
-    /// Somebody was served before one whose ticket was recorded before it asked.
-    pub(crate) passed: bool,
-    pub(crate) lost: bool,
-    pub(crate) spun: bool,
-}
-
-/// One connection.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Link {
-    pub(crate) epoch: u64,
-    pub(crate) there: VecDeque<Asked>,
-    pub(crate) back: VecDeque<Back>,
-    /// What is waited for, and until when.
-    waiting: Vec<(Outgoing, Time)>,
-}
-
-/// A outgoing under way.
-#[derive(Clone, Debug)]
-pub(crate) struct Asked {
-    pub(crate) outgoing: Outgoing,
-    pub(crate) sent: Time,
-    pub(crate) deadline: Time,
-    pub(crate) params: CallParams,
-    pub(crate) incarnation: Incarnation,
-}
-
-/// What is under way to a client.
-#[derive(Clone, Debug)]
-pub(crate) enum Back {
-    Answer(Outgoing, Answer<Reply>),
-    Push(Push),
+#[derive(Clone, PartialEq, Hash)]
+pub(super) struct World {
+    pub(super) scenario: Arc<Scenario>,
+    pub(super) now: Time,
+    pub(super) clients: Vec<Shared<Client>>,
+    pub(super) servers: Vec<Shared<Server>>,
+    /// The commands that their clients no longer wait for, each after its node.
+    pub(super) strays: Vec<(usize, Call)>,
+    pub(super) left: Budget,
+    pub(super) record: Record,
 }
 
 impl World {
-    pub(crate) fn new(clients: usize, nodes: usize, lie: Lie, left: Budget) -> Self {
-        let config = Arc::new(Config::default());
-        let mut world = Self {
-            quorum: Quorum::of(nodes),
-            lie,
-            // All nodes are long past their grace.
-            now: Time::ORIGIN.plus(Duration::from_secs(1000)),
-            clients: (0..clients).map(|number| Client::new(&config, nodes, number)).collect(),
-            nodes: vec![Node::new(); nodes],
-            links: vec![vec![Link::default(); nodes]; clients],
-            loose: Vec::new(),
-            left,
-            facts: Facts { before: vec![vec![false; clients]; clients], ..Facts::default() },
-            config,
+    /// The state after the scenario's opening.
+    pub(super) fn new(scenario: &Scenario) -> Self {
+        const CLOCK: u64 = 1_700_000_000_000_000;
+        // As far apart as the protocol allows: half a grace, and a hundredth of their rate.
+        const SKEWED: [(u64, u64); 3] =
+            [(CLOCK + 300_000, 1009), (CLOCK, 1000), (CLOCK + 80_000, 992)];
+        let now = Time::ORIGIN.plus(Duration::from_secs(10));
+        let started = if scenario.is_new { now } else { Time::ORIGIN };
+        let server = |node: usize| {
+            let clock = if scenario.is_skewed { SKEWED[node % 3] } else { (CLOCK, 1000) };
+            Shared::new(Server::new(started, clock, scenario.has_backups))
         };
-        for client in 0..clients {
-            for node in 0..nodes {
-                world.connect(client, node);
-            }
-        }
+        let mut world = Self {
+            scenario: Arc::new(scenario.clone()),
+            now,
+            clients: vec![Shared::new(Client::new(scenario.nodes)); scenario.asks.len()],
+            servers: (0..scenario.nodes).map(server).collect(),
+            strays: Vec::new(),
+            left: scenario.budget,
+            record: Record::default(),
+        };
+        let early = (0..scenario.asks.len()).filter(|me| Some(*me) != scenario.newcomer);
+        early.for_each(|me| world.boot(me));
+        world.apply_all(scenario.opening);
         world
     }
 
-    fn incarnation(&self, client: usize, node: usize) -> Incarnation {
-        self.nodes[node].incarnation(self.links[client][node].epoch)
+    pub(super) fn apply_all(&mut self, actions: &[Action]) {
+        actions.iter().for_each(|action| self.apply(*action));
     }
 
-    fn connect(&mut self, client: usize, node: usize) {
-        self.links[client][node].epoch += 1;
-        let incarnation = self.incarnation(client, node);
-        self.clients[client].servers.refresh(node, Some(incarnation));
-    }
-
-    pub(crate) fn start(&mut self, me: usize) {
-        for other in 0..self.clients.len() {
-            let together = self.clients[me].reads && self.clients[other].reads;
-            self.facts.before[me][other] = self.clients[other].is_recorded() && !together;
-        }
-        let (config, quorum, now) = (self.config.clone(), self.quorum, self.now);
-        self.clients[me].start(me, &config, quorum, now);
-        self.go_on(me);
-    }
-
-    pub(crate) fn end(&mut self, me: usize) {
+    pub(super) fn apply(&mut self, action: Action) {
         let now = self.now;
-        self.clients[me].end(now);
+        match action {
+            Action::Start(me) => {
+                self.note_start(me);
+                self.clients[me].is_running = true;
+                self.clients[me].ask(me, self.scenario.asks[me], now);
+                self.go_on(me);
+            }
+            Action::Poll(me) => {
+                self.poll(me);
+                self.go_on(me);
+            }
+            Action::Release(me) | Action::Leave(me) => {
+                self.clients[me].with(now, |request, cx| request.end(End::Done, cx));
+                self.go_on(me);
+            }
+            Action::Dial(me, node) | Action::Break(me, node) => self.reconnect(me, node),
+            Action::Deliver(me, node) => {
+                self.run(me, node);
+                self.hear(me, node);
+            }
+            Action::Run(me, node) => self.run(me, node),
+            Action::Hear(me, node) => self.hear(me, node),
+            Action::Push(me, node, nth) | Action::Repeat(me, node, nth) => {
+                let line = &mut self.clients[me].lines[node];
+                let (mut push, epoch) = (line.pushes[nth], line.epoch);
+                if matches!(action, Action::Push(..)) {
+                    line.pushes.remove(nth);
+                }
+                if self.scenario.lie == Lie::RestampsPushes && push.stamp > 0 {
+                    push.stamp = line.stamp;
+                }
+                self.clients[me].with(now, |request, cx| request.on_push(node, epoch, push, cx));
+                self.go_on(me);
+            }
+            Action::Stray(nth) => {
+                let (node, call) = self.strays.remove(nth);
+                self.execute(node, &call);
+            }
+            Action::Cut(me, node) => {
+                self.clients[me].lines[node].fault = Some(Fault::Cut);
+                self.clients[me].mishaps = u8::MAX;
+                self.reconnect(me, node);
+            }
+            Action::Jam(me, node) => self.clients[me].lines[node].fault = Some(Fault::Jammed),
+            Action::Heal(me, node) => {
+                if self.clients[me].lines[node].fault.take() == Some(Fault::Cut) {
+                    self.reconnect(me, node);
+                }
+            }
+            Action::Pause(me) => {
+                let client = &mut *self.clients[me];
+                (client.is_paused, client.mishaps) = (true, u8::MAX);
+            }
+            Action::Resume(me) => {
+                self.clients[me].is_paused = false;
+                // The answers may be handled before any timer.
+                (0..self.servers.len()).for_each(|node| self.hear(me, node));
+                self.go_on(me);
+            }
+            Action::Restart(node) => {
+                self.servers[node].restart(now);
+                self.strays.retain(|(other, _)| *other != node);
+                let strays = self.strays.clone();
+                for me in 0..self.clients.len() {
+                    if self.clients[me].lines[node].status.link.is_ok() {
+                        self.reconnect(me, node);
+                    }
+                }
+                self.strays = strays;
+            }
+            Action::Wait => self.advance_to(self.next_moment().unwrap_or(now)),
+            Action::Pass(millis) => self.pass(now.plus(Duration::from_millis(millis))),
+            Action::Finish => self.finish(),
+        }
+        self.check();
+    }
+
+    fn boot(&mut self, me: usize) {
+        self.clients[me].is_running = true;
+        (0..self.servers.len()).for_each(|node| self.reconnect(me, node));
+    }
+
+    /// Ends a line's connection, if it has one, and makes an attempt at the next.
+    fn reconnect(&mut self, me: usize, node: usize) {
+        let (now, client) = (self.now, &mut *self.clients[me]);
+        if !client.is_running {
+            return;
+        }
+        self.strays.extend(client.fail(node, NodeError::Broken, now).map(|call| (node, call)));
+        let line = &mut client.lines[node];
+        line.pushes.clear();
+        let link = self.servers[node].link(line.epoch + 1, now, self.scenario.lie);
+        let link = Some(link).filter(|_| line.fault != Some(Fault::Cut));
+        client.connect(node, link, self.scenario.cold_start_grace, now);
         self.go_on(me);
     }
 
-    /// What follows for a client from what has just changed.
-    fn go_on(&mut self, me: usize) {
-        let (now, before) = (self.now, self.clients[me].stage);
-        let outcome = self.clients[me].go_on(now);
-        self.facts.spun |= outcome.spins;
-        let after = self.clients[me].stage;
-        if before == Stage::Waiting
-            && let Stage::Held(token) = after
+    /// Runs a line's command, and puts the answer on its way.
+    fn run(&mut self, me: usize, node: usize) {
+        if let Some((Open::Sent(call), until)) = self.clients[me].lines[node].open.clone() {
+            let answer = self.execute(node, &call);
+            self.clients[me].lines[node].open = Some((answer, until));
+        }
+    }
+
+    fn execute(&mut self, node: usize, call: &Call) -> Open {
+        let listens = |me: &usize| self.clients[*me].lines[node].status.link.is_ok();
+        let listeners = (0..self.clients.len()).filter(listens).map(|me| 1 << me).sum();
+        let (reply, pushes) = self.servers[node].run(call, self.now, listeners, self.scenario.lie);
+        for push in pushes.into_iter().filter(|push| listeners >> addressee(push) & 1 == 1) {
+            self.clients[addressee(&push)].lines[node].pushes.push(push);
+        }
+        Open::Answered(reply)
+    }
+
+    fn hear(&mut self, me: usize, node: usize) {
+        let client = &mut *self.clients[me];
+        if let (Some((Open::Answered(reply), _)), false) =
+            (client.lines[node].open.clone(), client.is_paused)
         {
-            if self.clients[me].reads {
-                self.facts.fell |= token <= self.facts.written;
-            } else {
-                self.facts.fell |= token <= self.facts.token;
-                self.facts.written = token;
-            }
-            self.facts.token = self.facts.token.max(token);
-            self.facts.served += 1;
-            let mut others = self.clients.iter().zip(&self.facts.before[me]);
-            self.facts.passed |=
-                others.any(|(earlier, before)| *before && earlier.stage == Stage::Waiting);
-        }
-        self.facts.lost |= after == Stage::Lost;
-        for outgoing in outcome.outgoing {
-            self.send(me, outgoing);
-        }
-    }
-
-    fn send(&mut self, me: usize, outgoing: Outgoing) {
-        let gives_back = matches!(&outgoing.command, Command::Enqueue(ask) if ask.gives_back);
-        self.clients[me].given_back += u16::from(gives_back);
-        let (node, now) = (outgoing.node, self.now);
-        let deadline = now.plus(outgoing.timeout);
-        let incarnations: Vec<Incarnation> =
-            (0..self.nodes.len()).map(|node| self.incarnation(me, node)).collect();
-        let known = incarnations.iter().copied();
-        let params = CallParams {
-            deadline,
-            waiter_ttl: outgoing.waiter_ttl,
-            ..servers::params(known, self.quorum, &self.config, now)
-        };
-        let link = &mut self.links[me][node];
-        link.waiting.push((outgoing.clone(), deadline));
-        link.there.push_back(Asked {
-            outgoing,
-            sent: now,
-            deadline,
-            params,
-            incarnation: incarnations[node],
-        });
-    }
-
-    /// The next request of a connection arrives. Its answer is heard at once unless it is `slow`, or behind another.
-    pub(crate) fn deliver(&mut self, me: usize, node: usize, slow: bool) {
-        let Some(asked) = self.links[me][node].there.pop_front() else {
-            return;
-        };
-        let reply = self.carry_out(node, &asked);
-        let link = &mut self.links[me][node];
-        let Some(value) = reply else { return };
-        if !link.awaits(asked.outgoing.serial) {
-            return;
-        }
-        let answer = Answer { sent: asked.sent, incarnation: asked.incarnation, value };
-        link.back.push_back(Back::Answer(asked.outgoing, answer));
-        if !slow && link.back.len() == 1 {
-            self.hear(me, node);
-        }
-    }
-
-    /// One that went over a connection that has broken is carried out all the same.
-    pub(crate) fn deliver_late(&mut self, place: usize) {
-        let (node, asked) = self.loose.remove(place);
-        self.carry_out(node, &asked);
-    }
-
-    fn carry_out(&mut self, node: usize, asked: &Asked) -> Option<Reply> {
-        let (now, lie, mut pushes) = (self.now, self.lie, Vec::new());
-        let reply = self.nodes[node].carry_out(asked, now, lie, &mut pushes);
-        for push in pushes {
-            let to = self.clients.iter().position(|client| client.channel == push.channel);
-            if let Some(to) = to {
-                self.links[to][node].back.push_back(Back::Push(push));
-            }
-        }
-        reply
-    }
-
-    /// The next answer or push of a connection is heard.
-    pub(crate) fn hear(&mut self, me: usize, node: usize) {
-        let now = self.now;
-        match self.links[me][node].back.pop_front() {
-            Some(Back::Answer(outgoing, answer)) => {
-                let link = &mut self.links[me][node];
-                if !link.awaits(outgoing.serial) {
-                    return;
-                }
-                link.waiting.retain(|(other, _)| other.serial != outgoing.serial);
-                self.clients[me].hear(&outgoing, Ok(answer), now);
-            }
-            Some(Back::Push(push)) => self.clients[me].hear_push(node, &push, now),
-            None => return,
-        }
-        self.go_on(me);
-    }
-
-    /// A connection breaks, and there is another at once. What was sent may still arrive.
-    pub(crate) fn break_link(&mut self, me: usize, node: usize, arrives: bool) {
-        let now = self.now;
-        let link = &mut self.links[me][node];
-        let there = std::mem::take(&mut link.there);
-        let waiting = std::mem::take(&mut link.waiting);
-        link.back.clear();
-        if arrives {
-            self.loose.extend(there.into_iter().map(|asked| (node, asked)));
-        }
-        self.connect(me, node);
-        for (outgoing, _) in waiting {
-            self.clients[me].hear(&outgoing, Err(NodeError::Broken), now);
-        }
-        self.clients[me].hear_reconnect(node, now);
-        self.go_on(me);
-    }
-
-    /// A node restarts, and has forgotten all.
-    pub(crate) fn forget(&mut self, node: usize) {
-        self.nodes[node].forget(self.now);
-        self.loose.retain(|(other, _)| *other != node);
-        for me in 0..self.clients.len() {
-            self.break_link(me, node, false);
-        }
-    }
-
-    /// Time goes on to when something is due, or not waited for any longer.
-    pub(crate) fn wait(&mut self) {
-        let Some(next) = self.next_moment() else {
-            return;
-        };
-        self.now = next.max(self.now);
-        let now = self.now;
-        let late = self.lie == Lie::CarriesOutLate;
-        self.loose.retain(|(_, asked)| late || asked.deadline >= now);
-        for me in 0..self.clients.len() {
-            for node in 0..self.nodes.len() {
-                let link = &mut self.links[me][node];
-                let over = |(_, until): &(Outgoing, Time)| *until <= now;
-                let (ended, open) = std::mem::take(&mut link.waiting).into_iter().partition(over);
-                link.waiting = open;
-                let ended: Vec<(Outgoing, Time)> = ended;
-                for (outgoing, _) in ended {
-                    self.clients[me].hear(&outgoing, Err(NodeError::TimedOut), now);
-                }
-            }
+            client.lines[node].open = None;
+            client.with(self.now, |request, cx| request.on_reply(node, reply, cx));
             self.go_on(me);
         }
     }
 
-    pub(crate) fn next_moment(&self) -> Option<Time> {
-        let due = self.clients.iter().filter_map(|client| client.due(self.now));
-        let links = self.links.iter().flatten();
-        let waiting = links.flat_map(|link| link.waiting.iter().map(|(_, until)| *until));
-        due.chain(waiting).min()
+    fn poll(&mut self, me: usize) {
+        if let Some(token) = self.clients[me].poll(self.scenario.asks[me].is_try, self.now) {
+            self.note_grant(me, token);
+        }
     }
 
-    /// Whether anything is under way over a connection.
-    pub(crate) fn is_busy(&self) -> bool {
-        let busy = |link: &Link| !(link.there.is_empty() && link.back.is_empty());
-        self.links.iter().flatten().any(busy)
+    /// What a client does after any input.
+    fn go_on(&mut self, me: usize) {
+        if self.clients[me].is_paused || self.clients[me].request.is_none() {
+            return;
+        }
+        if self.scenario.lazy != Some(me) && self.clients[me].is(Request::waits) {
+            self.poll(me);
+        }
+        self.clients[me].transmit(self.now);
     }
 
-    /// Whether everybody is done, and nothing of it is left to do.
-    pub(crate) fn is_over(&self) -> bool {
-        let over = |client: &Client| {
-            matches!(client.stage, Stage::Over | Stage::Lost)
-                && client
-                    .request
-                    .as_ref()
-                    .is_none_or(|request| request.is_clean() || request.is_expired(self.now))
-        };
-        !self.is_busy() && self.clients.iter().all(over)
+    pub(super) fn next_moment(&self) -> Option<Time> {
+        let clients = self.clients.iter().zip(self.scenario.asks);
+        clients.filter_map(|(client, ask)| client.next_moment(ask.is_try, self.now)).min()
     }
 
-    pub(crate) fn holders(&self) -> usize {
-        let held = |client: &&Client| client.is_held(self.now);
-        self.clients.iter().filter(held).count()
+    fn advance_to(&mut self, time: Time) {
+        self.now = self.now.max(time);
+        let now = self.now;
+        self.check();
+        for me in 0..self.clients.len() {
+            let client = &mut *self.clients[me];
+            // Answers and heartbeats keep the readings of the clocks fresh.
+            for (line, server) in client.lines.iter_mut().zip(&self.servers) {
+                line.status.link.iter_mut().for_each(|link| link.clock = server.clock(now));
+            }
+            client.update_nodes(self.scenario.cold_start_grace);
+            for node in 0..self.servers.len() {
+                let line = &client.lines[node];
+                if !client.is_paused && line.open.as_ref().is_some_and(|(_, until)| *until <= now) {
+                    let stray = client.fail(node, NodeError::TimedOut, now);
+                    self.strays.extend(stray.map(|call| (node, call)));
+                }
+            }
+            self.go_on(me);
+        }
+        // The scripts' own tests show that a command does nothing after its deadline.
+        let may_run =
+            |(node, call): &(usize, Call)| self.servers[*node].millis(now) <= call.deadline;
+        if self.scenario.lie != Lie::IgnoresDeadlines {
+            self.strays.retain(may_run);
+        }
     }
 
-    /// Whether a writer holds the lock beside anybody else.
-    pub(crate) fn is_overlap(&self) -> bool {
-        let writes = |client: &Client| client.is_held(self.now) && !client.reads;
-        self.holders() > 1 && self.clients.iter().any(writes)
-    }
-
-    pub(crate) fn is_clean(&self) -> bool {
-        self.nodes.iter().all(|node| node.is_clean(self.now))
-    }
-}
-
-impl Link {
-    fn awaits(&self, serial: u32) -> bool {
-        self.waiting.iter().any(|(outgoing, _)| outgoing.serial == serial)
-    }
-
-    /// Whether somebody waits for the answer to what arrives next.
-    pub(crate) fn next_is_awaited(&self) -> bool {
-        let next = self.there.front();
-        next.is_some_and(|asked| self.awaits(asked.outgoing.serial))
-    }
-}
-
-thread_local! {
-    /// What the last state looked like: to hash it piece by piece would take twice as long.
-    static LOOKS: RefCell<String> = const { RefCell::new(String::new()) };
-}
-
-impl World {
-    /// States are equal if they look equal.
-    fn digest(&self) -> u64 {
-        LOOKS.with_borrow_mut(|looks| {
-            looks.clear();
-            let state = (&self.now, &self.clients, &self.nodes, &self.links);
-            let rest = (&self.loose, &self.left, &self.facts);
-            // Writing to a string cannot fail.
-            let _ = write!(looks, "{state:?}{rest:?}");
-            let mut hasher = DefaultHasher::new();
-            hasher.write(looks.as_bytes());
-            hasher.finish()
+    /// The arrivals that are possible without a fault.
+    pub(super) fn arrivals(&self) -> impl Iterator<Item = Action> {
+        let clients = self.clients.iter().enumerate().filter(|(_, client)| client.is_running);
+        clients.flat_map(|(me, client)| {
+            client.lines.iter().enumerate().flat_map(move |(node, line)| {
+                let (flows, hears) =
+                    (line.fault.is_none(), line.fault.is_none() && !client.is_paused);
+                let call = match line.open {
+                    None if line.status.attempt.is_none() => Some(Action::Dial(me, node)),
+                    Some((Open::Sent(_), _)) if flows => Some(Action::Deliver(me, node)),
+                    Some((Open::Answered(_), _)) if hears => Some(Action::Hear(me, node)),
+                    _ => None,
+                };
+                let pushes = 0..if hears { line.pushes.len() } else { 0 };
+                call.into_iter().chain(pushes.map(move |nth| Action::Push(me, node, nth)))
+            })
         })
     }
-}
 
-impl Hash for World {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(self.digest());
+    /// Lets everything arrive, in a fixed order.
+    pub(super) fn settle(&mut self) {
+        while let Some(action) = { self.arrivals().next() } {
+            self.apply(action);
+        }
     }
-}
 
-impl PartialEq for World {
-    fn eq(&self, other: &Self) -> bool {
-        self.digest() == other.digest()
+    fn pass(&mut self, end: Time) {
+        self.settle();
+        while self.now < end && !self.record.has_broken_any() {
+            self.advance_to(self.next_moment().map_or(end, |next| next.min(end)));
+            self.settle();
+            self.check_for_spin();
+        }
+    }
+
+    fn finish(&mut self) {
+        for me in 0..self.clients.len() {
+            (0..self.servers.len()).for_each(|node| self.apply(Action::Heal(me, node)));
+            self.apply(Action::Resume(me));
+        }
+        // Time enough for a grace, and for votes that are left behind.
+        let end = self.now.plus(3 * TTL);
+        while !self.is_over() && self.now < end && !self.record.has_broken_any() {
+            self.settle();
+            self.scenario.lazy.inspect(|me| self.apply(Action::Poll(*me)));
+            match self.clients.iter().position(|client| client.holds(self.now)) {
+                Some(holder) => self.apply(Action::Release(holder)),
+                None if self.arrivals().next().is_some() || self.is_over() => {}
+                None => {
+                    self.check_for_spin();
+                    self.advance_to(self.next_moment().unwrap_or(end));
+                }
+            }
+        }
+        self.note_finish();
+    }
+
+    /// Whether every request that was made has ended, and has nothing left to do.
+    pub(super) fn is_over(&self) -> bool {
+        self.clients.iter().all(|client| !client.is(|request| !request.is_finished(self.now)))
+    }
+
+    /// The clients that have a valid guard.
+    pub(super) fn holders(&self) -> Vec<usize> {
+        (0..self.clients.len()).filter(|me| self.clients[*me].holds(self.now)).collect()
     }
 }
 
 impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let stages: Vec<Stage> = self.clients.iter().map(|client| client.stage).collect();
-        f.debug_struct("World")
-            .field("now", &self.now)
-            .field("stages", &stages)
-            .field("facts", &self.facts)
-            .finish_non_exhaustive()
+        write!(f, "{:?}: holders {:?}, {:?}", self.now, self.holders(), self.record)
     }
 }

@@ -1,0 +1,181 @@
+//! A server: a memory node's store under the real scripts, its clock, its restarts, and the lies that it can be made to
+//! tell.
+
+use std::{cell::RefCell, collections::HashMap, slice};
+
+use super::{
+    client::channel_of,
+    shared::{Shared, digest},
+};
+use crate::{
+    error::NodeError,
+    memory::{lua, store::Store},
+    node::wire::{self, Invocation},
+    proto::{
+        id::Kind,
+        message::{Command, List, Op, Push, Reply},
+        nodes::{Link, NodeClock, Run},
+        request::Request,
+        time::Time,
+    },
+};
+
+/// What is wrong with all servers, on purpose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Lie {
+    None,
+    /// It forgets who has its vote whenever it is asked for it.
+    GivesItsVoteTwice,
+    /// It runs a command however late that comes.
+    IgnoresDeadlines,
+    /// It confirms a release, and does nothing.
+    KeepsWhatIsReleased,
+    /// It always reports the same counter.
+    RepeatsItsCounter,
+    /// It gives later requests lower numbers.
+    LetsNewcomersFirst,
+    /// Its pushes arrive with the stamp of the last command, whichever place got the vote.
+    RestampsPushes,
+    /// It claims to be as old as its first run.
+    HidesItsRestart,
+    /// It answers a scan with an empty list.
+    ListsNobody,
+    /// It pushes nothing. This one breaks no promise.
+    TellsNobody,
+}
+
+/// A command on its way, with its deadline on the server's clock.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(super) struct Call {
+    pub(super) command: Command,
+    pub(super) deadline: u64,
+}
+
+/// What a server has for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Has {
+    Nothing,
+    Place,
+    Vote,
+}
+
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(super) struct Server {
+    store: Shared<Store>,
+    /// The store before its last change, if a restart may bring that back.
+    backup: Option<Shared<Store>>,
+    /// How often the server has restarted, and when its first run and its present one began.
+    pub(super) restarts: u64,
+    deployed: Time,
+    pub(super) started: Time,
+    /// What its clock read at the origin, in microseconds, and how many of them it counts in a millisecond.
+    clock: (u64, u64),
+}
+
+type Outcome = (Result<Reply, NodeError>, Vec<Push>);
+
+thread_local! {
+    /// The results of earlier calls, by everything that they depend on. Most calls recur in thousands of states.
+    static RESULTS: RefCell<HashMap<u64, (Shared<Store>, Outcome)>> = RefCell::default();
+}
+
+impl Server {
+    pub(super) fn new(started: Time, clock: (u64, u64), keeps_backup: bool) -> Self {
+        let (store, backup) = (Shared::default(), keeps_backup.then(Shared::default));
+        Self { store, backup, restarts: 0, deployed: started, started, clock }
+    }
+
+    pub(super) fn clock(&self, now: Time) -> NodeClock {
+        let elapsed = now.since(Time::ORIGIN).as_micros() as u64;
+        NodeClock { micros: self.clock.0 + elapsed * self.clock.1 / 1000, at: now }
+    }
+
+    pub(super) fn millis(&self, now: Time) -> u64 {
+        self.clock(now).micros / 1000
+    }
+
+    /// What a handshake finds.
+    pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> Link {
+        let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
+        let run = Run { id: self.restarts + 1, earliest_start: start, latest_start: start };
+        Link { epoch, run, clock: self.clock(now), pushes: true }
+    }
+
+    /// Restarts without its last change if it keeps a backup, or else with no data.
+    pub(super) fn restart(&mut self, now: Time) {
+        self.store = self.backup.clone().unwrap_or_default();
+        (self.restarts, self.started) = (self.restarts + 1, now);
+    }
+
+    /// Runs a call. Bit n of `listeners` says that client n is connected.
+    pub(super) fn run(&mut self, call: &Call, now: Time, listeners: u8, lie: Lie) -> Outcome {
+        let micros = self.clock(now).micros;
+        let key = digest(&(&self.store, call, micros, listeners, lie));
+        let (store, outcome) = RESULTS.with_borrow_mut(|results| {
+            if results.len() > 50_000 {
+                results.clear();
+            }
+            let result = results.entry(key).or_insert_with(|| {
+                let mut store = self.store.clone();
+                let outcome = run(&mut store, call.clone(), micros, listeners, lie);
+                (store, outcome)
+            });
+            result.clone()
+        });
+        let before = std::mem::replace(&mut self.store, store);
+        if self.backup.is_some() && before != self.store {
+            self.backup = Some(before);
+        }
+        outcome
+    }
+
+    /// Reads the keys as `common.lua` describes them.
+    pub(super) fn has(&self, request: &Request, now: Time) -> Has {
+        let [key, _, waiters, _] = request.resource().keys();
+        let (id, now) = (request.id().text(), self.millis(now) as i64);
+        if request.id().kind() == Kind::Exclusive && self.store.get(now, key) == Ok(Some(id)) {
+            return Has::Vote;
+        }
+        let waiters = self.store.members(now, waiters).expect("a sorted set");
+        match waiters.iter().find(|(_, other)| other == id) {
+            Some((stamp, _)) if *stamp > now => Has::Place,
+            Some((stamp, _)) if -stamp > now => Has::Vote,
+            _ => Has::Nothing,
+        }
+    }
+}
+
+fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> Outcome {
+    let Call { mut command, mut deadline } = call;
+    match (lie, command.op) {
+        (Lie::KeepsWhatIsReleased, Op::Release) => {
+            return (Ok(Reply::Released { found: true }), Vec::new());
+        }
+        (Lie::GivesItsVoteTwice, Op::Enqueue) => store.delete(command.resource.keys()[0]),
+        (Lie::LetsNewcomersFirst, Op::Enqueue) => {
+            command.number = Some(100 - u64::from(command.id.uuid().as_bytes()[0]));
+        }
+        (Lie::IgnoresDeadlines, _) => deadline = micros,
+        _ => {}
+    }
+    let listens = |client: &usize| listeners >> client & 1 == 1;
+    let subscribers =
+        |channel: &str| (0..8).filter(listens).filter(|it| channel_of(*it) == channel).count();
+    let batch = Invocation::batch(slice::from_ref(&command), deadline);
+    let (reply, messages) = lua::run(&batch, store, micros, subscribers);
+
+    let (_, answers) = wire::envelope(reply).expect("a clock and answers");
+    let reply = wire::replies(&answers).pop().map(|reply| reply.expect("no command fails"));
+    let mut reply = reply.ok_or(NodeError::Late);
+    let pushes = messages.iter().map(|message| wire::push(&message.payload).expect("a push"));
+    let mut pushes: Vec<Push> = pushes.filter(|_| lie != Lie::TellsNobody).collect();
+    if lie == Lie::RepeatsItsCounter {
+        pushes.iter_mut().for_each(|push| push.counter = 1 << 52);
+    }
+    match (lie, &mut reply) {
+        (Lie::RepeatsItsCounter, Ok(Reply::Voted { counter, .. })) => *counter = 1 << 52,
+        (Lie::ListsNobody, Ok(Reply::Voted { owners: Some(list), .. })) => *list = List::default(),
+        _ => {}
+    }
+    (reply, pushes)
+}
