@@ -1,7 +1,7 @@
 //! The tests that need the inside of the crate. `tests/README.md` says what each family proves.
 
-// mod scripts;
-// mod model;
+mod model;
+mod scripts;
 // mod simulation;
 
 /// The value of a lock key while readers have its votes.

@@ -1,148 +1,157 @@
-//! How a node weathers the faults of its server.
+//! Calls over a connection, and how it weathers the faults of its server.
 
-use test_support::Server;
-
-use super::subject::Scripts;
-use std::{collections::BTreeMap, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use redis::{aio::ConnectionManager, cmd};
+use test_support::Server;
 
-use super::rig::{Rig, impatient, until};
+use super::{
+    rig::{PATIENCE, Rig, impatient, until},
+    subject::id,
+};
 use crate::{
+    config::Config,
     error::NodeError,
-    message::{Enqueued, Released},
-    node::{Node, NodeEvent},
+    node::{Node, Source, wire::Invocation},
+    proto::message::{Op, Reply},
 };
 
-#[tokio::test]
-async fn a_forgotten_script_costs_one_round_trip() {
+async fn connected() -> (Server, Rig) {
     let server = Server::start();
     let rig = Rig::open(&server.url()).up().await;
-    let id = rig.id();
-    rig.enqueue("r", &id).await.expect("carried out");
-    server.command(&["SCRIPT", "FLUSH"]);
-    let before = server.commandstats();
-    // Not carried out; whoever asked asks again.
-    assert_eq!(rig.enqueue("r", &id).await, Err(NodeError::Late));
-    assert!(matches!(rig.enqueue("r", &id).await, Ok(Enqueued::Voted { .. })));
-    assert_eq!(rig.release("r", &id).await, Ok(Released::Vote));
-    assert_eq!(rig.enqueue("r", &id).await.map(drop), Ok(()));
-    let after = server.commandstats();
-    // Redis 6 counts all subcommands as one.
-    let loads = |stats: &BTreeMap<String, u64>| {
-        let count = stats.get("script|load").or(stats.get("script"));
-        *count.expect("some were loaded")
-    };
-    // All are learned at once, with the call that follows.
-    assert_eq!(loads(&after) - loads(&before), 7);
-    assert_eq!(after["evalsha"] - before["evalsha"], 4);
-    assert_eq!(rig.node.incarnation().expect("up").epoch, 1);
+    (server, rig)
 }
 
 #[tokio::test]
-async fn a_call_that_runs_late_does_nothing() {
-    let server = Server::start();
-    let rig = Rig::open(&server.url()).up().await;
-    server.pause();
-    let params = rig.terms_until(Duration::from_millis(30));
-    let late = rig.enqueue_by(params, "late", &rig.id()).await;
-    assert_eq!(late, Err(NodeError::TimedOut));
-    server.resume();
-    // One connection keeps the order, so the late one has run by the time this one is answered.
-    rig.enqueue("timely", &rig.id()).await.expect("carried out");
-    assert_eq!(server.keys(), ["timely", "{timely}:redlock-fifo:seq"]);
-}
-
-#[tokio::test]
-async fn a_release_runs_however_late_unless_its_request_may_come_back() {
-    let server = Server::start();
-    let rig = Rig::open(&server.url()).up().await;
-    let (over, parked) = (rig.id(), rig.id());
-    rig.enqueue("over", &over).await.expect("carried out");
-    rig.enqueue("parked", &parked).await.expect("carried out");
-    server.pause();
-    for (name, id, is_final) in [("parked", &parked, false), ("over", &over, true)] {
-        let params = rig.terms_until(Duration::from_millis(30));
-        let unheard = rig.release_by(params, name, id, is_final).await;
-        assert_eq!(unheard, Err(NodeError::TimedOut));
+async fn l2_a_push_arrives_with_its_node_and_connection() {
+    let (_server, mut rig) = connected().await;
+    for (op, request) in [(Op::Enqueue, "a"), (Op::Enqueue, "b"), (Op::Release, "a")] {
+        rig.run(op, request, "r").await.expect("answered");
     }
+    let (node, epoch, push) = rig.pushes.recv().await.expect("a push");
+    assert_eq!((node, Ok(epoch), push.request), (0, rig.link().map(|it| it.epoch), id("b").uuid()));
+}
+
+#[tokio::test]
+async fn a_forgotten_script_is_loaded_again_within_the_call() {
+    let (server, rig) = connected().await;
+    let epoch = rig.link().expect("up").epoch;
+    server.command(&["SCRIPT", "FLUSH"]);
+    let before = server.commandstats()["evalsha"];
+    rig.lock("r").await.expect("answered");
+    rig.lock("s").await.expect("answered");
+    assert_eq!(server.commandstats()["evalsha"] - before, 3);
+    assert_eq!(rig.link().expect("up").epoch, epoch);
+}
+
+#[tokio::test]
+async fn s4_calls_that_time_out_do_nothing_later_and_short_ones_do_not_end_the_connection() {
+    let (server, rig) = connected().await;
+    rig.lock("held").await.expect("answered");
+    let epoch = rig.link().expect("up").epoch;
+    server.pause();
+    for (op, name) in [(Op::Enqueue, "late"), (Op::Release, "held")].repeat(3) {
+        let late = rig.call(op, "a", name, Duration::from_millis(3)).await;
+        assert_eq!(late, Err(NodeError::TimedOut));
+    }
+    tokio::time::sleep(Duration::from_millis(5)).await;
     server.resume();
-    until(|| async { !server.keys().contains(&"over".to_owned()) }).await;
-    assert!(server.keys().contains(&"parked".to_owned()));
+    // One connection keeps the order, so the late calls have run when this one is answered.
+    assert!(matches!(rig.run(Op::Confirm, "a", "held").await, Ok(Reply::Voted { .. })));
+    assert_eq!(server.keys(), ["held", "{held}:redlock-fifo:seq"]);
+    assert_eq!(rig.link().expect("up").epoch, epoch);
+}
+
+#[tokio::test]
+async fn a_call_sends_nothing_until_it_is_polled_and_a_dropped_node_disconnects() {
+    let (server, rig) = connected().await;
+    drop(rig.call(Op::Enqueue, "a", "r", PATIENCE));
+    assert_eq!(rig.run(Op::Confirm, "a", "r").await, Ok(Reply::Gone));
+    drop(rig);
+    until(|| server.text(&["CLIENT", "LIST"]).lines().count() == 1).await;
 }
 
 #[tokio::test]
 async fn a_server_that_hangs_is_given_up_and_found_again() {
-    let server = Server::start();
-    let rig = Rig::open_with(&server.url(), impatient()).up().await;
-    server.pause();
-    for _ in 0..3 {
-        assert_eq!(rig.enqueue("r", &rig.id()).await, Err(NodeError::TimedOut));
+    for is_called in [true, false] {
+        let (server, timeout) = (Server::start(), impatient().timing.node_timeout);
+        let rig = Rig::open_with(&server.url(), impatient()).up().await;
+        let epoch = rig.link().expect("up").epoch;
+        server.pause();
+        while is_called && rig.link().is_ok() {
+            assert!(rig.call(Op::Enqueue, "b", "r", timeout).await.is_err());
+        }
+        until(|| rig.link().is_err()).await;
+        assert_eq!(rig.lock("r").await, Err(NodeError::Down("no answer in time".to_owned())));
+        server.resume();
+        rig.back_after(epoch).await;
+        rig.lock("r").await.expect("the calls that timed out have taken nothing");
     }
-    let started = rig.context.clock.now();
-    let down = Err(NodeError::Down("no answer in time".to_owned()));
-    assert_eq!(rig.enqueue("r", &rig.id()).await, down);
-    assert!(rig.context.clock.now().since(started) < Duration::from_millis(50));
-    server.resume();
-    rig.back_after(1).await;
-    assert!(matches!(rig.enqueue("r", &rig.id()).await, Ok(Enqueued::Voted { .. })));
-    assert_eq!(server.number(&["ZCARD", "{r}:redlock-fifo:queue"]), 0);
 }
 
 #[tokio::test]
-async fn a_silent_server_is_found_out_without_a_call() {
-    let server = Server::start();
-    let rig = Rig::open_with(&server.url(), impatient()).up().await;
+async fn s5_a_restart_breaks_the_open_call_and_is_a_new_run() {
+    let (server, rig) = connected().await;
+    let before = rig.link().expect("up");
     server.pause();
-    until(|| async { rig.node.incarnation().is_err() }).await;
-    server.resume();
-    rig.back_after(1).await;
-}
-
-#[tokio::test]
-async fn leases_too_short_for_the_way_say_nothing_about_the_connection() {
-    let server = Server::start();
-    let rig = Rig::open(&server.url()).up().await;
-    server.pause();
-    for _ in 0..5 {
-        let params = rig.terms_until(Duration::from_millis(3));
-        let timed_out = rig.enqueue_by(params, "r", &rig.id()).await;
-        assert_eq!(timed_out, Err(NodeError::TimedOut));
-    }
-    server.resume();
-    assert!(rig.enqueue("r", &rig.id()).await.is_ok());
-    assert_eq!(rig.node.incarnation().expect("up").epoch, 1);
-}
-
-#[tokio::test]
-async fn a_restart_is_a_new_era() {
-    let server = Server::start();
-    let mut rig = Rig::open(&server.url()).up().await;
-    assert_eq!(rig.event().await, NodeEvent::Up);
-    let before = rig.node.incarnation().expect("up");
-    server.pause();
-    let call = rig.node.enqueue(&[rig.ask("r", &rig.id())], rig.params());
-    let (call, ()) = future::join(call, async { server.kill() }).await;
-    assert_eq!(call.map(|answer| answer.value), Err(NodeError::Broken));
-    until(|| async { matches!(rig.node.incarnation(), Err(NodeError::Down(_))) }).await;
+    let (call, ()) = future::join(rig.lock("r"), async { server.kill() }).await;
+    assert_eq!(call, Err(NodeError::Broken));
+    until(|| matches!(rig.link(), Err(NodeError::Down(_)))).await;
     server.restart();
-    assert_eq!(rig.event().await, NodeEvent::Up);
-    let after = rig.node.incarnation().expect("up");
-    assert_eq!(after.epoch, before.epoch + 1);
-    assert!(after.up_since > before.up_since);
-    let grace = rig.context.config.restart_grace;
-    assert!(!after.grace_left(rig.context.clock.now(), grace).is_zero());
+    rig.back_after(before.epoch).await;
+    let after = rig.link().expect("up").run;
+    assert!(after.id != before.run.id && after.latest_start > before.run.latest_start);
+
+    // A command for the old connection must not reach the new run (R6).
+    let page = Invocation::resources("", 0);
+    let deadline = rig.context.clock.now().plus(PATIENCE);
+    let stale = rig.node.call(before.epoch, page, deadline).await;
+    assert_eq!(stale, Err(NodeError::Broken));
 }
 
 #[tokio::test]
-async fn somebody_elses_key_is_refused_by_its_code() {
-    let server = Server::start();
-    let rig = Rig::open(&server.url()).up().await;
+async fn somebody_elses_key_fails_the_command_and_not_the_connection() {
+    let (server, rig) = connected().await;
+    let epoch = rig.link().expect("up").epoch;
     server.command(&["RPUSH", "r", "x"]);
-    let refused = rig.enqueue("r", &rig.id()).await;
-    assert_eq!(refused, Err(NodeError::NotALock));
-    server.command(&["SET", "s", "x"]);
+    assert_eq!(rig.lock("r").await, Err(NodeError::NotALock));
     server.command(&["SET", "{s}:redlock-fifo:seq", "99999999999999999"]);
-    assert_eq!(rig.enqueue("s", &rig.id()).await, Err(NodeError::Garbled));
-    assert_eq!(rig.node.incarnation().expect("up").epoch, 1, "the connection is not to blame");
+    assert_eq!(rig.lock("s").await, Err(NodeError::Garbled));
+    assert_eq!(rig.link().expect("up").epoch, epoch);
+}
+
+async fn supplied(server: &Server) -> (Rig, ConnectionManager) {
+    let client = redis::Client::open(server.url()).expect("a url");
+    let manager = ConnectionManager::new(client).await.expect("a connection");
+    let rig = Rig::new(0, Source::Supplied(manager.clone()), Config::default(), Arc::default());
+    (rig.up().await, manager)
+}
+
+#[tokio::test]
+async fn a_supplied_connection_is_a_node_that_is_polled() {
+    let server = Server::start();
+    let (rig, _) = supplied(&server).await;
+    assert_eq!(rig.node.name(), "connection 0");
+    assert!(!rig.link().expect("up").pushes);
+    server.command(&["SCRIPT", "FLUSH"]);
+    rig.lock("r").await.expect("answered");
+}
+
+#[tokio::test]
+async fn s5_an_answer_from_another_run_does_not_count_and_ends_the_session() {
+    let server = Server::start();
+    let (rig, mut manager) = supplied(&server).await;
+    let before = rig.link().expect("up");
+    server.restart();
+    // The user's own commands make the manager reconnect, and another client loads the scripts.
+    while cmd("PING").exec_async(&mut manager).await.is_err() {}
+    let _other = Rig::open(&server.url()).up().await;
+    // On a slow machine, a heartbeat may have noticed the restart already.
+    let is_unaware = rig.link().is_ok_and(|it| it.epoch == before.epoch);
+    let answer = rig.lock("r").await;
+    assert!(!is_unaware || answer == Err(NodeError::Broken), "{answer:?}");
+    rig.back_after(before.epoch).await;
+    assert_ne!(rig.link().expect("up").run.id, before.run.id);
+    rig.lock("s").await.expect("answered");
 }

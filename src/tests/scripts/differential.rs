@@ -1,52 +1,72 @@
 //! A real server and a memory node's store run the same random commands, and must give the same replies.
 //!
-//! The other files here run the scripts on both kinds of node. This one covers the corners of the commands that the
-//! scripts use. Time does not decide anything: a key expires either at once or in hours, and ttls are compared by the
-//! hour.
+//! One test runs the scripts. The other covers the corners of the Redis commands that they use. Time decides nothing in
+//! either: keys last for minutes or hours, and a few seconds of difference are allowed.
+
+use std::{ops::Range, time::Duration};
 
 use redis::Value;
-use test_support::Server;
 
-use crate::node::memory::store::Store;
-
-const HOUR: i64 = 3_600_000;
+use super::subject::{MINUTE, Subject, age, all_keys, client_of, id, resource_of};
+use crate::{
+    memory::{lua, store::Store},
+    node::wire::{self, Invocation},
+    proto::message::Command,
+};
 
 /// The commands as the scripts use them. A word with `|` stands for one of its alternatives.
-const COMMANDS: [&str; 18] = [
+const COMMANDS: [&str; 16] = [
     "GET KEY",
     "SET KEY VALUE PX SPAN",
     "SET KEY VALUE NX|XX PX SPAN",
     "SET KEY VALUE XX KEEPTTL",
     "SET KEY VALUE PXAT 1",
-    "INCR KEY",
     "DEL KEY",
     "PTTL KEY",
     "PEXPIRE KEY SPAN",
     "ZADD KEY SCORE MEMBER",
     "ZADD KEY SCORE MEMBER",
-    "ZADD KEY XX LT SCORE MEMBER",
     "ZREM KEY MEMBER MEMBER",
     "ZCARD KEY",
     "ZSCORE|ZRANK KEY MEMBER",
     "ZRANGE KEY RANK RANK",
-    "ZRANGEBYSCORE KEY -inf|-7|0 SCORE LIMIT 0 0|1|2|64",
+    "ZRANGEBYSCORE KEY -inf|-7|0 SCORE LIMIT 0 0|1|2|64|-1",
     "ZREMRANGEBYSCORE KEY -inf|-7|0 SCORE",
+];
+
+/// The steps of the scripts' test; see `subject`.
+const STEPS: [&str; 10] = [
+    "enqueue ID",
+    "enqueue|try ID",
+    "enqueue|try ID #1|#2|#3 |polls",
+    "enqueue ID #1|#2|#3 since=0.25|since=9",
+    "give_back ID #1|#2|#3",
+    "confirm|repair ID",
+    "release ID",
+    "release ID",
+    "take_away|delete|inspect ID",
+    "later|inspect ID",
 ];
 
 /// splitmix64.
 struct Chance(u64);
 
 impl Chance {
-    fn pick<'a>(&mut self, of: &[&'a str]) -> &'a str {
+    fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        of[((z ^ (z >> 31)) % of.len() as u64) as usize]
+        (z ^ (z >> 31)) % limit
     }
 
-    fn command(&mut self) -> Vec<&'static str> {
-        let words = self.pick(&COMMANDS).split(' ').map(|word| match word {
+    fn pick<'a>(&mut self, of: &[&'a str]) -> &'a str {
+        of[self.below(of.len() as u64) as usize]
+    }
+
+    fn words(&mut self, patterns: &[&'static str], ids: &'static str) -> Vec<&'static str> {
+        let words = self.pick(patterns).split(' ').map(|word| match word {
+            "ID" => ids,
             "KEY" => "a|b|c",
             "VALUE" => "id||7|1798000000123456|9223372036854775807",
             "SPAN" => "0|-1|3600000|7200000|36000000",
@@ -59,44 +79,145 @@ impl Chance {
     }
 }
 
-/// A reply with its ttl in hours, or the code of an error.
-fn comparable(words: &[&str], reply: Result<Value, &str>) -> Result<Value, String> {
-    match reply {
-        Ok(Value::Int(left @ 0..)) if words[0] == "PTTL" => {
-            Ok(Value::Int((left + HOUR / 2) / HOUR))
+fn seeds() -> Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect("a number"));
+    number("SEED").map_or(0..number("SEEDS").unwrap_or(30), |seed| seed..seed + 1)
+}
+
+/// Whether two replies are equal but for a few seconds in their durations. Counts are smaller, and times are larger.
+fn is_alike(one: &Value, other: &Value) -> bool {
+    let stamp = |text: &[u8]| {
+        let number = str::from_utf8(text).ok()?.parse::<u64>().ok();
+        number.filter(|number| number.checked_ilog10() == Some(12))
+    };
+    match (one, other) {
+        // The end of a mark derives from a duration.
+        (Value::BulkString(one), Value::BulkString(other)) if one != other => {
+            stamp(one).zip(stamp(other)).is_some_and(|(one, other)| one.abs_diff(other) < 20_000)
         }
-        Ok(value) => Ok(value),
-        Err(message) => Err(message.split(' ').next().unwrap_or_default().to_owned()),
+        (Value::Int(one @ 1000..10_000_000_000), Value::Int(other)) => {
+            one.abs_diff(*other) < 20_000
+        }
+        (Value::Array(one), Value::Array(other)) => {
+            one.len() == other.len()
+                && one.iter().zip(other).all(|(one, other)| is_alike(one, other))
+        }
+        _ => one == other,
+    }
+}
+
+/// A server and a store, and what both have done.
+struct Pair {
+    real: Subject,
+    fake: Store,
+    now: u64,
+    past: Vec<String>,
+}
+
+impl Pair {
+    fn new() -> Self {
+        Self { real: Subject::new(), fake: Store::default(), now: 0, past: Vec::new() }
+    }
+
+    fn begin(&mut self, seed: u64) -> Chance {
+        self.real.server.command(&["FLUSHALL"]);
+        (self.fake, self.past) = (Store::default(), vec![format!("seed {seed}")]);
+        self.now = self.real.micros() / 1000;
+        Chance(seed)
+    }
+
+    fn fake(&mut self, words: &[&str]) -> Result<Value, String> {
+        let code = |message: &str| message.split(' ').next().unwrap_or_default().to_owned();
+        self.fake.command(self.now as i64, words).map_err(code)
+    }
+
+    fn command(&mut self, words: &[&str]) {
+        let (real, fake) = (self.real.redis(words), self.fake(words));
+        let is_same = if let (Ok(real), Ok(fake)) = (&real, &fake) {
+            is_alike(real, fake)
+        } else {
+            real == fake
+        };
+        assert!(is_same, "{words:?}: {real:?}, but {fake:?}, after {:#?}", self.past);
+    }
+
+    fn compare(&mut self, key: &str) {
+        self.command(&["GET", key]);
+        self.command(&["ZRANGE", key, "0", "-1", "WITHSCORES"]);
+        self.command(&["PTTL", key]);
+    }
+
+    /// The store runs the script at the time that the server reports.
+    fn script(&mut self, invocation: &Invocation) {
+        let (now, real) = self.real.call(invocation);
+        self.now = now;
+        let channel = client_of("a").channel();
+        let (fake, messages) =
+            lua::run(invocation, &mut self.fake, now * 1000, |it| (it == channel).into());
+        let (real, fake) =
+            (Value::Array(real), Value::Array(wire::envelope(fake).expect("answers").1));
+        assert!(is_alike(&real, &fake), "{real:?}, but {fake:?}, after {:#?}", self.past);
+        let heard = messages.iter().filter(|message| message.channel == channel);
+        let pushes: Vec<_> = heard.filter_map(|message| wire::push(&message.payload)).collect();
+        assert_eq!(self.real.pushes(), pushes, "after {:#?}", self.past);
     }
 }
 
 #[test]
-fn a_store_answers_as_a_server_does() {
-    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect("a number"));
-    let seeds = number("SEED").map_or(0..number("SEEDS").unwrap_or(50), |seed| seed..seed + 1);
-    let server = Server::start();
-    let client = redis::Client::open(server.url()).expect("a url");
-    let mut connection = client.get_connection().expect("a connection");
-    for seed in seeds {
-        server.command(&["FLUSHALL"]);
-        let (mut chance, mut store, mut past) = (Chance(seed), Store::default(), Vec::new());
+fn a_store_answers_commands_as_a_server_does() {
+    let mut pair = Pair::new();
+    for seed in seeds() {
+        let mut chance = pair.begin(seed);
         for _ in 0..200 {
-            let command = chance.command();
-            past.push(command.join(" "));
-            // After each command, both must have the same in its key.
-            let key = command[1];
-            let checks =
-                [&["GET", key][..], &["ZRANGE", key, "0", "-1", "WITHSCORES"], &["PTTL", key]];
-            for words in [&command[..]].into_iter().chain(checks) {
-                let real = redis::cmd(words[0]).arg(&words[1..]).query::<Value>(&mut connection);
-                let real = real.as_ref().cloned().map_err(|error| error.code().expect("a refusal"));
-                let fake = store.command(HOUR, words);
-                assert_eq!(
-                    comparable(words, fake),
-                    comparable(words, real),
-                    "seed {seed}: {words:?} after {past:#?}"
-                );
+            let words = chance.words(&COMMANDS, "");
+            pair.past.push(words.join(" "));
+            pair.command(&words);
+            pair.compare(words[1]);
+        }
+    }
+}
+
+#[test]
+fn a_store_runs_the_scripts_as_a_server_does() {
+    let (mut pair, keys) = (Pair::new(), all_keys());
+    for seed in seeds() {
+        let (ids, keys) = match seed % 3 {
+            0 => ("a|b|c|D", &keys[..4]),
+            1 => ("a|B|c:shared|d:shared|E:shared", &keys[..4]),
+            _ => ("a:1/3|b:2/3|c:1/3|d:1/2|E:1/3", &keys[4..]),
+        };
+        let mut chance = pair.begin(seed);
+        // With a hint of a month ahead, the microseconds of the clock never reach the counter.
+        let hint = (pair.now + 50_000 * MINUTE) * 1000;
+        for _ in 0..100 {
+            let words = chance.words(&STEPS, ids);
+            pair.past.push(words.join(" "));
+            let (id, mut minutes) = (id(words[1]), || (2 + chance.below(1000)) * MINUTE);
+            let resource = resource_of(&id, "r");
+            match words[0] {
+                "later" => {
+                    // The seconds keep this away from the very end of any key.
+                    let millis = minutes() / 2 / MINUTE * MINUTE + 23_000;
+                    age(millis, &mut |words| pair.real.redis(words));
+                    age(millis, &mut |words| pair.fake(words));
+                }
+                "inspect" => {
+                    pair.script(&Invocation::inspect(&resource));
+                    pair.script(&Invocation::resources("", 0));
+                }
+                "take_away" | "delete" => {
+                    pair.script(&Invocation::take_away(&resource, id.text(), words[0] == "delete"));
+                }
+                _ => {
+                    let command = pair.real.command(&words.join(" "));
+                    let (ttl, stamp) =
+                        (Duration::from_millis(minutes()), command.stamp + minutes());
+                    let floor = hint + chance.below(100);
+                    let command = Command { ttl, stamp, floor, hint, ..command };
+                    pair.script(&Invocation::batch(&[command], 1 << 50));
+                }
             }
+            keys.iter().for_each(|key| pair.compare(key));
         }
     }
 }

@@ -10,16 +10,17 @@ use tokio::{
 
 use test_support::Server;
 
-use super::rig::{Rig, impatient, until};
+use super::rig::{Rig, address, impatient, until};
 use crate::{
     config::Config,
     error::{NodeError, WrongServer},
-    node::{Node, NodeEvent},
-    time::Time,
+    node::Node,
+    proto::message::{Op, Reply},
+    runtime::Clock,
 };
 
 /// Everything that the scripts and the connection need, and nothing else.
-const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +incr +set +del +pttl +pexpire +zadd +zrem \
+const RIGHTS: &str = "-@all +evalsha +script|load +info +time +get +set +del +pttl +pexpire +zadd +zrem \
     +zcard +zrange +zrank +zrangebyscore +zremrangebyscore +zscore +publish +subscribe";
 
 /// A server with a user `ann`, and the URL to log in as her.
@@ -80,18 +81,16 @@ async fn read_command(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<St
 #[tokio::test]
 async fn a_connection_names_its_run_its_start_and_its_clock() {
     let server = Server::start();
-    let before = crate::runtime::clock::Clock::Boot.now();
-    let mut rig = Rig::open(&server.url()).up().await;
-    let incarnation = rig.node.incarnation().expect("up");
-    assert_eq!(incarnation.epoch, 1);
-    assert!(incarnation.pushes);
+    let before = Clock::Boot.now();
+    let rig = Rig::open(&server.url()).up().await;
+    let link = rig.link().expect("up");
+    assert!(link.pushes && link.run.id != 0);
     // It started a moment ago, and never seems older than it is by more than that.
-    assert!(incarnation.up_since.since(before) < Duration::from_secs(20));
-    assert!(before.since(incarnation.up_since) < Duration::from_secs(3));
-    let ours = i64::try_from(rig.context.clock.unix_millis()).expect("a time") * 1000;
-    let theirs = i64::try_from(incarnation.node_micros(rig.context.clock.now())).expect("a time");
-    assert!((ours - theirs).abs() < 1_000_000, "{ours} {theirs}");
-    assert_eq!(rig.event().await, NodeEvent::Up);
+    assert!(link.run.latest_start.since(before) < Duration::from_secs(20));
+    assert!(before.since(link.run.latest_start) < Duration::from_secs(3));
+    assert!(link.run.earliest_start <= before);
+    let theirs = link.clock.at(Clock::Boot.now(), 0.01) / 1000;
+    assert!((0..5000).contains(&(Clock::Boot.unix_millis() - theirs)), "a lower bound");
     let channels = server.command(&["PUBSUB", "CHANNELS", "*"]);
     let channels: Vec<String> = redis::from_redis_value(channels).expect("channels");
     assert_eq!(channels, [&*rig.context.channel]);
@@ -101,17 +100,22 @@ async fn a_connection_names_its_run_its_start_and_its_clock() {
 async fn a_connection_that_speaks_resp2_is_polled() {
     let server = Server::start();
     let rig = Rig::open(&format!("{}?protocol=resp2", server.url())).up().await;
-    assert!(!rig.node.incarnation().expect("up").pushes);
-    assert!(rig.enqueue("r", &rig.id()).await.is_ok());
+    assert!(!rig.link().expect("up").pushes);
+    assert!(rig.lock("r").await.is_ok());
 }
 
 #[tokio::test]
 async fn the_documented_rights_suffice() {
     let (_server, url) = with_user(&format!("~* &redlock-fifo:* {RIGHTS}"));
     let rig = Rig::open(&url).up().await;
-    let id = rig.id();
-    rig.enqueue("r", &id).await.expect("carried out");
-    rig.release("r", &id).await.expect("carried out");
+    for [first, second] in [["a", "b:shared"], ["a:shared", "b"], ["a:1/1", "b:1/1"]] {
+        for (op, request) in [(Op::Enqueue, first), (Op::Try, second), (Op::Enqueue, second)] {
+            rig.run(op, request, "r").await.expect("allowed");
+        }
+        for (op, request) in [(Op::Release, first), (Op::Confirm, second), (Op::Release, second)] {
+            assert_ne!(rig.run(op, request, "r").await.expect("allowed"), Reply::Gone);
+        }
+    }
 }
 
 #[tokio::test]
@@ -120,18 +124,18 @@ async fn an_idle_connection_is_asked_for_a_sign_of_life() {
     let rig = Rig::open(&server.url()).up().await;
     let signs = || server.commandstats()["time"];
     let before = signs();
-    until(|| async { signs() > before }).await;
-    assert_eq!(rig.node.incarnation().expect("up").epoch, 1);
+    until(|| signs() > before).await;
+    assert_eq!(rig.link().expect("up").epoch, 1);
 }
 
 #[tokio::test]
 async fn rights_to_some_keys_only_suffice_for_those() {
     let (_server, url) = with_user(&format!("~app:* ~{{app:*}}* &redlock-fifo:* {RIGHTS}"));
     let rig = Rig::open(&url).up().await;
-    rig.enqueue("app:r", &rig.id()).await.expect("carried out");
-    let refused = rig.enqueue("other", &rig.id()).await.expect_err("out of reach");
+    rig.lock("app:r").await.expect("answered");
+    let refused = rig.lock("other").await.expect_err("out of reach");
     assert_eq!(refused, NodeError::Refused("NOPERM".to_owned()));
-    assert!(rig.node.incarnation().is_ok(), "the other names are not affected");
+    assert!(rig.link().is_ok(), "the other names are not affected");
 }
 
 #[tokio::test]
@@ -153,6 +157,8 @@ enum Fate {
     /// The server is asked for what it does not have.
     IsUnknown,
     IsSwallowed,
+    /// It goes to another channel, so scripts do not see the subscription.
+    IsDiverted,
     Closes,
 }
 
@@ -176,6 +182,7 @@ async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
                     match if hit { fate } else { Fate::Passes } {
                         Fate::Passes => {}
                         Fate::IsUnknown => words = vec!["NOSUCH".to_owned()],
+                        Fate::IsDiverted => words[1] = "elsewhere".to_owned(),
                         Fate::IsSwallowed => continue,
                         Fate::Closes => break,
                     }
@@ -194,18 +201,19 @@ async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
 }
 
 #[tokio::test]
-async fn who_may_not_listen_is_polled() {
+async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
     let server = Server::start();
     let mut urls = Vec::new();
     for command in ["HELLO", "SUBSCRIBE"] {
         urls.push(proxy(&server, command, Fate::IsUnknown).await);
     }
+    urls.push(proxy(&server, "SUBSCRIBE", Fate::IsDiverted).await);
     let (_one, no_channel) = with_user("~* resetchannels &x +@all");
     let (_two, no_subscribe) = with_user("~* &* +@all -subscribe");
     for url in urls.into_iter().chain([no_channel, no_subscribe]) {
         let rig = Rig::open(&url).up().await;
-        assert!(!rig.node.incarnation().expect("up").pushes, "{url}");
-        rig.enqueue("r", &rig.id()).await.expect("carried out");
+        assert!(!rig.link().expect("up").pushes, "{url}");
+        rig.lock("r").await.expect("answered");
     }
 }
 
@@ -215,7 +223,7 @@ async fn a_subscription_that_gets_no_answer_is_a_failed_attempt() {
     for command in ["HELLO", "SUBSCRIBE"] {
         for fate in [Fate::IsSwallowed, Fate::Closes] {
             let url = proxy(&server, command, fate).await;
-            let greeted = Rig::open(&url).node.greeted().await;
+            let greeted = Rig::open(&url).greeted().await;
             assert!(matches!(greeted, Err(NodeError::Down(_))), "{command}: {greeted:?}");
             Rig::open(&format!("{url}?protocol=resp2")).up().await;
         }
@@ -256,15 +264,15 @@ async fn a_replica_is_refused_and_used_once_promoted() {
     let server = Server::start_with(&["--replicaof", "127.0.0.1", "1"]);
     let rig = Rig::open(&server.url());
     let replica = NodeError::WrongServer(WrongServer::Replica);
-    assert_eq!(rig.node.greeted().await, Err(replica.clone()));
-    assert_eq!(rig.enqueue("r", &rig.id()).await, Err(replica.clone()));
+    assert_eq!(rig.greeted().await, Err(replica.clone()));
+    assert_eq!(rig.lock("r").await, Err(replica.clone()));
     server.command(&["REPLICAOF", "NO", "ONE"]);
     rig.back_after(0).await;
-    rig.enqueue("r", &rig.id()).await.expect("carried out");
+    rig.lock("r").await.expect("answered");
 
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    assert_eq!(rig.enqueue("s", &rig.id()).await, Err(replica.clone()));
-    until(|| async { rig.node.incarnation() == Err(replica.clone()) }).await;
+    assert_eq!(rig.lock("s").await, Err(replica.clone()));
+    until(|| rig.link() == Err(replica.clone())).await;
 }
 
 #[tokio::test]
@@ -278,11 +286,11 @@ async fn one_server_behind_two_addresses_is_one_node() {
     let server = Server::start_tcp(&[]);
     let roster = Arc::default();
     let open =
-        |place, url: String| Rig::open_as(place, &url, Config::default(), Arc::clone(&roster));
+        |place, url: String| Rig::new(place, address(&url), Config::default(), Arc::clone(&roster));
     let first = open(0, server.url()).up().await;
     let second = open(1, server.socket_url());
     let same = WrongServer::SameServer { other: first.node.name().to_owned() };
-    assert_eq!(second.node.greeted().await, Err(NodeError::WrongServer(same)));
+    assert_eq!(second.greeted().await, Err(NodeError::WrongServer(same)));
     // A restart is no second server.
     server.restart();
     first.back_after(1).await;
@@ -319,7 +327,7 @@ async fn a_server_before_resp3_is_too_old() {
 async fn no_credentials_show_anywhere() {
     let echo = fake(|words| format!("-{} {}\r\n", words.concat(), words.concat())).await;
     let rig = Rig::open(&echo);
-    let error = rig.node.greeted().await.expect_err("refused");
+    let error = rig.greeted().await.expect_err("refused");
     let shown = format!("{error} {error:?} {:?} {}", rig.node, rig.node.name());
     assert!(!shown.contains("hunter2"), "{shown}");
 }
@@ -329,10 +337,10 @@ async fn a_server_that_accepts_and_is_silent_is_down() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("redis://{}", listener.local_addr().expect("an address"));
     let rig = Rig::open(&url);
-    let connecting = rig.enqueue("r", &rig.id()).await;
+    let connecting = rig.lock("r").await;
     assert_eq!(connecting, Err(NodeError::Down("connecting".to_owned())));
     let silent = Err(NodeError::Down("no answer in time".to_owned()));
-    assert_eq!(rig.node.greeted().await, silent);
+    assert_eq!(rig.greeted().await, silent);
 }
 
 /// A reset discards the commands that are still in the socket, which would otherwise run late.
@@ -350,7 +358,7 @@ async fn an_abandoned_connection_is_reset_and_leaves_no_task() {
         assert_eq!(end.kind(), io::ErrorKind::ConnectionReset);
         assert_eq!(String::from_utf8_lossy(&sent).contains("SCRIPT"), !login.is_empty());
         drop(rig);
-        until(|| async { Handle::current().metrics().num_alive_tasks() == 0 }).await;
+        until(|| Handle::current().metrics().num_alive_tasks() == 0).await;
     }
 }
 
@@ -359,9 +367,7 @@ async fn a_server_that_is_not_there_is_down_until_it_is() {
     let server = Server::start();
     server.kill();
     let rig = Rig::open(&server.url());
-    assert!(matches!(rig.node.greeted().await, Err(NodeError::Down(_))));
-    assert!(matches!(rig.node.incarnation(), Err(NodeError::Down(_))));
+    assert!(matches!(rig.greeted().await, Err(NodeError::Down(_))));
     server.restart();
     rig.back_after(0).await;
-    assert_ne!(rig.node.incarnation().expect("up").up_since, Time::default());
 }

@@ -1,17 +1,14 @@
-//! What every node must do: a file per operation, run on both kinds, and what only one kind can do wrong.
+//! The Lua on real servers against the scripts' headers, memory nodes against real servers, and a client's connection
+//! to one server. [`subject`] explains the transcripts.
 
+mod calls;
+mod connection;
+mod counter;
 mod differential;
-mod enqueue;
-mod extend;
-mod faults;
 mod handshake;
-mod inspect;
-mod many_dead;
-mod redis;
-mod release;
-mod resources;
+mod holders;
+mod line;
+mod permits;
+mod readers;
 mod rig;
-mod shared;
 mod subject;
-mod supplied;
-mod take_away;

@@ -1,359 +1,322 @@
-//! A node of either kind under test, and its time.
+//! The scripts on one server, without a client, and transcripts of what they do.
 //!
-//! Time is moved, not waited for: the memory node's clock is stepped, and on the server everything is made
-//! older by as much.
+//! Each line of a transcript is a step and, after `=>`, its result. Times are minutes, so a slow machine changes
+//! nothing. They are not waited for: `later 5` makes all keys that much older.
+//!
+//! | step | result |
+//! |---|---|
+//! | a command of `batch.lua`, an id, and options | its answer without the counter, and then its pushes |
+//! | `take_away id`, `take_away id at_once` | like that of a release |
+//! | `state` | the votes with their minutes left, and after a bar the line |
+//! | `keys` | the keys that exist |
+//! | `redis …`, `later 5` | none |
+//!
+//! The ids are `a` for a writer, `a:shared` for a reader, and `a:2/3` for two of three permits. Ids in capitals belong
+//! to a client that has gone. `a*100` is a batch of a hundred requests, and the result is that of the last. The options
+//! are `#7` for a ticket number, `#` for the number that the node has proposed, `ttl=`, `place=`, `since=` for a scan
+//! that began so long ago, and `polls` for a client that does not claim to listen.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use futures::FutureExt;
-use tokio::sync::mpsc;
-
+use redis::{Client, Connection, Value, cmd, from_redis_value};
 use test_support::Server;
+use uuid::Uuid;
 
 use crate::{
-    config::Config,
-    error::NodeError,
-    holder::{ClientId, HolderId},
-    message::{
-        Answer, CallParams, Command, Enqueue, Enqueued, Extend, Extended, Release, Released,
-        Replies, Reply, Report,
+    node::wire::{self, Invocation, Report, Script},
+    proto::{
+        id::{ClientId, HolderId, Kind, uuid_of},
+        message::{Command, Op, Push, Reply},
+        resource::Resource,
     },
-    node::{
-        Call, Context, EventSender, Node, NodeEvent, Source,
-        address::Address,
-        memory::{MemoryCluster, MemoryNode},
-        redis::RedisNode,
-        roster::Roster,
-    },
-    resource::Resource,
-    runtime::clock::Clock,
-    runtime::rng::Rng,
-    time::Time,
 };
 
-pub(super) const TTL: Duration = Duration::from_secs(10);
-pub(super) const LEASE: Duration = Duration::from_secs(5);
+pub(super) const MINUTE: u64 = 60_000;
 
-/// The commands of each kind by themselves.
-pub(super) trait Scripts {
-    fn enqueue(&self, batch: &[Enqueue], params: CallParams) -> Call<Vec<Enqueued>>;
-    fn extend(&self, batch: &[Extend], params: CallParams) -> Call<Vec<Extended>>;
-    fn release(&self, batch: &[Release], params: CallParams) -> Call<Vec<Released>>;
+/// The minutes of a vote that a command asks for, of one that is handed over, and of a place.
+const TTL: u64 = 10;
+const SPAN: u64 = 8;
+const PLACE: u64 = 5;
+
+/// Plays a transcript on a new server.
+#[track_caller]
+pub(super) fn play(transcript: &str) {
+    Subject::new().play(transcript);
 }
 
-impl<N: Node + ?Sized> Scripts for N {
-    fn enqueue(&self, batch: &[Enqueue], params: CallParams) -> Call<Vec<Enqueued>> {
-        read(
-            self.call(&batch.iter().cloned().map(Command::Enqueue).collect::<Vec<_>>(), params),
-            Reply::enqueued,
-        )
-    }
-
-    fn extend(&self, batch: &[Extend], params: CallParams) -> Call<Vec<Extended>> {
-        read(
-            self.call(&batch.iter().cloned().map(Command::Extend).collect::<Vec<_>>(), params),
-            Reply::extended,
-        )
-    }
-
-    fn release(&self, batch: &[Release], params: CallParams) -> Call<Vec<Released>> {
-        read(
-            self.call(&batch.iter().cloned().map(Command::Release).collect::<Vec<_>>(), params),
-            Reply::released,
-        )
-    }
-}
-
-/// A call whose answers are all of one kind. It fails if one of its commands does.
-fn read<T: 'static>(call: Call<Replies>, read: fn(Reply) -> Option<T>) -> Call<Vec<T>> {
-    let all = move |answer: Answer<Replies>| {
-        let one = |position| Ok(answer.at(position)?.read(read)?.value);
-        let all: Result<_, NodeError> = (0..answer.value.len()).map(one).collect();
-        all.map(|all| answer.map(|_| all))
-    };
-    call.map(move |outcome| outcome.and_then(all)).boxed()
-}
-
-/// One node and one client of it.
 pub(super) struct Subject {
-    pub(super) node: Arc<dyn Node>,
-    kind: Kind,
-    clock: Clock,
-    signature: ClientId,
-    events: mpsc::Receiver<(usize, NodeEvent)>,
-}
-
-enum Kind {
-    Memory(MemoryNode),
-    Redis(Server),
+    pub(super) server: Server,
+    connection: Connection,
+    listener: Connection,
+    /// The last number that the server has told each request.
+    numbers: HashMap<HolderId, u64>,
+    /// Whether the last id was a permit's, so that `state` means the semaphore.
+    is_semaphore: bool,
 }
 
 impl Subject {
-    pub(super) fn memory() -> Self {
-        let signature = ClientId::new(Rng.uuid(), "subject");
-        let cluster = MemoryCluster::new(1);
-        let (context, events) = context(cluster.clock(), &signature);
-        Self {
-            node: cluster.link(0, context).expect("a node"),
-            kind: Kind::Memory(cluster.node(0)),
-            clock: cluster.clock(),
-            signature,
-            events,
-        }
-    }
-
-    pub(super) async fn redis() -> Self {
-        let signature = ClientId::new(Rng.uuid(), "subject");
+    pub(super) fn new() -> Self {
         let server = Server::start();
-        let (context, events) = context(Clock::Boot, &signature);
-        let address = Address::parse(0, &server.url()).expect("a url");
-        let node =
-            RedisNode::open(Source::Address(Box::new(address)), context, Arc::<Roster>::default());
-        node.greeted().await.expect("a node");
-        Self { node, kind: Kind::Redis(server), clock: Clock::Boot, signature, events }
+        let client = Client::open(server.url()).expect("a url");
+        let [mut connection, mut listener] = [(); 2].map(|()| client.get_connection().expect("up"));
+        Script::ALL.iter().for_each(|script| script.load().exec(&mut connection).expect("loaded"));
+        cmd("SUBSCRIBE").arg(client_of("a").channel()).exec(&mut listener).expect("subscribed");
+        Self { server, connection, listener, numbers: HashMap::new(), is_semaphore: false }
     }
 
-    pub(super) fn id(&self) -> HolderId {
-        HolderId::new(Rng.uuid(), &self.signature, 1_700_000_000_000)
+    /// Runs a plain command. An error is its code.
+    pub(super) fn redis(&mut self, words: &[&str]) -> Result<Value, String> {
+        let reply = cmd(words[0]).arg(&words[1..]).query(&mut self.connection);
+        reply.map_err(|error| error.code().expect("a refusal").to_owned())
     }
 
-    /// The client's time `millis` from now.
-    pub(super) fn after(&self, millis: u64) -> Time {
-        self.clock.now().plus(Duration::from_millis(millis))
+    pub(super) fn micros(&mut self) -> u64 {
+        let (seconds, micros): (u64, u64) =
+            cmd("TIME").query(&mut self.connection).expect("a time");
+        seconds * 1_000_000 + micros
     }
 
-    /// Terms by the node's own clock, under which every counter is trusted.
-    pub(super) fn params(&self) -> CallParams {
-        CallParams {
-            deadline: self.after(5000),
-            waiter_ttl: LEASE,
-            unheard: Duration::from_millis(500),
-            start: 0,
-            extra: 0,
-            at: Time::default(),
-            last_start: Time::default(),
-            keep: Duration::from_secs(60),
-            lead: i64::MIN,
+    /// Returns the server's clock and the answers.
+    pub(super) fn call(&mut self, invocation: &Invocation) -> (u64, Vec<Value>) {
+        let packed = invocation.cmd.query(&mut self.connection).expect("no script fails");
+        wire::envelope(packed).expect("a clock and answers")
+    }
+
+    pub(super) fn batch(&mut self, commands: &[Command]) -> Vec<Value> {
+        self.call(&Invocation::batch(commands, 1 << 50)).1
+    }
+
+    pub(super) fn run(&mut self, command: Command) -> Reply {
+        wire::replies(&self.batch(&[command])).remove(0).expect("no error")
+    }
+
+    pub(super) fn inspect(&mut self, resource: &Resource) -> Report {
+        wire::report(&self.call(&Invocation::inspect(resource)).1).expect("a report")
+    }
+
+    /// The pushes since the last call of this method.
+    pub(super) fn pushes(&mut self) -> Vec<Push> {
+        self.redis(&["PUBLISH", &client_of("a").channel(), "end"]).expect("published");
+        let mut next = || {
+            let message = self.listener.recv_response().expect("a message");
+            let [_, _, payload]: [String; 3] = from_redis_value(message).expect("a message");
+            (payload != "end").then(|| wire::push(&payload).expect("a push"))
+        };
+        std::iter::from_fn(&mut next).collect()
+    }
+
+    /// The command that a step of a transcript stands for.
+    pub(super) fn command(&mut self, step: &str) -> Command {
+        let step = step.replace("give back", "give_back");
+        let words: Vec<&str> = step.split_whitespace().collect();
+        let op = match words[0] {
+            "enqueue" => Op::Enqueue,
+            "try" => Op::Try,
+            "give_back" => Op::GiveBack,
+            "confirm" => Op::Confirm,
+            "repair" => Op::Repair,
+            "release" => Op::Release,
+            other => panic!("{other} is no command"),
+        };
+        let option = |name| words.iter().find_map(|word| word.strip_prefix(name));
+        let (id, now) = (id(words[1]), self.micros() / 1000);
+        let place = option("place=").map_or(PLACE * MINUTE, millis);
+        Command {
+            op,
+            resource: resource_of(&id, option("name=").unwrap_or("r")),
+            number: option("#").map(|number| number.parse().unwrap_or_else(|_| self.numbers[&id])),
+            id,
+            floor: 0,
+            hint: 0,
+            ttl: Duration::from_millis(option("ttl=").map_or(TTL * MINUTE, millis)),
+            stamp: ((now + place) | 1) + u64::from(words.contains(&"polls")),
+            since: option("since=").map(|ago| now - millis(ago)),
+            timeout: Duration::ZERO,
         }
     }
 
-    /// A first request.
-    pub(super) fn ask(&self, id: &HolderId) -> Enqueue {
-        Enqueue {
-            resource: resource("r"),
-            id: id.clone(),
-            number: None,
-            ttl: TTL,
-            room: None,
-            gives_back: false,
-        }
-    }
-
-    pub(super) async fn enqueue(&self, ask: &Enqueue) -> Enqueued {
-        let enqueue = || self.node.enqueue(std::slice::from_ref(ask), self.params());
-        only(again_if_late(enqueue).await)
-    }
-
-    /// A first request, and the number that came of it.
-    pub(super) async fn join(&self, id: &HolderId) -> u64 {
-        match self.enqueue(&self.ask(id)).await {
-            Enqueued::Voted { seq, .. } => seq,
-            Enqueued::Waiting { number, .. } => number,
-            other => panic!("not in: {other:?}"),
-        }
-    }
-
-    pub(super) async fn extend(
-        &self,
-        id: &HolderId,
-        ttl: Duration,
-        token: u64,
-        repair: bool,
-    ) -> Extended {
-        let ask = Extend { resource: resource("r"), id: id.clone(), ttl, token, repair };
-        let extend = || self.node.extend(std::slice::from_ref(&ask), self.params());
-        only(again_if_late(extend).await)
-    }
-
-    pub(super) async fn release(&self, id: &HolderId) -> Released {
-        let ask = Release { resource: resource("r"), id: id.clone(), is_final: true };
-        let release = || self.node.release(std::slice::from_ref(&ask), self.params());
-        only(again_if_late(release).await)
-    }
-
-    pub(super) async fn inspect(&self) -> Report {
-        self.report("r").await
-    }
-
-    pub(super) async fn report(&self, name: &str) -> Report {
-        self.node.inspect(&resource(name), self.params().deadline).await.expect("carried out").value
-    }
-
-    /// The names that are in use, sorted.
-    pub(super) async fn resources(&self, prefix: &str) -> Vec<String> {
-        let (mut names, mut from) = (BTreeSet::new(), Some(0));
-        while let Some(step) = from {
-            let used = self.node.resources(prefix, step, self.params().deadline);
-            let used = used.await.expect("carried out").value;
-            names.extend(used.locks);
-            from = used.next;
-        }
-        names.into_iter().collect()
-    }
-
-    pub(super) async fn take_away(&self, name: &str, id: &str, at_once: bool) -> bool {
-        let taken = self.node.take_away(&resource(name), id, at_once, self.params().deadline);
-        taken.await.expect("carried out").value
-    }
-
-    /// Who has the vote.
-    pub(super) async fn holder(&self) -> Option<String> {
-        self.inspect().await.holder.map(|(id, _)| id)
-    }
-
-    /// Who waits, in order.
-    pub(super) async fn line(&self) -> Vec<String> {
-        self.inspect().await.line.into_iter().map(|waiting| waiting.id).collect()
-    }
-
-    /// The next vote that the node tells of.
-    pub(super) async fn told(&mut self) -> (String, u64, u64) {
-        loop {
-            if let NodeEvent::Voted { id, waiter_end, seq } = self.event().await {
-                return (id, waiter_end, seq);
+    #[track_caller]
+    pub(super) fn play(&mut self, transcript: &str) {
+        for (number, line) in transcript.lines().map(str::trim).enumerate() {
+            if !line.is_empty() && !line.starts_with("--") {
+                let (step, expected) = line.split_once("=>").unwrap_or((line, ""));
+                assert_eq!(self.step(step.trim()), expected.trim(), "line {number}: {step}");
             }
         }
     }
 
-    /// Lets time pass.
-    pub(super) fn later(&self, millis: u64) {
-        match &self.kind {
-            Kind::Memory(node) => node.step_clock(millis as f64 / 1000.0),
-            Kind::Redis(server) => age(server, millis),
-        }
-    }
-
-    /// The bare command of another client; true if the key was set.
-    pub(super) fn set_nx(&self, name: &str, value: &str, ttl: Duration) -> bool {
-        match &self.kind {
-            Kind::Memory(node) => node.set_nx(name, value, ttl),
-            Kind::Redis(server) => {
-                let millis = ttl.as_millis().to_string();
-                let reply = server.command(&["SET", name, value, "NX", "PX", &millis]);
-                reply != redis::Value::Nil
+    fn step(&mut self, step: &str) -> String {
+        let answer = match step.split_whitespace().collect::<Vec<_>>()[..] {
+            ["redis", ref words @ ..] => return self.redis(words).err().unwrap_or_default(),
+            ["later", minutes] => {
+                age(millis(minutes), &mut |words| self.redis(words));
+                return String::new();
+            }
+            ["state"] => return self.state(),
+            ["keys"] => {
+                let keys = self.server.keys();
+                let mut keys: Vec<_> = keys.iter().filter_map(|it| it.rsplit(':').next()).collect();
+                keys.sort_unstable();
+                return keys.join(" ");
+            }
+            ["take_away", name, ref options @ ..] => {
+                let (id, at_once) = (id(name), options == ["at_once"]);
+                self.call(&Invocation::take_away(&resource_of(&id, "r"), id.text(), at_once))
+                    .1
+                    .pop()
+            }
+            _ => self.commands(step),
+        };
+        let mut result = show_answer(&answer.expect("an answer"));
+        let (prompts, votes): (Vec<_>, _) = self.pushes().into_iter().partition(|it| it.stamp == 0);
+        for (word, pushes) in [("push", votes), ("prompt", prompts)] {
+            if !pushes.is_empty() {
+                let names = pushes.iter().map(|push| name_of(push.request));
+                result += &format!(", {word} {}", show_names(names.collect()));
             }
         }
+        result
     }
 
-    /// The bare `DEL` of a person.
-    pub(super) fn delete(&self, name: &str) {
-        match &self.kind {
-            Kind::Memory(node) => node.delete(name),
-            Kind::Redis(server) => {
-                server.command(&["DEL", name]);
+    fn commands(&mut self, step: &str) -> Option<Value> {
+        let commands = match step.split_once('*') {
+            None => vec![self.command(step)],
+            Some((name, rest)) => {
+                let (count, rest) = rest.split_at(rest.find([' ', ':']).unwrap_or(rest.len()));
+                let each = |n: usize| self.command(&format!("{name}{n:04}{rest}"));
+                (0..count.parse().expect("a count")).map(each).collect()
+            }
+        };
+        let mut answers = self.batch(&commands);
+        for (command, reply) in commands.into_iter().zip(wire::replies(&answers)) {
+            self.is_semaphore = command.resource.is_semaphore();
+            assert_ne!(reply, Err(crate::error::NodeError::Garbled), "{step}");
+            if let Ok(Reply::Waiting { number, .. } | Reply::Voted { counter: number, .. }) = reply
+            {
+                self.numbers.insert(command.id, command.number.unwrap_or(number));
             }
         }
+        answers.pop()
     }
 
-    /// Writes keys that have nothing to do with locks; only on a server.
-    pub(super) fn fill(&self, keys: usize) {
-        let fill = "for i = 1, ARGV[1] do redis.call('SET', 'other:' .. i, '') end";
-        self.server().command(&["EVAL", fill, "0", &keys.to_string()]);
-    }
-
-    pub(super) fn server(&self) -> &Server {
-        match &self.kind {
-            Kind::Redis(server) => server,
-            Kind::Memory(_) => panic!("a memory node"),
-        }
-    }
-
-    /// Forgets everything, without a restart.
-    pub(super) fn flush(&self) {
-        match &self.kind {
-            Kind::Memory(node) => node.flush(),
-            Kind::Redis(server) => {
-                server.command(&["FLUSHALL"]);
-            }
-        }
-    }
-
-    async fn event(&mut self) -> NodeEvent {
-        let patience = Duration::from_secs(20);
-        let event = tokio::time::timeout(patience, self.events.recv()).await;
-        event.expect("told in time").expect("a living node").1
+    fn state(&mut self) -> String {
+        let report =
+            self.inspect(&resource_of(&id(if self.is_semaphore { "a:1/1" } else { "a" }), "r"));
+        let vote = |(id, left): &(String, Duration)| {
+            format!("{}:{}", show_id(id), minutes(left.as_millis() as i64))
+        };
+        let votes = show_names(report.owner.iter().chain(&report.shared).map(vote).collect());
+        let line = show_names(report.line.iter().map(|(id, ..)| show_id(id)).collect());
+        format!("{votes} | {line}").trim().to_owned()
     }
 }
 
-fn context(clock: Clock, signature: &ClientId) -> (Context, mpsc::Receiver<(usize, NodeEvent)>) {
-    let (sender, events) = mpsc::channel(1000);
-    let context = Context {
-        clock,
-        config: Arc::new(Config::default()),
-        channel: signature.channel().into(),
-        label: "redlock-fifo:test".into(),
-        events: EventSender::new(0, sender),
+/// The id that a transcript's name stands for. The name is in the uuid, so ids sort as their names do.
+pub(super) fn id(name: &str) -> HolderId {
+    let (kind, name) = Kind::split(name);
+    let mut bytes = [0; 16];
+    bytes[..name.len()].copy_from_slice(name.as_bytes());
+    let span = Duration::from_millis(SPAN * MINUTE);
+    HolderId::new(Uuid::from_bytes(bytes), &client_of(name), kind, span, 1_700_000_000_000)
+}
+
+pub(super) fn client_of(name: &str) -> ClientId {
+    ClientId::new(Uuid::from_u128(name.starts_with(char::is_lowercase).into()), "web-1:a/b")
+}
+
+pub(super) fn resource_of(id: &HolderId, name: &str) -> Arc<Resource> {
+    let is_permit = matches!(id.kind(), Kind::Permit { .. });
+    let resource = if is_permit { Resource::semaphore("", name) } else { Resource::lock("", name) };
+    Arc::new(resource.expect("a name"))
+}
+
+/// The keys of the lock `r` and of the semaphore `r`.
+pub(super) fn all_keys() -> Vec<String> {
+    ["a", "a:1/1"]
+        .iter()
+        .flat_map(|it| resource_of(&id(it), "r").keys().map(str::to_owned))
+        .collect()
+}
+
+/// Makes those keys, and the times that they contain, older by `millis`.
+pub(super) fn age(millis: u64, redis: &mut dyn FnMut(&[&str]) -> Result<Value, String>) {
+    let millis = millis as i64;
+    let mut redis = |words: &[&str]| redis(words).expect("no error");
+    for key in &all_keys() {
+        let Value::Int(left @ 0..) = redis(&["PTTL", key]) else { continue };
+        if key.ends_with("waiters") {
+            let members = from_redis_value(redis(&["ZRANGE", key, "0", "-1", "WITHSCORES"]));
+            let members: Vec<(String, i64)> = members.expect("scores");
+            for (id, ends) in members {
+                redis(&["ZADD", key, &(ends - ends.signum() * millis).to_string(), &id]);
+            }
+        } else if key.ends_with("permits") {
+            let totals: String = from_redis_value(redis(&["GET", key])).expect("totals");
+            let totals: Vec<i64> =
+                totals.split(' ').map(|it| it.parse().expect("a number")).collect();
+            let [lapsed, ends] = [2, 3].map(|i| (totals[i] - millis).max(0));
+            redis(&[
+                "SET",
+                key,
+                &format!("{} {} {lapsed} {ends}", totals[0], totals[1]),
+                "XX",
+                "KEEPTTL",
+            ]);
+        }
+        redis(&["PEXPIRE", key, &(left - millis).to_string()]);
+    }
+}
+
+fn millis(minutes: &str) -> u64 {
+    (minutes.parse::<f64>().expect("minutes") * MINUTE as f64) as u64
+}
+
+fn minutes(millis: i64) -> u64 {
+    (millis as u64 + MINUTE / 2) / MINUTE
+}
+
+fn name_of(uuid: Uuid) -> String {
+    String::from_utf8_lossy(uuid.as_bytes()).trim_end_matches('\0').to_owned()
+}
+
+/// A stored id by its name. The placeholder of a shared vote is the name with a dash before it.
+fn show_id(id: &str) -> String {
+    let dash = if id.starts_with("taken away:") { "-" } else { "" };
+    uuid_of(id).map_or_else(|| id.to_owned(), |uuid| format!("{dash}{}", name_of(uuid)))
+}
+
+fn show_names(names: Vec<String>) -> String {
+    if names.len() > 9 { format!("{} ids", names.len()) } else { names.join(" ") }
+}
+
+fn show_answer(answer: &Value) -> String {
+    use Value::{Array, Int};
+    let text = |value: &Value| from_redis_value::<String>(value.clone()).expect("text");
+    let list = |value: &Value| match value {
+        Array(ids) if !ids.is_empty() => {
+            let mut names: Vec<_> = ids.iter().map(|id| show_id(&text(id))).collect();
+            names.sort();
+            format!(" [{}]", show_names(names))
+        }
+        Int(position @ 1..) => format!(" as in answer {position}"),
+        _ => String::new(),
     };
-    (context, events)
-}
-
-pub(super) fn resource(name: &str) -> Arc<Resource> {
-    Arc::new(Resource::new("", name).expect("a name"))
-}
-
-/// A call, and once more if the node refused it by its clock, which is known by then.
-async fn again_if_late<T>(call: impl Fn() -> Call<T>) -> Result<Answer<T>, NodeError> {
-    match call().await {
-        Err(NodeError::Late) => call().await,
-        outcome => outcome,
+    let Array(answer) = answer else { panic!("{answer:?}") };
+    match (&*text(&answer[0]), &answer[1..]) {
+        ("voted", [_, Int(0), votes]) => format!("voted{}", list(votes)),
+        ("voted", [_, Int(1), votes]) => format!("outranked{}", list(votes)),
+        ("waiting", [_, Int(ahead), Int(left), votes, waiters]) => {
+            format!("{ahead} ahead for {}{}{}", minutes(*left), list(votes), list(waiters))
+        }
+        ("refused", [_, Int(left), votes]) => {
+            format!("refused for {}{}", minutes(*left), list(votes))
+        }
+        ("released", [Int(0)]) => "nothing".to_owned(),
+        ("error", [message]) => {
+            let message = text(message);
+            let code = ["OOM", "WRONGTYPE"].into_iter().find(|code| message.contains(code));
+            code.map_or(message.clone(), str::to_owned)
+        }
+        (word, _) => word.to_owned(),
     }
 }
-
-/// The one answer of a batch of one.
-pub(super) fn only<T>(answer: Result<Answer<Vec<T>>, NodeError>) -> T {
-    let mut value = answer.expect("carried out").value;
-    assert_eq!(value.len(), 1);
-    value.remove(0)
-}
-
-fn age(server: &Server, millis: u64) {
-    const OLDER: &str = "
-        for i, key in ipairs(KEYS) do
-          local left = redis.call('PTTL', key)
-          if left >= 0 and left <= tonumber(ARGV[1]) then redis.call('DEL', key)
-          elseif left > 0 then
-            if string.sub(key, -7) == 'waiters' then
-              for _, id in ipairs(redis.call('ZRANGE', key, 0, -1)) do
-                local is_reader = tonumber(redis.call('ZSCORE', key, id)) < 0
-                redis.call('ZINCRBY', key, is_reader and ARGV[1] or -ARGV[1], id)
-              end
-            end
-            redis.call('PEXPIRE', key, left - ARGV[1])
-          end
-        end";
-    let keys = server.keys();
-    let (count, millis) = (keys.len().to_string(), millis.to_string());
-    let mut command = vec!["EVAL", OLDER, &count];
-    command.extend(keys.iter().map(String::as_str));
-    command.push(&millis);
-    server.command(&command);
-}
-
-/// Makes each behaviour a test on a memory node and one on a real server.
-macro_rules! on_both {
-    ($($behaviour:ident),+ $(,)?) => {
-        mod memory {
-            $(#[tokio::test]
-            async fn $behaviour() {
-                super::$behaviour(super::Subject::memory()).await;
-            })+
-        }
-        mod redis {
-            $(#[tokio::test]
-            async fn $behaviour() {
-                super::$behaviour(super::Subject::redis().await).await;
-            })+
-        }
-    };
-}
-pub(super) use on_both;
