@@ -961,10 +961,11 @@ impl Request {
         self.ended().is_some() && self.expires() <= now
     }
 
-    /// Whether the request has ended, but its release to a node has to wait for an open call (R1).
+    /// Whether the request has ended, but its release to a node has to wait for an open call. A node that is failing
+    /// holds no new request back (R1).
     pub(crate) fn release_waits(&self, node: NodeIndex) -> bool {
         let vote = &self.votes[node];
-        self.ended().is_some() && vote.is_open() && !vote.is_releasing()
+        self.ended().is_some() && vote.is_open() && !vote.is_releasing() && vote.failure.is_none()
     }
 
     fn expires(&self) -> Time {
