@@ -1007,7 +1007,7 @@ impl Request {
     }
 
     pub(crate) fn is_in_line(&self) -> bool {
-        matches!(self.phase, Phase::Waiting { granted: None, .. }) && self.position.is_some()
+        self.waits() && !self.is_granted() && self.position.is_some()
     }
 
     /// Whether nothing has been sent to a node yet.
