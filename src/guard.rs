@@ -236,10 +236,11 @@ impl LockGuard {
             Step::Ready(match (lost(request), request.verdict(round, cx)) {
                 (Some(why), _) => Err(ExtendError::Lost(why)),
                 (None, Some(Ok(()))) => Ok(()),
-                (None, Some(Err(tally))) => {
+                // The nodes of a client that has stopped are not to blame.
+                (None, Some(Err(tally))) if self.entry.table().stopped().is_none() => {
                     Err(ExtendError::NoQuorum(self.entry.table().no_quorum(tally)))
                 }
-                (None, None) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
+                (None, _) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
             })
         };
         self.entry.wait(look).await.map_err(ExtendError::Stopped)?
@@ -255,10 +256,10 @@ pub(crate) async fn release(entry: &Entry) -> Result<bool, ReleaseError> {
             (Some(why), _) => Err(ReleaseError::Lost(why)),
             (None, Some(Release::Confirmed)) => Ok(true),
             (None, Some(Release::Missing)) => Ok(false),
-            (None, Some(Release::Unconfirmed(tally))) => {
+            (None, Some(Release::Unconfirmed(tally))) if entry.table().stopped().is_none() => {
                 Err(ReleaseError::Unconfirmed(entry.table().no_quorum(tally)))
             }
-            (None, None) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
+            (None, _) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
         })
     };
     entry.wait(look).await.map_err(ReleaseError::Stopped)?
