@@ -221,8 +221,11 @@ impl Vote {
 
     /// Records that the open call has failed.
     pub(crate) fn on_error(&mut self, error: NodeError) {
-        // A command that was refused has left nothing to release.
-        let has_not_run = matches!(error, NodeError::Late | NodeError::Refused(_));
+        // A command that was refused has left nothing to release. A bare `ERR` may be a proxy's timeout, though.
+        let has_not_run = match &error {
+            NodeError::Refused(code) => code != "ERR",
+            error => *error == NodeError::Late,
+        };
         if let (true, Some(last)) = (has_not_run, self.last) {
             self.expires = last.expired;
         }
