@@ -122,9 +122,9 @@ impl Timing {
         self.validity(ttl) / 2
     }
 
-    /// The longest interval between renewals that leaves time for an answer.
+    /// The longest interval between renewals that a caller may ask for. The holder confirms sooner if its span ends.
     pub(crate) fn longest_interval(&self, ttl: Duration) -> Duration {
-        self.validity(ttl) * 2 / 3
+        ttl.saturating_sub(self.drift(ttl)) * 2 / 3
     }
 
     /// How often a holder confirms a vote, or a waiter its place, that lasts for `ttl`.
