@@ -280,13 +280,18 @@ impl Request {
             // Carry the number or the token to a counter that is behind (R9).
             Standing::Voted { counter, .. } if counter < self.floor(cx.now) => AT_ONCE,
             // The other votes may have gone to an earlier waiter, which this node can tell (L3).
-            Standing::Voted { since, .. } if self.trusted_until(cx.now).is_none() => {
+            Standing::Voted { since, .. } if self.may_be_split(cx) => {
                 let split = doubling(since, last.at).min(since.max(last.at).plus(poll));
                 split.min(keep_alive).min(when_counted(vote, node, cx))
             }
             Standing::Voted { .. } => keep_alive.min(when_counted(vote, node, cx)),
             _ => AT_ONCE,
         }
+    }
+
+    /// Whether the request lacks a quorum, and not just because answers are still on their way.
+    fn may_be_split(&self, cx: Cx<'_>) -> bool {
+        self.trusted_until(cx.now).is_none() && self.count(Vote::is_denied) + self.failing(cx) > 0
     }
 
     fn holder_due(&self, lease: &Lease, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
