@@ -3,15 +3,15 @@
 
 use std::{task::Poll, time::Duration};
 
-use futures::FutureExt;
 use redlock_fifo::{FifoRedlock, LeaseLost, LockError, LockGuard, MemoryCluster, Ticket};
 use tokio::time::sleep;
 
-use crate::cluster::now;
+use crate::{
+    cluster::now,
+    rig::{EPHEMERAL, TTL, settle},
+};
 
-const TTL: Duration = Duration::from_secs(10);
-/// What the settings of these clients say.
-const EPHEMERAL: Duration = Duration::from_secs(5);
+/// The default of `node_timeout`.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// More polls than any of these futures takes.
@@ -90,19 +90,12 @@ impl Scene {
         Self { client: client.expect("memory nodes"), next: next.expect("memory nodes"), cluster }
     }
 
-    /// Lets everything happen that needs no time.
-    async fn settle(&self) {
-        for _ in 0..50 {
-            tokio::task::yield_now().await;
-        }
-    }
-
     /// The lock is to be had by the next caller; nothing is left when all is over.
     async fn finish(self, sickness: Sickness, case: &str) {
         if !sickness.spares_a_quorum() {
             sickness.heal(&self.cluster);
         }
-        self.settle().await;
+        settle().await;
         let start = now();
         let lock = self.next.lock("r", TTL).wait_timeout(TTL * 2);
         let guard = lock.await.unwrap_or_else(|error| panic!("{case}: {error}"));
@@ -149,12 +142,15 @@ async fn sweep<P, T>(
             let scene = Scene::new().await;
             let mut prepared = prepare(&scene).await;
             // The votes beyond the quorum come in as well.
-            scene.settle().await;
+            settle().await;
             sickness.befall(&scene.cluster);
             let outcome = poll_and_drop(polls, act(&scene, &mut prepared)).await;
-            finished |= outcome.is_some();
+            finished = outcome.is_some();
             after(&scene, prepared, outcome, &case).await;
             scene.finish(sickness, &case).await;
+            if finished {
+                break;
+            }
         }
         assert!(finished || !sickness.spares_a_quorum(), "{sickness:?}: it never came to an end");
     }
@@ -278,7 +274,7 @@ async fn acquire_called_again_has_kept_the_place() {
             let scene = Scene::new().await;
             let (held, mut first) = queue(&scene).await;
             let mut second = scene.next.enqueue("r", TTL).await.unwrap();
-            scene.settle().await;
+            settle().await;
             sickness.befall(&scene.cluster);
             let release = tokio::spawn(async move {
                 sleep(Duration::from_millis(5)).await;
@@ -436,33 +432,6 @@ async fn shutdown_called_again_waits_for_the_same() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
-    let scene = Scene::new().await;
-    let guard = hold(&scene).await;
-    let nodes = || scene.cluster.nodes();
-    nodes().for_each(|node| node.set_latency(Duration::from_millis(200)));
-    let release = tokio::spawn(guard.release());
-    tokio::task::yield_now().await;
-    scene.client.shutdown().await;
-    assert!(nodes().all(|node| node.used().is_empty()));
-    release.await.unwrap().unwrap();
-}
-
-/// One that nobody polls any more ends with the lease.
-#[tokio::test(start_paused = true)]
-async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
-    let scene = Scene::new().await;
-    let guard = hold(&scene).await;
-    scene.cluster.nodes().for_each(|node| node.pause());
-    let mut release = std::pin::pin!(guard.release());
-    assert!(release.as_mut().now_or_never().is_none());
-    let start = now();
-    scene.client.shutdown().await;
-    assert!(start.elapsed() >= TTL);
-    scene.cluster.nodes().for_each(|node| node.resume());
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_future_that_is_never_polled_sends_nothing() {
     let scene = Scene::new().await;
     let calls = |scene: &Scene| -> u64 { scene.cluster.nodes().map(|node| node.calls()).sum() };
@@ -503,7 +472,7 @@ async fn children_learn_that_the_guard_is_gone() {
     let (dropped, released) = (hold(&scene).await, scene.client.lock("s", TTL).await.unwrap());
     let watchers = [tokio::spawn(dropped.lost()), tokio::spawn(released.lost())];
     let before = dropped.lost();
-    scene.settle().await;
+    settle().await;
     assert!(watchers.iter().all(|watcher| !watcher.is_finished()));
     drop(dropped);
     released.release().await.unwrap();
@@ -512,19 +481,4 @@ async fn children_learn_that_the_guard_is_gone() {
     }
     assert_eq!(before.await, LeaseLost::Released);
     scene.finish(Sickness::None, "watched").await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_granted_future_that_nobody_polls_does_not_block_the_line() {
-    let scene = Scene::new().await;
-    let held = scene.next.lock("r", TTL).await.unwrap();
-    let mut lock = tokio_test::task::spawn(scene.client.lock("r", TTL).wait_forever());
-    tokio_test::assert_pending!(lock.poll());
-    let mut next = scene.next.enqueue("r", TTL).await.unwrap();
-    drop(held);
-    let start = now();
-    let guard = next.acquire().await.unwrap();
-    assert!(start.elapsed() <= EPHEMERAL, "{:?}", start.elapsed());
-    drop((guard, lock));
-    scene.finish(Sickness::None, "never polled again").await;
 }

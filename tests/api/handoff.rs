@@ -1,15 +1,54 @@
-//! A request that is under way while the lock is released, in every order of what the nodes see.
+//! A release gives the lock to the first waiter: quickly, on all nodes, and for its whole ttl.
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, MemoryCluster};
-use tokio::time::sleep;
+use redlock_fifo::{FifoRedlock, LockGuard, MemoryCluster};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, advance, sleep, timeout},
+};
 
-use crate::{cluster::now, rig};
+use crate::rig::{TTL, calls, client, lengthen, millis, nodes, patient, secs, settle};
 
-const TTL: Duration = Duration::from_secs(10);
-const SLOW: Duration = Duration::from_millis(8);
-const QUICK: Duration = Duration::from_millis(2);
+const SLOW: Duration = millis(8);
+
+const QUICK: Duration = millis(2);
+
+#[tokio::test(start_paused = true)]
+async fn a_handoff_is_one_call_per_node_with_no_extension_after_it() {
+    for latencies in [[0, 0, 0], [2, 2, 2], [2, 4, 6]] {
+        let cluster = nodes(&latencies);
+        let (one, two) = (client(&cluster).await, client(&cluster).await);
+        let held = one.lock("r", TTL).await.unwrap();
+        let next = tokio::spawn(two.lock("r", TTL));
+        sleep(millis(110)).await;
+        let before = calls(&cluster);
+        held.release().await.unwrap();
+        let guard = next.await.unwrap().unwrap();
+        sleep(TTL / 4).await;
+        assert_eq!(calls(&cluster) - before, 3, "{latencies:?}");
+        assert!(guard.is_held());
+    }
+}
+
+/// The pushes of a handoff arrive one after another. The first must not start a poll, however long the wait has been.
+#[tokio::test(start_paused = true)]
+async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
+    let cluster = nodes(&[2, 4, 6]);
+    let redlock = client(&cluster).await;
+    let held = redlock.lock("r", TTL).await.expect("it is free");
+    let head = redlock.enqueue("r", TTL).await.expect("room");
+    let mut waiter = redlock.enqueue("r", TTL).await.expect("room");
+    drop(head);
+    // Longer than the poll interval of a first waiter, which this one does not know that it has become.
+    sleep(secs(1)).await;
+    let calls = || cluster.nodes().map(|node| node.calls()).sum::<u64>();
+    let before = calls();
+    held.release().await.expect("it was held");
+    sleep(millis(50)).await;
+    assert_eq!(calls() - before, 3);
+    drop(waiter.acquire().await.expect("its turn has come"));
+}
 
 /// Makes the nodes with a set bit slow.
 fn set_latencies(cluster: &MemoryCluster, slow: u32) {
@@ -30,8 +69,8 @@ async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Du
     };
     let (holder, waiter) = (client().await, client().await);
     let held = holder.lock("r", TTL * 10).await.expect("it is free");
-    sleep(Duration::from_secs(1)).await;
-    let start = now();
+    sleep(secs(1)).await;
+    let start = Instant::now();
     let lock = async {
         if release_first {
             sleep(delay).await;
@@ -72,21 +111,187 @@ async fn a_request_that_meets_a_release_is_told_of_its_turn() {
     }
 }
 
-/// The pushes of a handoff arrive one after another. The first must not start a poll, however long the wait has been.
+/// The holder's task may block at once, so the lease cannot rely on an early renewal.
 #[tokio::test(start_paused = true)]
-async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
-    let cluster = rig::nodes(&[2, 4, 6]);
-    let redlock = rig::client(&cluster).await;
-    let held = redlock.lock("r", TTL).await.expect("it is free");
-    let head = redlock.enqueue("r", TTL).await.expect("room");
-    let mut waiter = redlock.enqueue("r", TTL).await.expect("room");
-    drop(head);
-    // Longer than the poll interval of a first waiter, which this one does not know that it has become.
-    sleep(Duration::from_secs(1)).await;
-    let calls = || cluster.nodes().map(|node| node.calls()).sum::<u64>();
-    let before = calls();
-    held.release().await.expect("it was held");
-    sleep(Duration::from_millis(50)).await;
-    assert_eq!(calls() - before, 3);
-    drop(waiter.acquire().await.expect("its turn has come"));
+async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
+    let ttl = secs(30);
+    for waited in [10, 1600, 4900, 12_000].map(millis) {
+        let cluster = nodes(&[2; 3]);
+        let (one, two) = (client(&cluster).await, client(&cluster).await);
+        let held = one.lock("r", ttl).await.unwrap();
+        tokio::spawn(async move {
+            sleep(waited).await;
+            drop(held);
+        });
+        let guard = two.lock("r", ttl).await.unwrap();
+        assert!(guard.validity() > ttl * 13 / 20, "after {waited:?}: {:?}", guard.validity());
+        let left: Vec<_> = cluster.nodes().map(|node| node.ttl("r")).collect();
+        assert!(left.iter().all(|left| *left > Some(ttl - millis(100))), "{left:?}");
+        advance(secs(7)).await;
+        assert!(guard.is_held());
+    }
+}
+
+/// A handoff of `r` from one client to another.
+async fn handed_over(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
+    let (one, two) = (client(cluster).await, client(cluster).await);
+    let held = one.lock("r", ttl).await.unwrap();
+    let mut next = two.enqueue("r", ttl).await.unwrap();
+    sleep(millis(500)).await;
+    held.release().await.unwrap();
+    next.acquire().await.unwrap()
+}
+
+/// A deletion on one node is the like of its restart.
+#[tokio::test(start_paused = true)]
+async fn s1_a_deletion_on_one_node_after_a_handoff_lets_no_waiter_in() {
+    for ttl in [16, 30].map(secs) {
+        for moment in [500, 2000, 5500] {
+            for place in 0..3 {
+                let cluster = nodes(&[2, 2, 2]);
+                let waiting = client(&cluster).await;
+                let guard = handed_over(&cluster, ttl).await;
+                let lock = waiting.lock("r", ttl).wait_forever();
+                let waiter = tokio::spawn(lock);
+                sleep(millis(moment)).await;
+                cluster.node(place).delete("r");
+                sleep(2 * ttl).await;
+                assert!(
+                    guard.is_held() && !waiter.is_finished(),
+                    "{ttl:?}: deleted on node {place} after {moment} ms"
+                );
+                guard.release().await.unwrap();
+                waiter.await.unwrap().unwrap().release().await.unwrap();
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l5_a_lease_that_was_handed_over_survives_a_restart_of_any_node_at_any_time() {
+    for ttl in [10, 30].map(secs) {
+        for latencies in [[0, 0, 0], [2, 2, 2], [0, 0, 20]] {
+            for moment in [1, 2, 3, 4, 5, 7, 9] {
+                for place in 0..3 {
+                    let cluster = MemoryCluster::new(3);
+                    for (node, latency) in cluster.nodes().zip(latencies) {
+                        node.set_latency(millis(latency));
+                    }
+                    sleep(secs(100)).await;
+                    let guard = handed_over(&cluster, ttl).await;
+                    sleep(secs(moment)).await;
+                    cluster.node(place).restart();
+                    sleep(2 * ttl).await;
+                    assert!(
+                        guard.is_held(),
+                        "{ttl:?}, {latencies:?}: node {place} restarted {moment} s after the handoff"
+                    );
+                    guard.release().await.unwrap();
+                }
+            }
+        }
+    }
+}
+
+/// Requests that come every so often, equally near to all nodes, and give up soon.
+fn newcomers(cluster: &MemoryCluster, latencies: [u64; 3], every: Duration) -> JoinHandle<()> {
+    let cluster = cluster.clone();
+    tokio::spawn(async move {
+        loop {
+            sleep(every).await;
+            lengthen(&cluster, millis(10));
+            let newcomer = client(&cluster).await;
+            let lock = async move { newcomer.lock("r", TTL).await.map(drop) };
+            tokio::spawn(timeout(millis(100), lock));
+            settle().await;
+            for (node, latency) in cluster.nodes().zip(latencies) {
+                node.set_latency(millis(latency));
+            }
+        }
+    })
+}
+
+/// The token is written to nodes that are near and far, while newcomers raise the counters.
+#[tokio::test(start_paused = true)]
+async fn l3_a_handoff_does_not_chase_the_numbers_of_newcomers() {
+    let latencies = [11, 43, 101];
+    for every in [5, 7, 10, 20, 50] {
+        for phase in 0..5 {
+            let cluster = nodes(&latencies);
+            let (one, two) = (client(&cluster).await, client(&cluster).await);
+            let guard = one.lock("r", TTL).await.unwrap();
+            let next = tokio::spawn(two.lock("r", TTL).wait_forever());
+            sleep(millis(1000)).await;
+            let newcomers = newcomers(&cluster, latencies, millis(every));
+            sleep(millis(1000 + phase)).await;
+            let start = Instant::now();
+            drop(guard);
+            drop(next.await.unwrap().unwrap());
+            let took = start.elapsed();
+            newcomers.abort();
+            assert!(took < millis(250), "one every {every} ms: {took:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l6_a_turn_that_is_taken_at_its_very_end_gives_a_lease_that_lasts() {
+    for late in [4500, 4700, 4750, 4800, 4840, 4880, 4900] {
+        let cluster = nodes(&[50; 3]);
+        let (one, two) = (client(&cluster).await, client(&cluster).await);
+        let held = one.lock("r", TTL).await.unwrap();
+        let mut next = two.enqueue("r", TTL).await.unwrap();
+        sleep(millis(200)).await;
+        held.release().await.unwrap();
+        sleep(millis(late)).await;
+        // The turn may have been passed on; then the only waiter has the next one, too.
+        let guard = next.acquire().await.unwrap();
+        let shown = guard.validity();
+        sleep(2 * TTL).await;
+        assert!(guard.is_held(), "taken after {late} ms, handed out with {shown:?}");
+        guard.release().await.unwrap();
+    }
+}
+
+/// A turn lives for the waiter ttl, of which so large a drift leaves less than half.
+#[tokio::test(start_paused = true)]
+async fn l6_no_handoff_is_lost_with_a_short_waiter_lease_and_the_largest_drift() {
+    for latency in [0, 2, 5, 10, 20, 40] {
+        let cluster = nodes(&[latency; 3]);
+        let builder = || patient(&cluster).clock_drift_factor(0.5).fifo_ephemeral_ttl(millis(500));
+        let clients = [builder().connect().await.unwrap(), builder().connect().await.unwrap()];
+        let mut guard = clients[0].lock("r", TTL).await.unwrap();
+        for turn in 1..=50_u32 {
+            let mut next = clients[turn as usize % 2].enqueue("r", TTL).await.unwrap();
+            // Every handoff meets another moment between two keep-alives.
+            sleep(millis(u64::from(turn) * 13 % 500)).await;
+            assert!(guard.is_held(), "turn {turn}, {latency} ms");
+            guard.release().await.unwrap();
+            guard = next.acquire().await.unwrap();
+            let lost = timeout(millis(300), guard.lost()).await;
+            assert!(lost.is_err(), "turn {turn}, {latency} ms: {lost:?}");
+        }
+        guard.release().await.unwrap();
+    }
+}
+
+/// The vote is short, and there is no time to await the poll's answer before the first renewal.
+#[tokio::test(start_paused = true)]
+async fn l6_a_poll_in_flight_at_the_handoff_does_not_delay_the_first_renewal() {
+    let ttl = secs(10);
+    let cluster = nodes(&[0; 3]);
+    let latency = |each| cluster.nodes().for_each(|node| node.set_latency(millis(each)));
+    let builder = || FifoRedlock::builder().memory(&cluster);
+    let holder = builder().connect().await.unwrap();
+    let waiter = builder().fifo_ephemeral_ttl(millis(750)).connect().await.unwrap();
+    let first = holder.lock("r", ttl).await.unwrap();
+    let mut ticket = waiter.enqueue("r", ttl).await.unwrap();
+    sleep(millis(190)).await;
+    latency(40);
+    drop(first);
+    sleep(millis(5)).await;
+    latency(450);
+    let guard = ticket.acquire().await.unwrap();
+    sleep(ttl).await;
+    assert!(guard.is_held());
 }

@@ -1,8 +1,11 @@
-//! Tests on memory nodes: no server is needed, and time is virtual.
+//! The public API, a file per feature, on memory nodes: no server is needed, and time is virtual.
 
 // A test may fail by panicking, and measures the time that the code under test must not read.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+#[path = "../common/chance.rs"]
+#[allow(dead_code)]
+mod chance;
 #[path = "../common/cluster.rs"]
 mod cluster;
 #[path = "../common/events.rs"]
@@ -12,40 +15,31 @@ mod nodes;
 #[path = "../common/recorder.rs"]
 mod recorder;
 
-mod asked_back;
 #[path = "../behaviour/mod.rs"]
 mod behaviour;
-mod bounds;
-mod builder;
 mod cancellation;
-mod counters;
-mod drain;
-mod faults;
-mod graces;
-mod guarantees;
 mod handoff;
-mod idle;
-mod late;
-mod latency;
 mod layering;
-mod lines;
+mod lease;
+mod line;
+mod lock;
+mod lock_all;
 mod manual;
-mod memory;
+mod memory_nodes;
 mod metrics;
-mod newcomers;
-mod patience;
-mod renewals;
-mod reserved;
+mod node_faults;
+mod permits;
+mod renewal;
+mod restarts;
 mod rig;
 mod runtimes;
 mod settings;
-mod sharing;
-mod sickness;
-mod silence;
-mod standing;
+mod shutdown;
 mod telemetry;
-mod turns;
-mod verdicts;
+mod tickets;
+mod tokens;
+mod try_lock;
+mod types;
 
 /// The nodes that the behaviours run on here.
 type Kind = redlock_fifo::MemoryCluster;

@@ -2,7 +2,19 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, MemoryCluster};
+use futures::future::try_join_all;
+use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockGuard, MemoryCluster};
+
+/// The ttl of a lock, unless a test needs another.
+pub(crate) const TTL: Duration = secs(10);
+/// The default of `restart_grace`.
+pub(crate) const GRACE: Duration = secs(30);
+/// The default of `fifo_ephemeral_ttl`.
+pub(crate) const EPHEMERAL: Duration = secs(5);
+
+pub(crate) const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
 
 pub(crate) const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -21,6 +33,31 @@ pub(crate) fn patient(cluster: &MemoryCluster) -> FifoRedlockBuilder {
 /// A client on `cluster` whose waiters never give up.
 pub(crate) async fn client(cluster: &MemoryCluster) -> FifoRedlock {
     patient(cluster).connect().await.unwrap()
+}
+
+/// A client whose waiters never give up, and whose `enqueue` accepts a line of any length.
+pub(crate) async fn unbounded(cluster: &MemoryCluster) -> FifoRedlock {
+    patient(cluster).fifo_queue_length(None).connect().await.unwrap()
+}
+
+/// Takes `count` locks that nobody else wants, each for `ttl` milliseconds.
+pub(crate) async fn held(redlock: &FifoRedlock, count: usize, ttl: u64) -> Vec<LockGuard> {
+    try_join_all((0..count).map(|n| redlock.lock(format!("l{n}"), millis(ttl)))).await.unwrap()
+}
+
+/// How many calls all nodes have handled.
+pub(crate) fn calls(cluster: &MemoryCluster) -> u64 {
+    cluster.nodes().map(|node| node.calls()).sum()
+}
+
+/// Nothing may be left once the clients are shut down.
+pub(crate) async fn assert_no_residue(cluster: &MemoryCluster, clients: &[&FifoRedlock]) {
+    for client in clients {
+        client.shutdown().await;
+    }
+    for node in cluster.nodes() {
+        assert_eq!(node.used(), [""; 0], "{node:?}");
+    }
 }
 
 /// Nodes whose calls take this many milliseconds each.

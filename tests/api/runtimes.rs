@@ -2,7 +2,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::{Mutex, mpsc},
+    sync::mpsc,
     time::Duration,
 };
 
@@ -115,38 +115,6 @@ fn start_auto_extend_says_that_the_client_has_stopped() {
         Err(ExtendError::Stopped(ClientStopped::RuntimeEnded))
     );
 }
-
-/// Whatever is logged first has another thread shut the client down.
-struct ShutsDownFirst(Mutex<Option<FifoRedlock>>);
-impl tracing::Subscriber for ShutsDownFirst {
-    fn enabled(&self, m: &tracing::Metadata<'_>) -> bool {
-        *m.level() <= tracing::Level::WARN && m.is_event()
-    }
-    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::span::Id {
-        tracing::span::Id::from_u64(1)
-    }
-    fn record(&self, _: &tracing::span::Id, _: &tracing::span::Record<'_>) {}
-    fn record_follows_from(&self, _: &tracing::span::Id, _: &tracing::span::Id) {}
-    fn event(&self, _: &tracing::Event<'_>) {
-        if let Some(redlock) = self.0.lock().unwrap().take() {
-            // Another thread gets to run here: it shuts down, and is told that this is done.
-            std::thread::spawn(move || small().block_on(redlock.shutdown())).join().unwrap();
-        }
-    }
-    fn enter(&self, _: &tracing::span::Id) {}
-    fn exit(&self, _: &tracing::span::Id) {}
-}
-
-#[tokio::test]
-async fn no_request_gets_past_a_shutdown() {
-    let cluster = MemoryCluster::new(3);
-    let redlock = with_defaults(&cluster).await;
-    let _set = set_default(ShutsDownFirst(Mutex::new(Some(redlock.clone()))));
-    // Above restart_grace: warned of.
-    let outcome = timeout(Duration::from_secs(2), redlock.lock("r", Duration::from_secs(60))).await;
-    assert!(matches!(outcome, Ok(Err(LockError::ShutDown))), "{outcome:?}");
-}
-
 #[tokio::test(start_paused = true)]
 async fn positions_end_when_the_ticket_is_used() {
     for auto in [false, true] {

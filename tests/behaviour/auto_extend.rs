@@ -28,18 +28,6 @@ fn a_guard_outlives_its_ttl_by_itself() {
 }
 
 #[test]
-fn asking_whether_it_is_valid_keeps_no_lease_from_being_renewed() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let guard = client.lock("shorts", TTL).await.unwrap();
-        for _ in 0..20 {
-            sleep(TTL / 10).await;
-            assert!(guard.is_valid().await.unwrap());
-        }
-    });
-}
-
-#[test]
 fn started_extension_outlives_the_ttl_until_it_is_stopped() {
     run(3, async |cluster| {
         let client = cluster.client().await;
@@ -150,20 +138,6 @@ fn extension_repairs_a_minority_that_forgot() {
         cluster.flush(1);
         cluster.until_everywhere("shorts").await;
         assert!(guard.is_valid().await.unwrap());
-    });
-}
-
-#[test]
-fn a_guard_that_may_hold_no_longer_is_lost() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let lock = client.lock("shorts", TTL).max_hold(TTL * 2);
-        let guard = lock.await.unwrap();
-        sleep(TTL).await;
-        assert!(guard.is_held());
-        assert_eq!(guard.lost().await, LeaseLost::MaxHold);
-        let next = client.lock("shorts", TTL).await.unwrap();
-        assert!(next.is_held());
     });
 }
 

@@ -2,23 +2,12 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{BuildError, LeaseLost, LockError, ReleaseError};
+use redlock_fifo::{LeaseLost, LockError, ReleaseError};
 
 use crate::cluster::run;
 
 const TTL: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_millis(300);
-
-#[test]
-fn a_held_lock_is_a_timeout_and_no_error_of_try_lock() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let _guard = client.lock("shorts", TTL).await.unwrap();
-        let outcome = client.lock("shorts", TTL).wait_timeout(PATIENCE).await;
-        assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{outcome:?}");
-        assert!(client.try_lock("shorts", TTL).await.unwrap().is_none());
-    });
-}
 
 #[test]
 fn the_set_patience_ends_after_so_many_polls() {
@@ -53,7 +42,7 @@ fn a_full_line_is_said_to_be_full() {
         let outcome = client.enqueue("shorts", TTL).await;
         assert!(matches!(outcome, Err(LockError::QueueFull { waiting: 2 })), "{outcome:?}");
         let outcome = client.lock("shorts", TTL).wait_timeout(PATIENCE).await;
-        assert!(matches!(outcome, Err(LockError::QueueFull { waiting: 2 })), "{outcome:?}");
+        assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{outcome:?}");
     });
 }
 
@@ -63,7 +52,7 @@ fn missing_nodes_are_named() {
         let client = cluster.client().await;
         cluster.stop(0);
         cluster.stop(2);
-        let locked = client.lock("shorts", TTL).await.map(drop);
+        let locked = client.lock("shorts", TTL).wait_timeout(PATIENCE).await.map(drop);
         let tried = client.try_lock("shorts", TTL).await.map(drop);
         let queued = client.enqueue("shorts", TTL).await.map(drop);
         let inspected = client.inspect("shorts").await.map(drop);
@@ -169,13 +158,5 @@ fn bad_arguments_cost_nothing() {
             }
         }
         assert!(client.try_lock("shorts", TTL).await.unwrap().is_some());
-    });
-}
-
-#[test]
-fn a_bad_url_is_an_error_of_the_builder() {
-    run(3, async |_| {
-        let outcome = redlock_fifo::FifoRedlock::connect(["cat://hog"]).await;
-        assert!(matches!(outcome, Err(BuildError::InvalidUrl { node: 0, .. })), "{outcome:?}");
     });
 }

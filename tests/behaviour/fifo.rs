@@ -58,20 +58,6 @@ async fn agreed_order(client: &FifoRedlock) -> Vec<usize> {
 }
 
 #[test]
-fn three_are_served_in_order_when_each_releases() {
-    run(3, async |cluster| {
-        let clients: [_; 3] = clients(cluster).await;
-        let guard = clients[0].lock("shorts", TTL).await.unwrap();
-        let mut lines = Vec::new();
-        for (name, client) in clients.iter().enumerate() {
-            lines.push((name, client.enqueue("shorts", TTL).await.unwrap()));
-        }
-        drop(guard);
-        assert_eq!(serve(lines).await, [0, 1, 2]);
-    });
-}
-
-#[test]
 fn three_are_served_in_order_when_each_lets_its_lease_run_out() {
     run(3, async |cluster| {
         let ttl = Duration::from_millis(400);
@@ -156,45 +142,11 @@ fn more_callers_of_a_client_than_the_line_is_long_are_served_in_order() {
                 order.lock().await.push(name);
                 guard.release().await.unwrap();
             });
-            cluster.until_waiting(&client, "shorts", 3.min(name + 1)).await;
+            cluster.until_waiting(&client, "shorts", name + 1).await;
         }
         guard.release().await.unwrap();
         tasks.join_all().await;
         assert_eq!(*order.lock().await, (0..10).collect::<Vec<_>>());
-    });
-}
-
-#[test]
-fn a_newcomer_does_not_pass_those_of_its_client_that_wait_for_room() {
-    run(3, async |cluster| {
-        let client = cluster
-            .client_with(|builder| {
-                builder
-                    .fifo_queue_length(1)
-                    .fifo_retry_count(None)
-                    .fifo_retry_delay(Duration::from_millis(300))
-            })
-            .await;
-        let guard = client.lock("shorts", TTL).await.unwrap();
-        let first = client.enqueue("shorts", TTL).await.unwrap();
-        let mut outside = client.lock("shorts", TTL);
-        // Its first round is over long before it asks for the second time.
-        let refused = tokio::time::timeout(Duration::from_millis(150), &mut outside).await;
-        assert!(refused.is_err(), "there is no room");
-        let order = Arc::new(Mutex::new(Vec::new()));
-        let mut tasks = JoinSet::new();
-        drop(first);
-        guard.release().await.unwrap();
-        for (name, lock) in [outside, client.lock("shorts", TTL)].into_iter().enumerate() {
-            let order = order.clone();
-            tasks.spawn(async move {
-                let guard = lock.await.unwrap();
-                order.lock().await.push(name);
-                guard.release().await.unwrap();
-            });
-        }
-        tasks.join_all().await;
-        assert_eq!(*order.lock().await, [0, 1]);
     });
 }
 

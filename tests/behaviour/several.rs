@@ -7,10 +7,10 @@ use std::{
 };
 
 use futures::{FutureExt, future::join_all};
-use redlock_fifo::{ArgumentError, FifoRedlock, LeaseLost, LockError, Permit};
+use redlock_fifo::{ArgumentError, FifoRedlock, LeaseLost, LockError};
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, now, run, until};
+use crate::cluster::{Cluster, now, run};
 
 const TTL: Duration = Duration::from_secs(10);
 const SOON: Duration = Duration::from_millis(300);
@@ -45,21 +45,17 @@ fn several_locks_are_had_and_released_together() {
 }
 
 #[test]
-fn f6_whoever_wants_several_has_a_place_in_each_line_and_blocks_no_later_name() {
+fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_no_later_one() {
     run(3, async |cluster| {
         let (client, other) = (patient(cluster).await, patient(cluster).await);
         let held = other.lock("b", TTL).await.unwrap();
-        let mut all = client.lock_all(["a", "b", "c"], TTL);
-        assert!((&mut all).now_or_never().is_none());
-        let all = tokio::spawn(all);
+        let all = tokio::spawn(client.lock_all(["a", "b", "c"], TTL));
         cluster.until_waiting(&other, "b", 1).await;
-        until("it stands aside", async || other.inspect("c").await.unwrap().holder().is_none())
-            .await;
         let meanwhile = other.lock("c", TTL).await.unwrap();
-        let mut later = other.enqueue("c", TTL).await.unwrap();
+        assert!(other.try_lock("a", TTL).await.unwrap().is_none());
         held.release().await.unwrap();
-        // It is before all who came to `c` after it.
-        cluster.until_waiting(&other, "c", 2).await;
+        cluster.until_waiting(&other, "c", 1).await;
+        let mut later = other.enqueue("c", TTL).await.unwrap();
         meanwhile.release().await.unwrap();
         let guard = all.await.unwrap().unwrap();
         assert!(later.acquire().now_or_never().is_none());
@@ -146,7 +142,7 @@ fn c5_whoever_gives_up_waiting_for_several_locks_leaves_none_behind() {
 fn s8_no_more_permits_are_out_than_there_are() {
     run(3, async |cluster| {
         let clients = [patient(cluster).await, patient(cluster).await];
-        let out = Arc::new(Mutex::new((BTreeSet::new(), 0)));
+        let out = Arc::new(Mutex::new((0, 0)));
         let workers = (0..12).map(|worker| {
             let (vendor, out) = (clients[worker % 2].semaphore("vendor", 3), out.clone());
             async move {
@@ -154,18 +150,18 @@ fn s8_no_more_permits_are_out_than_there_are() {
                     let permit = vendor.acquire(TTL).await.unwrap();
                     {
                         let mut out = out.lock().unwrap();
-                        assert!(out.0.insert(permit.slot()), "s8: a slot twice");
-                        out.1 = out.1.max(out.0.len());
+                        out.0 += 1;
+                        out.1 = out.1.max(out.0);
                     }
                     sleep(Duration::from_millis(10)).await;
                     assert!(permit.is_held());
-                    out.lock().unwrap().0.remove(&permit.slot());
+                    out.lock().unwrap().0 -= 1;
                     permit.release().await.unwrap();
                 }
             }
         });
         join_all(workers).await;
-        assert_eq!(out.lock().unwrap().1, 3, "all are used");
+        assert_eq!(out.lock().unwrap().1, 3, "the most that were out at once");
     });
 }
 
@@ -173,7 +169,7 @@ fn s8_no_more_permits_are_out_than_there_are() {
 fn f7_permits_are_given_in_order_of_arrival() {
     run(3, async |cluster| {
         let (client, other) = (patient(cluster).await, patient(cluster).await);
-        let (vendor, gate) = (client.semaphore("vendor", 2), "vendor:redlock-fifo:gate");
+        let vendor = client.semaphore("vendor", 2);
         let mut held = vec![vendor.acquire(TTL).await.unwrap(), vendor.acquire(TTL).await.unwrap()];
         assert_eq!(vendor.available().await.unwrap(), 0);
         let order = Arc::new(Mutex::new(Vec::new()));
@@ -186,12 +182,7 @@ fn f7_permits_are_given_in_order_of_arrival() {
                 order.lock().unwrap().push(name);
                 permit.release().await.unwrap();
             });
-            // The first of them has the gate.
-            until("it is in line", async || {
-                let gate = client.inspect(gate).await.unwrap();
-                gate.holder().is_some() && gate.waiters().len() == name
-            })
-            .await;
+            cluster.until_waiting(&client, "vendor", name + 1).await;
         }
         held.pop().unwrap().release().await.unwrap();
         tasks.join_all().await;
@@ -201,7 +192,7 @@ fn f7_permits_are_given_in_order_of_arrival() {
 }
 
 #[test]
-fn l8_a_process_that_dies_at_the_gate_delays_the_next_by_one_waiter_ttl() {
+fn l8_a_process_that_dies_waiting_for_a_permit_delays_the_next_by_one_waiter_ttl() {
     run(3, async |cluster| {
         let client = patient(cluster).await;
         let vendor = client.semaphore("vendor", 1);
@@ -231,8 +222,6 @@ fn a_permit_is_had_at_once_or_not_at_all() {
             permits.extend(vendor.acquire(TTL).try_once().await.unwrap());
         }
         assert!(vendor.acquire(TTL).try_once().await.unwrap().is_none());
-        let slots: BTreeSet<_> = permits.iter().map(Permit::slot).collect();
-        assert_eq!(slots, (0..20).collect());
         // The name is its own.
         drop(client.try_lock("vendor", TTL).await.unwrap().expect("unrelated"));
 

@@ -75,7 +75,7 @@ fn a_lease_is_taken_away_from_one_reader_only() {
         .await;
         assert!(client.take_away("r", &id, TakeAway::Now).await.unwrap().is_quorum());
         assert!(!first.is_valid().await.unwrap());
-        assert_eq!(first.lost().await, LeaseLost::QuorumLost);
+        assert_eq!(first.lost().await, LeaseLost::Revoked);
         second.release().await.unwrap();
     });
 }

@@ -1,18 +1,54 @@
-//! S2: tokens rise across restarts, however the clocks of the nodes are apart within what is promised.
+//! S2: tokens rise across restarts, however far apart the clocks of the nodes are within what is promised.
 
 use redlock_fifo::MemoryCluster;
-use tokio::time::{Duration, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use crate::rig::{client, millis};
+use crate::rig::{TTL, assert_no_residue, client, millis, secs, settle};
 
-const TTL: Duration = Duration::from_secs(10);
+#[tokio::test(start_paused = true)]
+async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let mut last = 0;
+    for round in 0..12 {
+        sleep(millis([1, 1000, 100_000][round % 3])).await;
+        match round % 4 {
+            1 => cluster.node(round % 3).restart(),
+            2 => cluster.node(round % 3).flush(),
+            3 => cluster.nodes().for_each(|node| node.flush()),
+            _ => {}
+        }
+        let guard = redlock.lock("r", TTL).await.unwrap();
+        assert!(guard.fencing_token() > last, "round {round}");
+        last = guard.fencing_token();
+        guard.release().await.unwrap();
+    }
+    assert_no_residue(&cluster, &[&redlock]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn s2_unequal_counters_are_written_to_a_quorum_first() {
+    let cluster = MemoryCluster::new(3);
+    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    cluster.node(2).stop();
+    drop(one.lock("r", TTL).await.unwrap());
+    settle().await;
+    let ahead = one.lock("r", TTL).await.unwrap();
+    let token = ahead.fencing_token();
+    ahead.release().await.unwrap();
+    // Now node 2 is the only one that lags, and node 0 is gone.
+    cluster.node(2).restart();
+    sleep(secs(31)).await;
+    cluster.node(0).stop();
+    assert!(two.lock("r", TTL).await.unwrap().fencing_token() > token);
+}
 
 /// One node's clock is `ahead`. A node restarts and misses a lease by a hang; then another forgets it.
 async fn tokens(ahead: f64, pauses: [u64; 2]) -> (u64, u64) {
     let cluster = MemoryCluster::new(3);
     cluster.node(2).step_clock(ahead);
     // This is no new deployment.
-    sleep(Duration::from_secs(100)).await;
+    sleep(secs(100)).await;
     let redlock = client(&cluster).await;
     cluster.node(1).restart();
     sleep(millis(pauses[0])).await;
@@ -49,12 +85,12 @@ async fn s2_tokens_rise_over_a_restart_in_a_new_deployment() {
         cluster.node(2).step_clock(ahead);
         let redlock = client(&cluster).await;
         // Past the seconds within which nodes have started together.
-        sleep(Duration::from_secs(7)).await;
+        sleep(secs(7)).await;
         cluster.node(1).pause();
         let guard = redlock.lock("r", TTL).await.unwrap();
         let first = guard.fencing_token();
         guard.release().await.unwrap();
-        sleep(Duration::from_secs(1)).await;
+        sleep(secs(1)).await;
         cluster.node(1).resume();
         cluster.node(0).restart();
         cluster.node(2).stop();
@@ -70,17 +106,17 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
     for ahead in [2, 3] {
         cluster.node(ahead).step_clock(9.0);
     }
-    sleep(Duration::from_secs(100)).await;
+    sleep(secs(100)).await;
     let redlock = client(&cluster).await;
     cluster.node(4).restart();
-    sleep(Duration::from_secs(1)).await;
+    sleep(secs(1)).await;
     for hung in [1, 4] {
         cluster.node(hung).pause();
     }
     let guard = redlock.lock("r", TTL).await.unwrap();
     let first = guard.fencing_token();
     guard.release().await.unwrap();
-    sleep(Duration::from_secs(1)).await;
+    sleep(secs(1)).await;
     for hung in [1, 4] {
         cluster.node(hung).resume();
     }
@@ -97,14 +133,14 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
 async fn l1_a_clock_that_is_centuries_ahead_rules_no_counter() {
     let cluster = MemoryCluster::new(3);
     cluster.node(2).step_clock(150.0 * 365.0 * 86_400.0);
-    sleep(Duration::from_secs(100)).await;
+    sleep(secs(100)).await;
     cluster.node(1).stop();
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
     cluster.node(1).restart();
-    sleep(Duration::from_secs(4000)).await;
+    sleep(secs(4000)).await;
     let lock = redlock.lock("r", TTL).wait_forever();
-    let lock = timeout(Duration::from_secs(100), lock).await;
+    let lock = timeout(secs(100), lock).await;
     assert!(matches!(lock, Ok(Ok(_))), "{lock:?}");
 }

@@ -4,8 +4,8 @@ use std::{error::Error, time::Duration};
 
 use redlock_fifo::{
     ArgumentError, BuildError, ExtendError, FifoRedlock, FifoRedlockBuilder, Inspection, LeaseLost,
-    LockError, LockGuard, LockRequest, Lost, MemoryCluster, MemoryNode, NodeError, Positions,
-    ReleaseError, Ticket, WrongServer,
+    LockError, LockGuard, LockRequest, Lost, MemoryCluster, MemoryNode, NodeError, Permit,
+    Positions, ReleaseError, Ticket, WrongServer,
 };
 
 const TTL: Duration = Duration::from_secs(10);
@@ -22,6 +22,7 @@ const _: () = {
     cloned::<FifoRedlock>();
     shared::<LockGuard>();
     shared::<Ticket>();
+    shared::<Permit>();
     shared::<MemoryCluster>();
     shared::<MemoryNode>();
     shared::<Inspection>();
@@ -85,26 +86,6 @@ async fn a_guard_can_be_shared_and_moved_and_watched_by_a_child() {
     assert_eq!(watch.await.unwrap(), LeaseLost::Released);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_lock_keeps_its_place_across_the_turns_of_a_loop() {
-    let client = FifoRedlock::in_memory(3);
-    let held = client.lock("a", TTL).await.unwrap();
-    let mut lock = client.lock("a", TTL).wait_forever();
-    for _ in 0..3 {
-        tokio::select! {
-            biased;
-            _ = &mut lock => panic!("it is held"),
-            () = tokio::time::sleep(Duration::from_secs(1)) => {}
-        }
-    }
-    let mut late = client.enqueue("a", TTL).await.unwrap();
-    assert_eq!(late.position(), 1);
-    drop(held);
-    let guard = lock.await.unwrap();
-    drop(guard);
-    assert!(late.acquire().await.is_ok());
-}
-
 #[test]
 fn with_lock_may_borrow_and_be_sent() {
     async fn work(client: FifoRedlock, mut total: Vec<u64>) -> Vec<u64> {
@@ -121,4 +102,14 @@ fn with_lock_may_borrow_and_be_sent() {
         tokio::spawn(work(client, Vec::new())).await.expect("no panic")
     });
     assert_eq!(total.len(), 1);
+}
+
+/// Python kept a random generator in memory, and processes forked from one another shared its ids. Ours
+/// come from the system at each call; the one feature that would change that brings `rand` into `uuid`.
+#[test]
+fn ids_do_not_come_from_memory_that_a_fork_copies() {
+    let lock = include_str!("../../Cargo.lock");
+    let mut packages = lock.split("[[package]]");
+    let uuid = packages.find(|package| package.contains("name = \"uuid\""));
+    assert!(!uuid.expect("it is used").contains("rand\""));
 }

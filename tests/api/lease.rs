@@ -1,0 +1,353 @@
+//! A lease: how long it is trusted, how it is extended, and how it ends.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use redlock_fifo::{
+    ExtendError, FifoRedlock, LeaseLost, LockGuard, MemoryCluster, MemoryNode, TakeAway,
+};
+use tokio::time::{Instant, advance, sleep, timeout};
+
+use crate::rig::{
+    GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, orders, patient, secs,
+    settle, with_defaults,
+};
+
+#[tokio::test(start_paused = true)]
+async fn s3_lost_is_said_before_any_node_gives_the_lease_away() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let ttl = millis(300);
+    let guard = redlock.lock("r", ttl).auto_extend(false).await.unwrap();
+    settle().await;
+    while guard.is_held() {
+        assert!(cluster.nodes().all(|node| node.get("r").is_some()));
+        advance(millis(1)).await;
+    }
+    assert_eq!(guard.validity(), Duration::ZERO);
+    assert_eq!(guard.lost().await, LeaseLost::Expired);
+}
+
+/// Returns as soon as node 0 has renewed `name`, and so before the client has the answer.
+async fn until_renewed(cluster: &MemoryCluster, name: &str) {
+    let mut left = cluster.node(0).ttl(name);
+    loop {
+        sleep(millis(1)).await;
+        let before = std::mem::replace(&mut left, cluster.node(0).ttl(name));
+        if left > before {
+            return;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_an_answer_that_is_read_after_a_stall_revives_no_lease() {
+    let cluster = nodes(&[50; 3]);
+    let guards = held(&client(&cluster).await, 200, 10_000).await;
+    sleep(TTL).await;
+    until_renewed(&cluster, "l0").await;
+    // The earlier votes expire while the answers wait to be read.
+    tokio::time::advance(TTL * 3 / 4).await;
+    sleep(millis(200)).await;
+    assert!(!guards[0].is_held());
+}
+
+/// Keys that are deleted by hand void S1 until the holder is told: then it must be told.
+#[tokio::test(start_paused = true)]
+async fn s1_a_lease_whose_quorum_is_gone_does_not_come_back() {
+    // Each node's answer comes by itself, and the first ones while the others are still believed in.
+    for lags in [[0, 0, 0], [0, 20, 40], [40, 0, 20], [20, 40, 0]] {
+        let cluster = MemoryCluster::new(3);
+        let (first, second) = (client(&cluster).await, client(&cluster).await);
+        let guard = first.lock("r", TTL).await.unwrap();
+        for (node, lag) in cluster.nodes().zip(lags) {
+            node.set_latency(millis(lag));
+            node.delete("r");
+        }
+        let other = second.lock("r", TTL).await.unwrap();
+        other.release().await.unwrap();
+        let lost = timeout(TTL / 3 + millis(100), guard.lost());
+        assert_eq!(lost.await, Ok(LeaseLost::QuorumLost), "{lags:?}");
+        assert_no_residue(&cluster, &[&first, &second]).await;
+    }
+}
+
+/// A key that is deleted on a running node is another matter: then somebody else may get the vote at once.
+#[tokio::test(start_paused = true)]
+async fn s1_a_vote_that_a_running_node_lost_counts_no_more() {
+    let cluster = MemoryCluster::new(3);
+    sleep(10 * TTL).await;
+    let redlock = client(&cluster).await;
+    cluster.node(2).stop();
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    cluster.node(0).delete("r");
+    assert_eq!(guard.is_valid().await, Ok(false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_a_lease_that_ends_by_a_deletion_beside_a_node_that_is_down_names_that_cause() {
+    for asks in [true, false] {
+        let cluster = MemoryCluster::new(3);
+        let redlock = with_defaults(&cluster).await;
+        let guard = redlock.lock("r", TTL).await.unwrap();
+        sleep(millis(50)).await;
+        cluster.node(0).stop();
+        cluster.node(1).delete("r");
+        if asks {
+            let _ = guard.is_valid().await;
+        }
+        assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
+    }
+}
+
+/// The holder renews between the operator's calls to two nodes.
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_is_taken_away_node_by_node_is_revoked() {
+    let ttl = millis(600);
+    for how in [TakeAway::Now, TakeAway::AfterTtl] {
+        for latencies in [[0, 800, 1600], [0, 800, 800], [0, 0, 0]] {
+            let cluster = MemoryCluster::new(3);
+            let operator = patient(&cluster).node_timeout(secs(5)).connect().await.unwrap();
+            let guard = client(&cluster).await.lock("r", ttl).await.unwrap();
+            let id = operator.inspect("r").await.unwrap().holder().unwrap().id().to_owned();
+            for (node, latency) in cluster.nodes().zip(latencies) {
+                node.set_latency(millis(latency));
+            }
+            let taken = tokio::spawn(async move { operator.take_away("r", &id, how).await });
+            settle().await;
+            lengthen(&cluster, Duration::ZERO);
+            assert!(taken.await.unwrap().unwrap().is_quorum());
+            let lost = timeout(ttl, guard.lost()).await;
+            assert_eq!(lost, Ok(LeaseLost::Revoked), "{how:?}, {latencies:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn s5_a_ttl_above_the_grace_is_kept_by_the_nodes_and_trusted_for_a_grace_at_a_time() {
+    let ttl = 10 * GRACE;
+    for auto_extend in [true, false] {
+        let cluster = nodes(&[2; 3]);
+        sleep(2 * GRACE).await;
+        let redlock = client(&cluster).await;
+        let guard = redlock.lock("r", ttl).auto_extend(auto_extend).await.unwrap();
+        sleep(millis(100)).await;
+        assert!(cluster.nodes().all(|node| node.ttl("r") > Some(ttl - secs(1))));
+        for _ in 0..20 {
+            assert!((GRACE / 2..GRACE).contains(&guard.validity()), "{:?}", guard.validity());
+            sleep(secs(7)).await;
+        }
+        // A majority forgets while the holder is cut off. The next holder must not overlap with it.
+        cluster.nodes().for_each(|node| node.stop());
+        let cut_off = Instant::now();
+        assert_eq!(guard.lost().await, LeaseLost::Expired);
+        assert!(cut_off.elapsed() < GRACE, "{:?}", cut_off.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_is_not_renewed_lasts_one_ttl_also_above_the_grace() {
+    let (ttl, redlock) = (3 * GRACE, client(&nodes(&[2; 3])).await);
+    let guard = redlock.lock("r", ttl).auto_extend(false).await.unwrap();
+    let start = Instant::now();
+    assert_eq!(guard.lost().await, LeaseLost::Expired);
+    assert!((ttl * 49 / 50..=ttl).contains(&start.elapsed()), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_extensions_at_once_each_get_what_they_ask() {
+    let redlock = FifoRedlock::in_memory(3);
+    let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
+    let (long, short) = tokio::join!(guard.extend(secs(20)), guard.extend(secs(4)));
+    assert_eq!((long, short), (Ok(()), Ok(())));
+    assert!(guard.validity() > secs(15), "{:?}", guard.validity());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extension_that_is_dropped_after_its_first_poll_is_carried_out() {
+    let redlock = FifoRedlock::in_memory(3);
+    let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
+    assert!(guard.extend(secs(20)).now_or_never().is_none());
+    guard.start_auto_extend(secs(1), TTL).unwrap();
+    sleep(millis(100)).await;
+    assert!(guard.validity() > secs(15), "{:?}", guard.validity());
+}
+
+/// Where a node without the vote is repaired in between.
+#[tokio::test(start_paused = true)]
+async fn an_extension_gives_what_was_asked_for() {
+    for (drift, auto_extend, far) in [
+        (0.01, false, 2),
+        (0.01, true, 2),
+        (0.5, false, 2),
+        (0.5, true, 2),
+        (0.01, false, 60),
+        (0.01, true, 60),
+    ] {
+        let cluster = nodes(&[2; 3]);
+        let blocked = cluster.node(1);
+        assert!(blocked.set_nx("r", "another", 100 * TTL));
+        let redlock = FifoRedlock::builder()
+            .memory(&cluster)
+            .clock_drift_factor(drift)
+            .fifo_retry_delay(millis(10));
+        let redlock = redlock.connect().await.unwrap();
+        let guard = redlock.lock("r", TTL).auto_extend(auto_extend).await;
+        let guard = guard.unwrap();
+        sleep(millis(100)).await;
+        cluster.node(0).set_latency(millis(far));
+        cluster.node(2).set_latency(millis(400));
+        let start = Instant::now();
+        tokio::spawn(async move {
+            sleep(millis(5)).await;
+            blocked.delete("r");
+        });
+        guard.extend(6 * TTL).await.unwrap();
+        let trusted = (6 * TTL).mul_f64(1.0 - drift) - millis(5) - start.elapsed();
+        let validity = guard.validity();
+        assert!(validity >= trusted, "{drift}, {auto_extend}, {far}: {validity:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l6_an_extension_reaches_the_nodes_beyond_the_quorum_as_well() {
+    for latencies in [[0, 0, 0], [1, 2, 30], [30, 1, 2], [2, 30, 1]] {
+        let cluster = nodes(&latencies);
+        let redlock = client(&cluster).await;
+        let guard = redlock.lock("r", TTL).await.unwrap();
+        sleep(millis(200)).await;
+        guard.extend(4 * TTL).await.unwrap();
+        guard.stop_auto_extend();
+        settle().await;
+        sleep(millis(200)).await;
+        let left: Vec<_> = cluster.nodes().map(|node| node.ttl("r")).collect();
+        assert!(
+            left.iter().all(|left| *left > Some(4 * TTL - millis(1000))),
+            "{latencies:?}: {left:?}"
+        );
+        guard.release().await.unwrap();
+    }
+}
+
+/// A handoff of `r` from one client to another.
+async fn handed_over(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
+    let (one, two) = (client(cluster).await, client(cluster).await);
+    let held = one.lock("r", ttl).await.unwrap();
+    let mut next = two.enqueue("r", ttl).await.unwrap();
+    sleep(millis(500)).await;
+    held.release().await.unwrap();
+    next.acquire().await.unwrap()
+}
+
+/// The ways in which three nodes can differ, in milliseconds.
+fn ways() -> Vec<[u64; 3]> {
+    let mut ways = vec![[0, 0, 0], [2, 2, 2]];
+    for order in orders(3) {
+        for latencies in [[0, 2, 4], [1, 3, 10], [0, 0, 20]] {
+            ways.push([0, 1, 2].map(|place: usize| latencies[order[place]]));
+        }
+    }
+    ways
+}
+
+/// Nothing shortens a lease, also not where a node hears of it only after its owner has asked for less.
+#[tokio::test(start_paused = true)]
+async fn l5_a_lease_whose_owner_asks_for_less_at_once_stands_on_all_nodes_for_its_full_ttl() {
+    let ttl = secs(30);
+    for latencies in ways() {
+        for handed in [false, true] {
+            let cluster = nodes(&latencies);
+            let guard = if handed {
+                handed_over(&cluster, ttl).await
+            } else {
+                client(&cluster).await.lock("r", ttl).await.unwrap()
+            };
+            guard.extend(ttl / 10).await.unwrap();
+            guard.stop_auto_extend();
+            sleep(millis(200)).await;
+            let left: Vec<_> = cluster.nodes().map(|node| node.ttl("r")).collect();
+            let most = ttl - secs(1);
+            assert!(
+                left.iter().all(|left| *left > Some(most)),
+                "{latencies:?}, handed over: {handed}: {left:?}"
+            );
+            guard.release().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l6_a_short_extension_costs_no_lease_that_is_renewed() {
+    let cluster = nodes(&[150; 3]);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", millis(10_000)).await.unwrap();
+    guard.extend(millis(100)).await.unwrap();
+    let mut lost = guard.lost();
+    assert!(timeout(millis(60_000), &mut lost).await.is_err(), "it is lost");
+    // It may be polled again when it has completed.
+    guard.release().await.unwrap();
+    assert_eq!((&mut lost).await, LeaseLost::Released);
+    assert_eq!(lost.await, LeaseLost::Released);
+}
+
+#[tokio::test(start_paused = true)]
+async fn l6_no_quorum_never_names_as_many_answers_as_are_needed() {
+    for nodes in [3, 5, 7] {
+        let cluster = MemoryCluster::new(nodes);
+        let redlock = with_defaults(&cluster).await;
+        let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
+        sleep(millis(50)).await;
+        cluster.node(0).stop();
+        (1..=nodes / 2).for_each(|node| cluster.node(node).delete("r"));
+        let asked = [guard.is_valid().await.map(drop), guard.extend(TTL).await];
+        for outcome in asked {
+            match outcome {
+                Err(ExtendError::NoQuorum(error)) => {
+                    assert!(error.answered() < error.needed(), "{nodes} nodes: {error}");
+                }
+                Err(ExtendError::Lost(why)) => assert_eq!(why, LeaseLost::QuorumLost),
+                other => panic!("{nodes} nodes: {other:?}"),
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_a_release_that_arrives_after_the_lease_has_run_out_is_no_loss() {
+    for (ttl, left, latency) in [(10_000, 100, 450), (1000, 50, 250), (10_000, 20, 300)] {
+        let cluster = MemoryCluster::new(3);
+        let builder = FifoRedlock::builder().memory(&cluster).auto_extend(false);
+        let redlock = builder.connect().await.unwrap();
+        let slow = |latency| move |node: MemoryNode| node.set_latency(millis(latency));
+        let guard = redlock.lock("r", millis(ttl)).await.unwrap();
+        sleep(guard.validity() - millis(left)).await;
+        cluster.nodes().for_each(slow(latency));
+        assert!(guard.is_held());
+        assert_eq!(guard.release().await, Ok(()));
+        cluster.nodes().for_each(slow(0));
+        let value = redlock.with_lock("other", millis(ttl), async |guard| {
+            sleep(guard.validity() - millis(left)).await;
+            cluster.nodes().for_each(slow(latency));
+            7
+        });
+        assert_eq!(value.await, Ok(7), "ttl {ttl}, answers after {latency}");
+    }
+}
+
+/// One node never voted, and another has just forgotten its vote, which counts all the same.
+#[tokio::test(start_paused = true)]
+async fn l5_a_release_does_not_say_lost_of_a_lease_that_stood() {
+    for after in (3300..3500).chain(4000..4200).step_by(25) {
+        let cluster = nodes(&[1; 3]);
+        sleep(secs(60)).await;
+        let client = with_defaults(&cluster).await;
+        cluster.node(2).pause();
+        let guard = client.lock("r", TTL).await.unwrap();
+        sleep(millis(after)).await;
+        cluster.node(2).resume();
+        cluster.node(1).restart();
+        assert!(guard.is_held());
+        let released = guard.release().await;
+        released.unwrap_or_else(|error| panic!("after {after} ms: {error}"));
+    }
+}

@@ -1,0 +1,293 @@
+//! How long `lock` waits, for what, and what its error says then.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
+use tokio::time::{Instant, advance, sleep};
+
+use crate::rig::{
+    TTL, assert_no_residue, client, held, lengthen, millis, nodes, secs, with_defaults,
+};
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_wait_timeout_of_zero_is_one_attempt() {
+    for latency in [0, 2, 100] {
+        let redlock = with_defaults(&nodes(&[latency; 3])).await;
+        let lock = || redlock.lock("r", TTL).wait_timeout(Duration::ZERO);
+        let _guard = lock().await.expect("it is free");
+        let start = Instant::now();
+        let refused = lock().await;
+        assert!(matches!(refused, Err(LockError::TimedOut { .. })), "{refused:?}");
+        assert!(start.elapsed() <= millis(3 * latency + 5), "{:?}", start.elapsed());
+        let all = redlock.lock_all(["a", "b"], TTL).wait_timeout(Duration::ZERO);
+        drop(all.await.expect("they are free"));
+        let permit = redlock.semaphore("s", 1).acquire(TTL).wait_timeout(Duration::ZERO);
+        drop(permit.await.expect("it is free"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_waited() {
+    let limit = millis(150);
+    let cluster = MemoryCluster::new(3);
+    let (holder, redlock) = (client(&cluster).await, client(&cluster).await);
+    let mut permits = Vec::new();
+    for _ in 0..1000 {
+        permits.push(holder.semaphore("s", 1000).acquire(6 * TTL).await.unwrap());
+    }
+    let _held = holder.lock("r", TTL).await.unwrap();
+    lengthen(&cluster, millis(100));
+    for kind in ["permit", "lock", "shared", "all"] {
+        let start = Instant::now();
+        let outcome = match kind {
+            "permit" => redlock.semaphore("s", 1000).acquire(TTL).wait_timeout(limit).await.err(),
+            "lock" => redlock.lock("r", TTL).wait_timeout(limit).await.err(),
+            "shared" => redlock.lock("r", TTL).shared().wait_timeout(limit).await.err(),
+            _ => redlock.lock_all(["q", "r", "t"], TTL).wait_timeout(limit).await.err(),
+        };
+        let took = start.elapsed();
+        let Some(LockError::TimedOut { waited, .. }) = outcome else {
+            panic!("{kind}: {outcome:?}");
+        };
+        assert!(took <= limit + millis(2), "{kind}: {took:?}, and it says {waited:?}");
+        assert!(waited.abs_diff(took) <= millis(2), "{kind}: {took:?}, but it says {waited:?}");
+    }
+}
+
+/// As after a freeze in which a middlebox forgot the connections: the first calls go unanswered.
+#[tokio::test(start_paused = true)]
+async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
+    for down in [false, true] {
+        let cluster = nodes(&[2; 3]);
+        let builder = FifoRedlock::builder().memory(&cluster).restart_grace(secs(2));
+        let redlock = builder.connect().await.unwrap();
+        cluster.nodes().for_each(|node| if down { node.stop() } else { node.pause() });
+        advance(secs(3)).await;
+        let lock = tokio::spawn(redlock.lock("r", TTL).wait_timeout(TTL));
+        sleep(secs(2)).await;
+        cluster.nodes().for_each(|node| if down { node.restart() } else { node.resume() });
+        lock.await.unwrap().expect("the nodes are back in time");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l2_a_dead_holder_costs_what_is_left_of_its_lease() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    for node in cluster.nodes() {
+        assert!(node.set_nx("r", "a client that died", TTL));
+    }
+    let asked = Instant::now();
+    let guard = redlock.lock("r", TTL).wait_forever().await.unwrap();
+    assert!(asked.elapsed() >= TTL && asked.elapsed() <= TTL + millis(200));
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn l3_split_votes_resolve_without_a_ttl() {
+    let cluster = MemoryCluster::new(5);
+    for (place, node) in cluster.nodes().enumerate() {
+        node.set_latency(millis(2 + 3 * place as u64));
+    }
+    let mut clients = Vec::new();
+    for _ in 0..8 {
+        clients.push(client(&cluster).await);
+    }
+    let started = Instant::now();
+    let cycles = clients.iter().map(|client| async {
+        let guard = client.lock("r", TTL).wait_forever().await.unwrap();
+        guard.release().await.unwrap();
+    });
+    futures::future::join_all(cycles).await;
+    assert!(started.elapsed() < secs(2), "{:?}", started.elapsed());
+    assert_no_residue(&cluster, &clients.iter().collect::<Vec<_>>()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_hang_cost_no_more_than_the_patience() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    cluster.nodes().for_each(|node| node.pause());
+    let patience = millis(100);
+    let start = Instant::now();
+    let outcome = client.lock("r", TTL).wait_timeout(patience).await;
+    // They may have been about to answer.
+    assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{outcome:?}");
+    assert_eq!(start.elapsed(), patience);
+    let outcome = client.lock("other", TTL).wait_timeout(TTL).await;
+    assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_question_that_is_under_way_when_the_patience_ends_is_no_failure() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let _held = client.lock("r", TTL).await.unwrap();
+    for node in cluster.nodes() {
+        node.set_latency(millis(150));
+    }
+    for millis in (200..1000).step_by(50) {
+        let patience = Duration::from_millis(millis);
+        let outcome = client.lock("r", TTL).wait_timeout(patience).await;
+        assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{patience:?}: {outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_was_not_waited_for_is_no_failure() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    cluster.node(0).stop();
+    cluster.node(1).stop();
+    cluster.node(2).set_latency(millis(50));
+    let Err(LockError::NoQuorum(tally)) = client.try_lock("r", TTL).await else {
+        panic!("a quorum is down");
+    };
+    let failed: Vec<_> = tally.failures().iter().map(|it| it.node()).collect();
+    assert_eq!(failed, ["memory node 0", "memory node 1"]);
+}
+
+/// Python's settings count polls, which may be shorter than the way to the nodes.
+#[tokio::test(start_paused = true)]
+async fn a_set_patience_below_the_round_trip_ends_no_round() {
+    for (pause, latency) in [(1, 2), (2, 30), (60, 70), (90, 70), (150, 70)] {
+        let cluster = nodes(&[latency; 3]);
+        // Their counters differ: the token is written before the guard is out, which is another round.
+        cluster.node(1).step_clock(0.5);
+        let builder = FifoRedlock::builder().memory(&cluster);
+        let builder = builder.retry_delay(millis(pause));
+        let builder = builder.fifo_retry_count(1).fifo_retry_delay(millis(0));
+        let client = builder.connect().await.expect("memory nodes");
+        // More than are asked for at once.
+        let locks = (0..100).map(|n| client.lock(format!("l{n}"), TTL).into_future());
+        let guards = join_all(locks).await;
+        let refused = guards.iter().find_map(|guard| guard.as_ref().err());
+        assert_eq!(refused, None, "{pause} ms, {latency} ms away");
+        let tried = client.try_lock("l0", TTL).await;
+        assert!(matches!(tried, Ok(None)), "{tried:?}");
+        let ticket = client.enqueue("l0", TTL).await.expect("recorded");
+        drop(ticket);
+    }
+}
+
+/// The clocks are not what they were taken for, so the first call comes too late by them and is sent again.
+#[tokio::test(start_paused = true)]
+async fn a_set_patience_below_the_round_trip_ends_no_call_that_is_sent_again() {
+    let cluster = nodes(&[300; 3]);
+    let builder = FifoRedlock::builder().memory(&cluster);
+    let builder = builder.fifo_retry_count(1).retry_delay(millis(10));
+    let client = builder.fifo_retry_delay(millis(10)).connect().await;
+    let client = client.expect("memory nodes");
+    sleep(10 * TTL).await;
+    cluster.nodes().for_each(|node| node.step_clock(2.0));
+    let guard = client.lock("r", TTL).await.expect("free");
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_who_gives_up_when_answers_are_overdue_is_told_that_no_node_answered() {
+    for patience in [150, 300, 499, 500, 501] {
+        let cluster = MemoryCluster::new(3);
+        let redlock = with_defaults(&cluster).await;
+        cluster.nodes().for_each(|node| node.pause());
+        for _ in 0..3 {
+            let lock = redlock.lock("r", TTL).wait_timeout(millis(patience));
+            match lock.await {
+                Err(LockError::NoQuorum(error)) => assert_eq!(error.answered(), 0, "{patience} ms"),
+                other => panic!("after {patience} ms: {other:?}"),
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_quorum_says_how_many_have_answered() {
+    let cluster = MemoryCluster::new(3);
+    sleep(millis(60_000)).await;
+    let one = with_defaults(&cluster).await;
+    let other = with_defaults(&cluster).await;
+    let guard = other.lock("r", millis(10_000)).await.unwrap();
+    sleep(millis(1000)).await;
+    cluster.node(0).restart();
+    sleep(millis(8000)).await; // The holder is on node 0 again.
+    cluster.node(2).set_latency(millis(300));
+    tokio::spawn(async move {
+        sleep(millis(50)).await;
+        drop(guard);
+    });
+    match one.lock("r", millis(10_000)).wait_timeout(millis(100)).await {
+        Err(LockError::NoQuorum(none)) => {
+            assert!(none.answered() < none.needed(), "no quorum: {none}")
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The way is so long for the ttl that no command about the lease is ever answered in time.
+#[tokio::test(start_paused = true)]
+async fn l1_a_grant_that_cannot_be_made_whole_ends_every_call() {
+    for latencies in [[25, 60, 15], [25, 40, 45], [20, 30, 50], [30, 30, 30]] {
+        for ttl in [100, 120, 135].map(millis) {
+            let cluster = nodes(&latencies);
+            let builder = FifoRedlock::builder().memory(&cluster);
+            let builder = builder.clock_drift_factor(0.5).retry_count(5);
+            let client = builder.retry_delay(millis(0)).connect().await;
+            let client = client.expect("memory nodes");
+            let most = secs(60);
+            let calls = async {
+                let _ = client.try_lock("r", ttl).await;
+                let _ = client.enqueue("r", ttl).await;
+                let _ = client.lock("r", ttl).await;
+            };
+            let ended = tokio::time::timeout(most, calls).await;
+            assert!(ended.is_ok(), "{latencies:?} ms away, {ttl:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_none_of_a_burst_on_free_locks_is_refused() {
+    let mut refused = Vec::new();
+    for (count, before, latency, retries) in
+        [(300, 5, 400, 30u32), (1000, 400, 400, 2), (5000, 100, 100, 2)]
+    {
+        for attempt in [false, true] {
+            let cluster = nodes(&[before; 3]);
+            let redlock = FifoRedlock::builder()
+                .memory(&cluster)
+                .fifo_retry_count(retries)
+                .connect()
+                .await
+                .unwrap();
+            held(&redlock, 5, 10_000).await.clear();
+            lengthen(&cluster, millis(latency));
+            let outcomes = join_all((0..count).map(|n| {
+                let redlock = redlock.clone();
+                async move {
+                    if attempt {
+                        redlock.try_lock(&format!("r{n}"), millis(60_000)).await.map(drop)
+                    } else {
+                        redlock.lock(format!("r{n}"), millis(60_000)).await.map(std::mem::forget)
+                    }
+                }
+            }))
+            .await;
+            let errors: Vec<_> = outcomes
+                .iter()
+                .filter_map(|it| it.as_ref().err())
+                .map(ToString::to_string)
+                .collect();
+            refused.push((
+                count,
+                before,
+                latency,
+                retries,
+                attempt,
+                errors.len(),
+                errors.first().cloned(),
+            ));
+        }
+    }
+    assert!(refused.iter().all(|it| it.5 == 0), "{refused:#?}");
+}

@@ -1,0 +1,81 @@
+//! Several locks at once: what they cost, and callers that give up or are seldom polled.
+
+use redlock_fifo::{ArgumentError, LockError, MemoryCluster};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::rig::{TTL, client, millis, nodes};
+
+/// The calls to one node while `count` names are waited for, and while they are held. The last name is taken at first.
+async fn calls_for(count: usize) -> [u64; 2] {
+    let cluster = nodes(&[2; 3]);
+    let redlock = client(&cluster).await;
+    let names: Vec<_> = (0..count).map(|name| format!("r{name:03}")).collect();
+    // Each name is free a little later than the one before it, so none is had together with another.
+    for (name, place) in names.iter().zip(1..) {
+        cluster.nodes().for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
+    }
+    let guard = redlock.lock_all(&names, TTL).await.unwrap();
+    let waiting = cluster.node(0).calls();
+    sleep(3 * TTL).await;
+    guard.release().await.unwrap();
+    [waiting, cluster.node(0).calls() - waiting]
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_calls_grow_linearly_with_the_names() {
+    let (few, many) = (calls_for(10).await, calls_for(80).await);
+    println!("calls waiting and holding: {few:?} for 10 names, {many:?} for 80");
+    assert!(many[0] <= 10 * few[0] && many[1] <= 10 * few[1], "{few:?}, then {many:?}");
+}
+
+/// `a` is had at once and `b` a second later, so `a` has to be extended before there is a guard.
+#[tokio::test(start_paused = true)]
+async fn l1_a_lease_that_cannot_be_made_whole_ends_with_the_patience() {
+    for later in (0..120).step_by(4) {
+        let cluster = nodes(&[20; 3]);
+        let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+        let held = other.lock("b", TTL).await.unwrap();
+        let all = redlock.lock_all(["a", "b"], 6 * TTL).auto_extend(false);
+        let all = tokio::spawn(all.wait_timeout(millis(3000)));
+        sleep(millis(1000)).await;
+        held.release().await.unwrap();
+        sleep(millis(later)).await;
+        let (before, since) = (cluster.node(0).calls(), Instant::now());
+        cluster.node(1).pause();
+        cluster.node(2).pause();
+        let ended = all.await.unwrap();
+        assert!(since.elapsed() < millis(2500), "after {later} ms: {:?}", since.elapsed());
+        let calls = cluster.node(0).calls() - before;
+        assert!(calls < 60, "{calls} calls after {later} ms: {ended:?}");
+    }
+}
+
+/// As in a `select!` loop whose other arm takes 7 s.
+#[tokio::test(start_paused = true)]
+async fn f6_c4_a_caller_that_is_seldom_polled_keeps_its_place() {
+    let cluster = nodes(&[1; 3]);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let held = other.lock("a", TTL).await.unwrap();
+    let mut all = redlock.lock_all(["a", "b"], TTL);
+    assert!(timeout(millis(50), &mut all).await.is_err());
+    let behind = tokio::spawn(other.lock("a", TTL));
+    sleep(millis(6000)).await;
+    held.release().await.unwrap();
+    sleep(millis(1000)).await;
+    assert!(!behind.is_finished());
+    all.await.unwrap().release().await.unwrap();
+    behind.await.unwrap().unwrap().release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_sent_if_one_of_many_names_cannot_be_had() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let names = (0..40).map(|name| name.to_string()).chain([String::new()]);
+    let refused = redlock.lock_all(names, TTL).await.unwrap_err();
+    assert_eq!(refused, LockError::Argument(ArgumentError::EmptyResource));
+    let unnamed = redlock.semaphore("", 3).acquire(TTL).await.unwrap_err();
+    assert_eq!(unnamed, LockError::Argument(ArgumentError::EmptyResource));
+    sleep(TTL).await;
+    assert!(cluster.node(0).used().is_empty());
+}

@@ -1,0 +1,223 @@
+//! Nodes that hang, stop, are slow or lose a key.
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use redlock_fifo::{FifoRedlock, LockError, LockGuard, MemoryCluster};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::rig::{
+    TTL, assert_no_residue, client, ends, let_node_1_run_ahead, millis, nodes, secs, settle,
+    unbounded, with_defaults,
+};
+
+#[tokio::test(start_paused = true)]
+async fn l4_a_hung_or_dead_minority_costs_nothing() {
+    let cluster = MemoryCluster::new(5);
+    let redlock = client(&cluster).await;
+    cluster.node(0).pause();
+    cluster.node(3).stop();
+    let started = Instant::now();
+    for _ in 0..10 {
+        let guard = redlock.lock("r", TTL).await.unwrap();
+        guard.release().await.unwrap();
+    }
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn s4_what_a_hung_node_was_asked_does_nothing_when_it_wakes() {
+    let cluster = MemoryCluster::new(3);
+    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    cluster.node(0).pause();
+    let guard = one.lock("r", TTL).await.unwrap();
+    guard.release().await.unwrap();
+    sleep(secs(2)).await;
+    cluster.node(0).resume();
+    assert_eq!(cluster.node(0).get("r"), None);
+    let guard = two.lock("r", TTL).await.unwrap();
+    assert!(cluster.nodes().all(|node| node.get("r").is_some()));
+    drop(guard);
+    assert_no_residue(&cluster, &[&one, &two]).await;
+}
+
+/// What one node forgot is put back all the same, two round trips after it was found out.
+#[tokio::test(start_paused = true)]
+async fn l5_what_a_minority_forgot_is_put_back_at_once() {
+    for lags in [[0, 0, 0], [0, 20, 40], [40, 0, 20], [20, 40, 0]] {
+        let cluster = MemoryCluster::new(3);
+        let redlock = client(&cluster).await;
+        let guard = redlock.lock("r", TTL).await.unwrap();
+        settle().await;
+        for (node, lag) in cluster.nodes().zip(lags) {
+            node.set_latency(millis(lag));
+        }
+        cluster.node(0).delete("r");
+        sleep(TTL / 3 + millis(3 * 40)).await;
+        assert!(cluster.node(0).get("r").is_some(), "{lags:?}");
+        guard.release().await.unwrap();
+        assert_no_residue(&cluster, &[&redlock]).await;
+    }
+}
+
+/// No script runs when a vote expires, so no push tells the holder.
+#[tokio::test(start_paused = true)]
+async fn l5_a_holder_takes_a_dead_requests_vote_as_soon_as_it_expires() {
+    for left in [30, 250, 1010] {
+        let cluster = MemoryCluster::new(3);
+        let redlock = client(&cluster).await;
+        cluster.node(0).set_nx("r", "dead", millis(left));
+        let _guard = redlock.lock("r", TTL).await.unwrap();
+        sleep(millis(left + 12)).await;
+        assert_eq!(cluster.node(0).get("r"), cluster.node(1).get("r"), "{left} ms");
+    }
+}
+
+/// Two ask at once, the counters differ, and a node hangs after it has voted.
+async fn split_beside_a_node_that_hangs(differ: bool, hangs: bool) -> Duration {
+    let cluster = MemoryCluster::new(3);
+    let clients = join_all((0..3).map(|_| client(&cluster))).await;
+    drop(clients[0].lock("r", TTL).await.unwrap());
+    settle().await;
+    if differ {
+        let_node_1_run_ahead(&cluster, &clients[0]).await;
+    }
+    let (served, mut first) = tokio::sync::mpsc::unbounded_channel();
+    let ask = |client: &FifoRedlock| {
+        let lock = client.lock("r", 3 * TTL).wait_forever();
+        let served = served.clone();
+        tokio::spawn(async move {
+            let _guard = lock.await.unwrap();
+            let _ = served.send(());
+            std::future::pending::<()>().await;
+        })
+    };
+    let start = Instant::now();
+    // Nodes 0 and 1 vote for the first, and node 2 for the second.
+    cluster.node(1).set_latency(millis(20));
+    cluster.node(2).set_latency(millis(200));
+    let one = ask(&clients[0]);
+    sleep(millis(1)).await;
+    cluster.node(2).set_latency(Duration::ZERO);
+    let others = clients[1..].iter().map(|client| (ask(client), ()));
+    let others: Vec<_> = others.collect();
+    sleep(millis(14)).await;
+    if hangs {
+        cluster.node(1).pause();
+    }
+    first.recv().await.unwrap();
+    one.abort();
+    others.iter().for_each(|(other, ())| other.abort());
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn l4_a_node_that_hangs_after_its_vote_does_not_hold_a_split_vote_up() {
+    for (differ, hangs) in [(false, false), (false, true), (true, false), (true, true)] {
+        let took = split_beside_a_node_that_hangs(differ, hangs).await;
+        assert!(took < millis(1500), "{differ} {hangs}: {took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l4_a_check_ends_when_its_retry_completes_the_quorum() {
+    let cluster = nodes(&[2; 3]);
+    let guard = client(&cluster).await.lock("r", TTL).await.unwrap();
+    sleep(millis(100)).await;
+    cluster.node(2).pause();
+    // The renewal to the hung node is in flight, so that node's check starts late and ends last.
+    let left = || cluster.node(0).ttl("r");
+    while left() <= Some(TTL - millis(50)) {
+        sleep(millis(1)).await;
+    }
+    sleep(millis(10)).await;
+    cluster.node(0).pause();
+    let start = Instant::now();
+    let check = async { (guard.is_valid().await, start.elapsed()) };
+    let resume = async {
+        sleep(millis(600)).await;
+        cluster.node(0).resume();
+    };
+    let ((is_valid, took), ()) = tokio::join!(check, resume);
+    assert_eq!(is_valid, Ok(true));
+    assert!(took < millis(750), "{took:?}");
+}
+
+#[test]
+fn l4_a_slow_node_causes_no_busy_loop_in_lines_behind_short_leases() {
+    ends(async || {
+        let cluster = nodes(&[0; 3]);
+        let redlock = unbounded(&cluster).await;
+        let names = || (0..50).map(|name| format!("r{name}"));
+        let guards = try_join_all(names().map(|name| redlock.lock(name, millis(2000)))).await;
+        let (guards, mut tickets) = (guards.unwrap(), Vec::new());
+        for _ in 0..4 {
+            tickets
+                .push(try_join_all(names().map(|name| redlock.enqueue(name, TTL))).await.unwrap());
+        }
+        sleep(millis(4000)).await;
+        cluster.node(2).set_latency(millis(5000));
+        sleep(millis(3000)).await;
+        assert!(guards.iter().all(LockGuard::is_held));
+    });
+}
+
+/// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
+fn waves(count: usize) -> u32 {
+    u32::try_from(count.div_ceil(256).max(1)).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_requests_that_no_quorum_answers_fail_a_wave_at_a_time() {
+    for (count, hung) in [(1, 2), (100, 3), (3000, 2)] {
+        let cluster = MemoryCluster::new(3);
+        let redlock = with_defaults(&cluster).await;
+        cluster.nodes().take(hung).for_each(|node| node.pause());
+        let start = Instant::now();
+        let lock = |index| redlock.lock(format!("r{index}"), TTL).try_once();
+        for outcome in join_all((0..count).map(lock)).await {
+            assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
+        }
+        let took = start.elapsed();
+        assert!(took < millis(500) * waves(count) + millis(100), "{count} requests: {took:?}");
+    }
+}
+
+/// Takes so many locks that nobody else wants.
+async fn others(redlock: &FifoRedlock, count: usize) -> Vec<LockGuard> {
+    let lock = |index| redlock.lock(format!("other {index}"), TTL).into_future();
+    let locks = join_all((0..count).map(lock)).await;
+    locks.into_iter().map(Result::unwrap).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_burst_asks_a_node_again_that_was_silent_when_the_burst_began() {
+    // Nodes 0 and 1 hang in turn, each from one of these times to the next.
+    for times in [&[0, 600, 1200][..], &[0, 550, 900], &[0, 600, 1200, 1900, 3000]] {
+        let cluster = nodes(&[200, 200, 2]);
+        let (redlock, start) = (with_defaults(&cluster).await, Instant::now());
+        let faults = async {
+            for (step, time) in times.iter().enumerate() {
+                sleep_until(start + millis(*time)).await;
+                let node = cluster.node(step / 2 % 2);
+                if step % 2 == 0 { node.pause() } else { node.resume() }
+            }
+        };
+        tokio::join!(faults, others(&redlock, 3000));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_a_lease_that_was_once_longer_is_taken_back_for_as_long() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    // From now on it is renewed for a second, but nothing shortens what the nodes have.
+    guard.extend(secs(1)).await.unwrap();
+    settle().await;
+    cluster.node(2).set_latency(secs(10));
+    drop(guard);
+    sleep(secs(7)).await;
+    cluster.node(2).set_latency(Duration::ZERO);
+    assert_no_residue(&cluster, &[&redlock]).await;
+}

@@ -1,0 +1,279 @@
+//! `shutdown` and `drain`: they end the waiting, let the work finish, and return in time.
+
+use std::{
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Wake},
+    time::Duration,
+};
+
+use futures::{FutureExt, future::join_all};
+use redlock_fifo::{FifoRedlock, LeaseLost, LockError, LockGuard, MemoryCluster};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
+
+use crate::rig::{
+    TTL, assert_no_residue, client, lengthen, millis, nodes, patient, secs, with_defaults,
+};
+
+const LIMIT: Duration = secs(20);
+
+/// Shuts its client down when it is woken, and notes whether there was anything to wait for.
+struct ShutsDown {
+    client: FifoRedlock,
+    had_to_wait: AtomicBool,
+}
+
+impl Wake for ShutsDown {
+    fn wake(self: Arc<Self>) {
+        let waits = self.client.shutdown().now_or_never().is_none();
+        self.had_to_wait.fetch_or(waits, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_who_hears_of_a_loss_and_shuts_down_waits_for_the_release() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
+    let waker =
+        Arc::new(ShutsDown { client: redlock.clone(), had_to_wait: AtomicBool::new(false) });
+    let mut lost = guard.lost();
+    let context = waker.clone().into();
+    let polled = Pin::new(&mut lost).poll(&mut Context::from_waker(&context));
+    assert!(polled.is_pending());
+    sleep(TTL).await;
+    assert!(waker.had_to_wait.load(Ordering::Relaxed));
+    assert_no_residue(&cluster, &[&redlock]).await;
+}
+
+/// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
+fn waves(count: usize) -> u32 {
+    u32::try_from(count.div_ceil(256).max(1)).unwrap()
+}
+
+/// Takes so many locks that nobody else wants.
+async fn others(redlock: &FifoRedlock, count: usize) -> Vec<LockGuard> {
+    let lock = |index| redlock.lock(format!("other {index}"), TTL).into_future();
+    let locks = join_all((0..count).map(lock)).await;
+    locks.into_iter().map(Result::unwrap).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_a_shutdown_beside_a_hung_node_takes_a_few_timeouts_per_wave() {
+    for guards in [1, 16, 100, 1000] {
+        let cluster = MemoryCluster::new(3);
+        let redlock = with_defaults(&cluster).await;
+        let held = others(&redlock, guards).await;
+        cluster.node(0).pause();
+        drop(held);
+        let start = Instant::now();
+        redlock.shutdown().await;
+        let took = start.elapsed();
+        assert!(took < secs(4) * waves(guards), "{guards} guards: {took:?}");
+    }
+}
+
+/// The lease was long once, and is short by now.
+#[tokio::test(start_paused = true)]
+async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
+    let (short, long) = (millis(10_000), millis(3_600_000));
+    let cluster = MemoryCluster::new(3);
+    let redlock = with_defaults(&cluster).await;
+    let guard = redlock.lock("r", short).await.unwrap();
+    guard.extend(long).await.unwrap();
+    guard.extend(short).await.unwrap();
+    sleep(2 * long).await;
+    cluster.node(0).stop();
+    cluster.node(1).stop();
+    drop(guard);
+    let start = Instant::now();
+    redlock.shutdown().await;
+    let took = start.elapsed();
+    assert!(took < short + millis(2000), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
+    let cluster = MemoryCluster::new(3);
+    lengthen(&cluster, millis(100));
+    let one = FifoRedlock::builder()
+        .memory(&cluster)
+        .node_timeout(millis(600_000))
+        .connect()
+        .await
+        .unwrap();
+    let refused = one.lock("r", millis(100)).await; // The ttl is below the round trip.
+    assert!(matches!(refused, Err(LockError::NoQuorum(_))));
+    sleep(millis(1000)).await;
+    assert!(cluster.nodes().all(|node| node.used().is_empty()));
+    let start = Instant::now();
+    one.shutdown().await;
+    assert!(start.elapsed() < millis(3000), "took {:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_ends_the_pause_between_two_rounds() {
+    let cluster = MemoryCluster::new(3);
+    let pause = secs(3600);
+    let builder = FifoRedlock::builder().memory(&cluster);
+    let builder = builder.retry_count(2).retry_delay(pause);
+    let client = builder.connect().await.expect("memory nodes");
+    cluster.nodes().for_each(|node| node.stop());
+    let start = Instant::now();
+    let lock = tokio::spawn(client.lock("r", TTL));
+    tokio::time::sleep(secs(1)).await;
+    client.shutdown().await;
+    assert_eq!(lock.await.unwrap().err(), Some(LockError::ShutDown));
+    assert!(start.elapsed() < pause);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_ends_the_pause_before_the_next_term() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = patient(&cluster).retry_delay(6 * TTL).connect().await.unwrap();
+    cluster.nodes().for_each(|node| node.stop());
+    let leader = redlock.clone();
+    let term = tokio::spawn(async move { leader.lead("r", TTL, async |_| ()).await });
+    sleep(TTL).await;
+    let since = Instant::now();
+    redlock.shutdown().await;
+    assert_eq!(term.await.unwrap(), Err(LockError::ShutDown));
+    assert!(since.elapsed() < TTL);
+}
+
+/// What a drain in another task returns, and how long it takes.
+fn drain(redlock: &FifoRedlock, limit: Duration) -> JoinHandle<(bool, Duration)> {
+    let (redlock, start) = (redlock.clone(), Instant::now());
+    tokio::spawn(async move { (redlock.drain(limit).await, start.elapsed()) })
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_waiters_end_at_once_and_guards_stay_until_they_are_dropped() {
+    let cluster = nodes(&[10, 10, 10]);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
+    let (drained, start) = (drain(&redlock, Duration::MAX), Instant::now());
+    assert_eq!(ticket.acquire().await.unwrap_err(), LockError::ShutDown);
+    assert_eq!(redlock.lock("new", TTL).await.unwrap_err(), LockError::ShutDown);
+    assert_eq!(start.elapsed(), Duration::ZERO);
+    sleep(3 * TTL).await;
+    assert!(guard.is_held() && !drained.is_finished());
+    drop(guard);
+    let (clean, took) = drained.await.unwrap();
+    assert!(clean && took < 3 * TTL + millis(50), "{took:?}");
+    assert!(cluster.nodes().all(|node| node.get("r").is_none()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn l4_a_hung_or_dead_minority_is_not_waited_for() {
+    let cluster = nodes(&[10; 5]);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    cluster.node(0).pause();
+    cluster.node(1).stop();
+    drop(guard);
+    let (clean, took) = drain(&redlock, LIMIT).await.unwrap();
+    assert!(clean && took < millis(50), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_at_the_limit_a_guard_is_told_and_its_lease_runs_out_by_itself() {
+    let cluster = MemoryCluster::new(3);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    let (drained, lost) = (drain(&redlock, LIMIT), tokio::spawn(guard.lost()));
+    sleep(LIMIT - millis(1)).await;
+    let promised = Instant::now() + guard.validity();
+    assert_eq!(drained.await.unwrap(), (false, LIMIT));
+    assert_eq!(lost.await.unwrap(), LeaseLost::Drained);
+    let told = Instant::now();
+    let _next = other.lock("r", TTL).await.unwrap();
+    assert!(told < promised && promised <= Instant::now(), "the work has time to stop");
+    assert!(told.elapsed() < TTL + millis(500));
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    cluster.nodes().for_each(|node| node.stop());
+    drop(guard);
+    assert_eq!(drain(&redlock, millis(100)).await.unwrap(), (false, millis(100)));
+    let (clean, took) = drain(&redlock, LIMIT).await.unwrap();
+    assert!(clean && took < 2 * TTL, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_whose_lease_has_run_out_is_not_waited_for() {
+    let redlock = FifoRedlock::in_memory(3);
+    let _guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
+    let (clean, took) = drain(&redlock, LIMIT).await.unwrap();
+    assert!(clean && (TTL / 2..2 * TTL).contains(&took), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_a_node_that_was_never_reached_confirms_no_release() {
+    let cluster = nodes(&[0, 100, 0]);
+    cluster.node(2).stop();
+    let redlock = client(&cluster).await;
+    drop(redlock.lock("r", TTL).await.unwrap());
+    assert!(redlock.drain(TTL).await);
+    assert_eq!(cluster.node(1).used(), [""; 0]);
+}
+
+/// As long as a lease may be, it is not what one node's silence costs.
+#[tokio::test(start_paused = true)]
+async fn c3_shutdown_beside_a_dead_node_is_done_when_a_quorum_has_confirmed() {
+    for nodes in [3, 5] {
+        let cluster = MemoryCluster::new(nodes);
+        let redlock = client(&cluster).await;
+        let hour = secs(3600);
+        let released = redlock.lock("released", hour).await.unwrap();
+        let dropped = redlock.lock("dropped", hour).await.unwrap();
+        sleep(millis(100)).await;
+        cluster.node(nodes - 1).stop();
+        released.release().await.unwrap();
+        drop(dropped);
+        let asked = Instant::now();
+        redlock.shutdown().await;
+        let took = asked.elapsed();
+        assert!(took <= millis(10_000), "{nodes} nodes: {took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("r", TTL).await.unwrap();
+    let nodes = || cluster.nodes();
+    nodes().for_each(|node| node.set_latency(millis(200)));
+    let release = tokio::spawn(guard.release());
+    tokio::task::yield_now().await;
+    client.shutdown().await;
+    assert!(nodes().all(|node| node.used().is_empty()));
+    release.await.unwrap().unwrap();
+}
+
+/// One that nobody polls any more ends with the lease.
+#[tokio::test(start_paused = true)]
+async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("r", TTL).await.unwrap();
+    cluster.nodes().for_each(|node| node.pause());
+    let mut release = std::pin::pin!(guard.release());
+    assert!(release.as_mut().now_or_never().is_none());
+    let start = Instant::now();
+    client.shutdown().await;
+    assert!(start.elapsed() >= TTL);
+    cluster.nodes().for_each(|node| node.resume());
+}

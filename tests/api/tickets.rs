@@ -1,0 +1,289 @@
+//! Tickets, and futures that are polled late or never.
+
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use redlock_fifo::{LockError, MemoryCluster, MemoryNode};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_test::{assert_pending, assert_ready, task};
+
+use crate::rig::{
+    EPHEMERAL, TTL, assert_no_residue, client, ends, lengthen, let_node_1_run_ahead, millis, nodes,
+    patient, secs, settle, with_defaults,
+};
+
+#[tokio::test(start_paused = true)]
+async fn positions_come_at_every_change() {
+    let redlock = client(&nodes(&[1, 1, 1])).await;
+    let mut line = Vec::new();
+    for _ in 0..6 {
+        line.push(redlock.enqueue("r", TTL).await.unwrap());
+    }
+    let positions = tokio::spawn(line[5].positions().collect::<Vec<_>>());
+    for mut ticket in line {
+        ticket.acquire().await.unwrap().run(async |_| sleep(millis(300)).await).await.unwrap();
+    }
+    assert_eq!(positions.await.unwrap(), [4, 3, 2, 1, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c2_an_acquire_that_is_dropped_keeps_the_place() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
+    let mut later = task::spawn(redlock.lock("r", TTL).wait_forever());
+    assert_pending!(later.poll());
+    for _ in 0..20 {
+        assert!(timeout(millis(700), ticket.acquire()).await.is_err());
+    }
+    drop(guard);
+    let guard = ticket.acquire().await.unwrap();
+    settle().await;
+    assert_pending!(later.poll());
+    guard.release().await.unwrap();
+    assert!(matches!(ticket.acquire().await, Err(LockError::TicketSpent)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
+    for latencies in [[2, 2, 2], [2, 10, 30]] {
+        for (polled, handed_off) in [(false, false), (false, true), (true, false), (true, true)] {
+            for unpolled in (180..240).chain((240..700).step_by(11)).map(millis) {
+                let redlock = with_defaults(&nodes(&latencies)).await;
+                let held = redlock.lock(if handed_off { "r" } else { "other" }, TTL).await.unwrap();
+                let mut ticket = redlock.enqueue("r", millis(200)).await.unwrap();
+                drop(held);
+                sleep(unpolled).await;
+                if polled && ticket.acquire().now_or_never().is_some() {
+                    continue;
+                }
+                let left = ticket.leave().await;
+                assert_eq!(left, Ok(()), "{latencies:?}, {polled}, {handed_off}, {unpolled:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let ticket = redlock.enqueue("r", TTL).await.unwrap();
+    settle().await;
+    cluster.nodes().for_each(|node| node.set_latency(millis(100)));
+    // Nobody takes it: its votes are given up, but no node has heard of that when it leaves.
+    sleep(EPHEMERAL + millis(1)).await;
+    assert!(cluster.nodes().all(|node| node.get("r").is_some()));
+    ticket.leave().await.unwrap();
+    let has = |node: &MemoryNode| node.get("r").is_some();
+    assert!(cluster.nodes().filter(|node| has(node)).count() < 2);
+    assert_no_residue(&cluster, &[&redlock]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c4_a_grant_that_nobody_polls_is_passed_on() {
+    let cluster = MemoryCluster::new(3);
+    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    let guard = one.lock("r", TTL).await.unwrap();
+    let mut forgotten = task::spawn(one.lock("r", TTL).wait_forever());
+    assert_pending!(forgotten.poll());
+    let mut next = two.enqueue("r", TTL).await.unwrap();
+    drop(guard);
+    let granted = Instant::now();
+    let guard = next.acquire().await.unwrap();
+    assert!(granted.elapsed() <= EPHEMERAL + millis(500));
+    // Polled again, it is first in line again.
+    assert_pending!(forgotten.poll());
+    settle().await;
+    let last = two.enqueue("r", TTL).await.unwrap();
+    assert_eq!(last.position(), 1);
+    guard.release().await.unwrap();
+    settle().await;
+    let guard = assert_ready!(forgotten.poll()).unwrap();
+    drop((guard, last));
+    assert_no_residue(&cluster, &[&one, &two]).await;
+}
+
+#[test]
+fn c4_a_grant_whose_votes_run_out_unpolled_keeps_nobody_busy() {
+    ends(async || {
+        let cluster = MemoryCluster::new(3);
+        let holder = client(&cluster).await;
+        let redlock = patient(&cluster).auto_extend(false).connect().await;
+        let redlock = redlock.unwrap();
+        let guard = holder.lock("r", TTL).await.unwrap();
+        let mut ticket = redlock.enqueue("r", TTL / 10).await.unwrap();
+        drop(guard);
+        settle().await;
+        // Polled just once: its votes are fenced, and nobody takes them then. They end before the grant
+        // is passed on, as they grew from a lease that is older than it.
+        assert!(ticket.acquire().now_or_never().is_none());
+        sleep(2 * EPHEMERAL).await;
+        ticket.acquire().await.unwrap().release().await.unwrap();
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
+    let cluster = MemoryCluster::new(3);
+    let (one, two) = (client(&cluster).await, client(&cluster).await);
+    drop(one.lock("r", TTL).await.unwrap());
+    settle().await;
+    let_node_1_run_ahead(&cluster, &one).await;
+
+    cluster.node(2).set_latency(millis(80));
+    let mut first = one.enqueue("r", TTL).await.unwrap();
+    cluster.node(2).set_latency(Duration::ZERO);
+    sleep(EPHEMERAL * 2).await;
+    // Nobody took it, so it was passed on. Whoever asks now hears nothing of node 1.
+    cluster.node(1).set_latency(millis(80));
+    let guard = two.lock("r", TTL).await.unwrap();
+    let mut second = two.enqueue("r", TTL).await.unwrap();
+    cluster.node(1).set_latency(Duration::ZERO);
+    assert!(first.acquire().now_or_never().is_none());
+    sleep(secs(2)).await;
+    guard.release().await.unwrap();
+    tokio::select! {
+        biased;
+        guard = second.acquire() => panic!("the second was first: {guard:?}"),
+        guard = first.acquire() => guard.unwrap().release().await.unwrap(),
+    }
+    second.acquire().await.unwrap().release().await.unwrap();
+    assert_no_residue(&cluster, &[&one, &two]).await;
+}
+
+/// Its turn has come and gone when the call is polled again. The ticket is a place in line all the same.
+#[tokio::test(start_paused = true)]
+async fn f1_c4_a_ticket_whose_call_was_left_unpolled_stands_in_line() {
+    let cluster = nodes(&[1; 3]);
+    let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let mut enqueue = Box::pin(one.enqueue("r", TTL));
+    assert!((&mut enqueue).now_or_never().is_none());
+    sleep(millis(7000)).await;
+    let mut ticket = enqueue.await.unwrap();
+    assert!(two.try_lock("r", TTL).await.unwrap().is_none(), "it asked later");
+    ticket.acquire().await.unwrap().release().await.unwrap();
+}
+
+/// A future that is polled now and then, more often than its turn lasts, and somebody behind it.
+#[tokio::test(start_paused = true)]
+async fn l1_c4_a_lock_that_is_polled_now_and_then_is_had() {
+    let cases = [
+        (false, 10_000, 600),
+        (false, 10_000, 4900),
+        (false, 300, 110),
+        (false, 3000, 510),
+        (true, 10_000, 1000),
+        (true, 1000, 800),
+        (true, 300, 250),
+    ];
+    for (auto_extend, ttl, every) in cases {
+        for held in [false, true] {
+            let cluster = nodes(&[2; 3]);
+            let (one, two) = (client(&cluster).await, client(&cluster).await);
+            let before = match held {
+                true => Some(two.lock("r", TTL).await.unwrap()),
+                false => None,
+            };
+            let lock = one.lock("r", millis(ttl)).auto_extend(auto_extend);
+            let mut lock = lock.wait_forever();
+            assert!((&mut lock).now_or_never().is_none());
+            sleep(millis(50)).await;
+            // Whoever is behind may be served first if it comes later than its turn lasts.
+            let next = two.lock("r", TTL).wait_forever().into_future();
+            let next = tokio::spawn(async {
+                next.await?.release().await.map_err(|_| LockError::ShutDown)
+            });
+            sleep(millis(50)).await;
+            drop(before);
+            let mut guard = None;
+            for _ in 0..8 {
+                sleep(millis(every)).await;
+                if let Some(had) = (&mut lock).now_or_never() {
+                    guard = Some(had.unwrap());
+                    break;
+                }
+            }
+            let guard = guard.unwrap_or_else(|| panic!("{auto_extend}, {ttl}, {every}: not had"));
+            // What is renewed may begin with what is left of a handoff.
+            let enough = auto_extend || guard.validity() >= millis(ttl) / 2;
+            assert!(enough, "{:?}", guard.validity());
+            guard.release().await.unwrap();
+            timeout(TTL, next).await.unwrap().unwrap().unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
+    for part in [60, 70, 80, 84, 88, 92, 96] {
+        for phase in 0..50 {
+            let cluster = nodes(&[2; 3]);
+            let (one, two, three) =
+                (client(&cluster).await, client(&cluster).await, client(&cluster).await);
+            let held = two.lock("r", TTL).await.unwrap();
+            let ahead = two.clone();
+            tokio::spawn(async move { drop(ahead.lock("r", TTL).await) });
+            sleep(millis(10)).await;
+            let mut ticket = one.enqueue("r", TTL).await.unwrap();
+            let behind = tokio::spawn(three.lock("r", TTL).wait_forever());
+            sleep(millis(10)).await;
+            tokio::spawn(async move {
+                sleep(millis(phase * 100)).await;
+                drop(held);
+            });
+            while ticket.acquire().now_or_never().is_none() {
+                assert!(!behind.is_finished(), "{part} %, {phase}");
+                sleep(millis(50 * part)).await;
+            }
+            behind.abort();
+        }
+    }
+}
+
+/// It has no caller meanwhile, so nobody but the client itself can bring it back.
+#[tokio::test(start_paused = true)]
+async fn f2_a_ticket_that_nobody_awaits_is_back_in_line_after_an_outage() {
+    let cluster = MemoryCluster::new(3);
+    sleep(10 * TTL).await;
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let held = redlock.lock("r", 3 * TTL).await.unwrap();
+    let ticket = other.enqueue("r", TTL).await.unwrap();
+    (0..2).for_each(|node| cluster.node(node).pause());
+    sleep(TTL).await;
+    (0..2).for_each(|node| cluster.node(node).resume());
+    sleep(TTL).await;
+    assert_eq!(redlock.inspect("r").await.unwrap().waiters().len(), 1);
+    drop(held);
+    sleep(TTL / 10).await;
+    assert!(ticket.is_ready());
+}
+
+#[tokio::test(start_paused = true)]
+async fn enqueue_says_that_there_is_no_quorum() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = with_defaults(&cluster).await;
+    redlock.lock("r", TTL).await.unwrap().release().await.unwrap();
+    sleep(secs(1)).await;
+    // Attempts that reach one node only: the counters differ.
+    for (node, times) in [(1, 1), (2, 2)] {
+        for _ in 0..times {
+            (0..3).filter(|n| *n != node).for_each(|n| cluster.node(n).set_latency(secs(2)));
+            let _ = redlock.try_lock("r", TTL).await;
+            sleep(secs(8)).await;
+            lengthen(&cluster, Duration::ZERO);
+            sleep(secs(2)).await;
+        }
+    }
+    lengthen(&cluster, millis(100));
+    let used = redlock.clone();
+    let asks = tokio::spawn(async move { used.enqueue("r", TTL).await.map(|t| t.position()) });
+    sleep(millis(120)).await;
+    assert!(!asks.is_finished(), "it fences");
+    for node in 1..3 {
+        cluster.node(node).stop();
+    }
+    let outcome = timeout(secs(3600), asks).await;
+    assert!(outcome.is_ok(), "enqueue hangs");
+}

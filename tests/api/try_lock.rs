@@ -1,0 +1,190 @@
+//! `try_lock` takes a free lock, and answers soon whatever the nodes do.
+
+use std::time::Duration;
+
+use futures::{FutureExt, future::join_all};
+use redlock_fifo::{FifoRedlock, LockError, LockGuard, MemoryCluster};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    chance::Chance,
+    rig::{TTL, client, lengthen, millis, nodes, orders, secs, settle, with_defaults},
+};
+
+/// In how many of 100 rounds none of five simultaneous tries wins. The tries reach the nodes in a seeded order.
+async fn rounds_without_a_winner<G: Send + 'static, F>(attempt: impl Fn(FifoRedlock) -> F) -> usize
+where
+    F: Future<Output = Result<Option<G>, LockError>> + Send + 'static,
+{
+    let cluster = MemoryCluster::new(3);
+    let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
+    let (mut chance, mut skipped) = (Chance::new(1, 0), 0);
+    for _ in 0..100 {
+        let mut tries = JoinSet::new();
+        for client in &clients {
+            cluster.nodes().for_each(|node| node.set_latency(2 * chance.millis(1, 4)));
+            tries.spawn(attempt(client.clone()));
+            settle().await;
+        }
+        lengthen(&cluster, millis(4));
+        let outcomes = tries.join_all().await;
+        let winners = outcomes.into_iter().filter_map(Result::unwrap).count();
+        assert!(winners <= 1, "S1: {winners} winners");
+        skipped += 1 - winners;
+        sleep(millis(100)).await;
+    }
+    skipped
+}
+
+#[tokio::test(start_paused = true)]
+async fn l3_one_of_five_simultaneous_tries_wins() {
+    let attempt = async |client: FifoRedlock| client.try_lock("r", TTL).await;
+    assert_eq!(rounds_without_a_winner(attempt).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn l3_one_of_five_simultaneous_tries_of_several_names_wins() {
+    let attempt = |client: FifoRedlock| client.lock_all(["a", "b"], TTL).try_once();
+    assert_eq!(rounds_without_a_winner(attempt).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn l4_a_node_in_its_grace_costs_a_try_lock_nothing_in_any_order_of_answers() {
+    for count in [3, 5] {
+        for order in orders(count) {
+            let latencies: Vec<u64> = order.iter().map(|&place| 5 * place as u64 + 1).collect();
+            let cluster = nodes(&latencies);
+            sleep(secs(40)).await;
+            let redlock = client(&cluster).await;
+            cluster.node(0).restart();
+            sleep(secs(4)).await;
+            for moment in 0..4 {
+                let tried = redlock.try_lock("r", secs(10)).await;
+                let guard = tried.unwrap_or_else(|error| {
+                    panic!("{latencies:?}, {moment} s into the grace: {error}")
+                });
+                guard.expect("it is free").release().await.unwrap();
+                sleep(secs(1)).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l4_try_lock_does_not_wait_for_a_grace() {
+    for latencies in [[20u64, 45, 50], [12, 10, 4]] {
+        for poll in [1, 20] {
+            let cluster = MemoryCluster::new(3);
+            for (node, latency) in cluster.nodes().zip(latencies) {
+                node.set_latency(millis(latency));
+            }
+            let one = FifoRedlock::builder()
+                .memory(&cluster)
+                .cold_start_grace(true)
+                .fifo_retry_delay(millis(poll))
+                .connect()
+                .await
+                .unwrap();
+            if latencies[0] == 12 {
+                let lock = one.lock("r", millis(10_000)).wait_timeout(millis(35));
+                tokio::spawn(async move {
+                    sleep(millis(12)).await;
+                    drop(lock.await)
+                });
+                sleep(millis(46)).await;
+            }
+            let start = Instant::now();
+            let out = one.try_lock("r", millis(10_000)).await.map(|guard| guard.is_some());
+            assert!(
+                start.elapsed() < millis(1000),
+                "{latencies:?} poll {poll} ms: {:?} {:?}",
+                start.elapsed(),
+                out.map_err(|e| e.to_string())
+            );
+        }
+    }
+}
+
+/// Neither that it is held nor that there is no quorum would be true.
+#[tokio::test(start_paused = true)]
+async fn l4_try_lock_that_is_polled_after_its_votes_have_ended_asks_again() {
+    let ttl = millis(300);
+    // Just after what can be trusted of the votes, and long after it was given up.
+    for pause in [298, 5000].map(millis) {
+        let cluster = nodes(&[10, 10, 10]);
+        let redlock = with_defaults(&cluster).await;
+        sleep(secs(1)).await;
+        let mut asked = Box::pin(redlock.try_lock("r", ttl));
+        assert!(asked.as_mut().now_or_never().is_none());
+        sleep(pause).await;
+        let guard = asked.await.unwrap();
+        guard.expect("it is free").release().await.unwrap();
+        redlock.shutdown().await;
+        assert!(cluster.nodes().all(|node| node.get("r").is_none()));
+    }
+}
+
+/// An attempt that is polled within its turn, but only just.
+#[tokio::test(start_paused = true)]
+async fn c4_try_lock_that_is_polled_now_and_then_has_what_is_free() {
+    for (ttl, gap, drift) in [(5000, 4970, 0.01), (5000, 3000, 0.5), (1000, 990, 0.01)] {
+        let cluster = nodes(&[1; 3]);
+        let builder = FifoRedlock::builder().memory(&cluster);
+        let builder = builder.clock_drift_factor(drift);
+        let client = builder.connect().await.expect("memory nodes");
+        let mut attempt = Box::pin(client.try_lock("r", millis(ttl)));
+        let outcome = loop {
+            if let Some(outcome) = (&mut attempt).now_or_never() {
+                break outcome;
+            }
+            sleep(millis(gap)).await;
+        };
+        assert!(matches!(outcome, Ok(Some(_))), "{gap} ms: {outcome:?}");
+    }
+}
+
+/// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
+fn waves(count: usize) -> u32 {
+    u32::try_from(count.div_ceil(256).max(1)).unwrap()
+}
+
+/// Takes so many locks that nobody else wants.
+async fn others(redlock: &FifoRedlock, count: usize) -> Vec<LockGuard> {
+    let lock = |index| redlock.lock(format!("other {index}"), TTL).into_future();
+    let locks = join_all((0..count).map(lock)).await;
+    locks.into_iter().map(Result::unwrap).collect()
+}
+
+/// Two attempts split the votes of the nodes that answer. Tells how long one of them takes.
+async fn split_attempts(busy: usize) -> Duration {
+    let cluster = MemoryCluster::new(3);
+    let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    cluster.node(2).pause();
+    let _others = (others(&one, busy).await, one.try_lock("mine", TTL).await);
+    sleep(millis(10)).await;
+    let attempt = |redlock: FifoRedlock| {
+        tokio::spawn(async move {
+            let start = Instant::now();
+            assert!(redlock.try_lock("r", TTL).await.unwrap().is_none());
+            start.elapsed()
+        })
+    };
+    cluster.node(0).set_latency(millis(10));
+    cluster.node(1).set_latency(millis(2));
+    let first = attempt(one.clone());
+    sleep(millis(2)).await;
+    cluster.node(0).set_latency(Duration::ZERO);
+    let second = attempt(two.clone());
+    first.await.unwrap().max(second.await.unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn l4_a_split_vote_beside_a_hung_node_costs_one_node_timeout_per_wave() {
+    for busy in [0, 20, 100, 500] {
+        let took = split_attempts(busy).await;
+        assert!(took < millis(500) * waves(busy) + millis(100), "beside {busy} others: {took:?}");
+    }
+}
