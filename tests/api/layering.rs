@@ -5,21 +5,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// From top to bottom; what stands in one line may import each other only within `node`, `client` and `request`.
+/// From top to bottom. The modules of one line do not import each other, except in the first line.
 const LAYERS: &[&[&str]] = &[
-    &["lib"],
-    // A client names its builder, and the builder makes a client.
-    &["builder", "redlock"],
-    &["acquire"],
+    // A client names its builder and its semaphores, and they and the operators' calls name the client.
+    &["admin", "builder", "client", "semaphore"],
+    &["lock"],
+    &["multi", "ticket"],
+    &["waiter"],
     &["guard"],
-    &["client"],
-    &["inspection", "node"],
-    &["telemetry"],
+    &["driver", "memory"],
+    &["node"],
+    &["config", "telemetry"],
+    &["runtime"],
     // The core: it names no node, no clock, no telemetry, and nothing of tokio's.
-    &["request"],
-    &["config", "event", "message"],
-    &["holder", "quorum", "resource", "runtime"],
-    &["error", "time"],
+    &["proto"],
+    &["error"],
 ];
 
 fn layer(module: &str) -> usize {
@@ -46,8 +46,10 @@ fn sources() -> Vec<(String, String)> {
                     continue;
                 }
                 let text = fs::read_to_string(&path).unwrap();
-                let text = text.split("\nmod tests {").next().unwrap().to_owned();
-                found.push((name, text));
+                // Comments may name anything.
+                let code = text.split("\nmod tests {").next().unwrap().lines();
+                let code: Vec<_> = code.filter(|line| !line.trim_start().starts_with("//")).collect();
+                found.push((name, code.join("\n")));
             }
         }
     }
@@ -87,36 +89,29 @@ fn imports_run_downward_only() {
         if module == "lib" {
             continue;
         }
-        // Links in the docs may point anywhere.
-        let code: String = text
-            .lines()
-            .filter(|line| !line.trim_start().starts_with("//"))
-            .collect::<Vec<_>>()
-            .join("\n");
-        for import in imports(&code) {
-            let inside = module == import
-                || matches!((module, &*import), ("builder", "redlock") | ("redlock", "builder"));
+        for import in imports(&text) {
+            let inside = module == import || (layer(module), layer(&import)) == (0, 0);
             assert!(inside || layer(&import) > layer(module), "{file} imports {import}");
         }
     }
 }
 
 #[test]
-fn only_the_nodes_name_the_driver() {
+fn only_the_nodes_name_the_redis_crate() {
     for (file, text) in sources() {
-        let allowed = file.starts_with("node/") || file == "builder/mod.rs";
+        let allowed = file.starts_with("node/") || file.starts_with("memory/") || file == "builder.rs";
         let names = text.contains("use redis::") || text.contains("redis::aio");
-        assert!(allowed || !names, "{file} names the driver");
+        assert!(allowed || !names, "{file} names the redis crate");
     }
 }
 
 /// The core decides, and does nothing: it can be run without a runtime.
 #[test]
 fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
-    let core = ["request/", "config/", "quorum.rs", "message/", "event.rs", "time.rs"];
+    let core = ["proto/", "config.rs"];
     for (file, text) in sources() {
         if core.iter().any(|of| file.starts_with(of)) {
-            for outside in ["tokio", "tracing", "Mutex", "Atomic", "async", "Clock", "Instant"] {
+            for outside in ["tokio", "tracing", "Mutex", "Atomic", "async", "SystemTime", "Instant"] {
                 assert!(!text.contains(outside), "{file} names {outside}");
             }
         }
@@ -125,12 +120,10 @@ fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
 
 #[test]
 fn few_files_spawn() {
+    let spawners = ["admin.rs", "driver/mod.rs", "memory/server.rs", "multi.rs", "node/redis.rs"];
     for (file, text) in sources() {
-        let allowed = file == "runtime/task.rs";
-        assert!(allowed || !text.contains("tokio::spawn"), "{file} spawns");
-        let allowed = file == "node/link.rs";
-        assert!(allowed || !text.contains("Owned::start"), "{file} spawns");
-        let allowed = ["client/mod.rs", "node/memory/link.rs"].contains(&&*file);
-        assert!(allowed || !text.contains("task::spawn"), "{file} spawns");
+        let allowed = file == "runtime.rs";
+        assert!(allowed || !text.contains("tokio::spawn("), "{file} spawns");
+        assert!(allowed || spawners.contains(&&*file) || !text.contains("spawn("), "{file} spawns");
     }
 }

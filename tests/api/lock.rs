@@ -67,7 +67,7 @@ async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
         let lock = tokio::spawn(redlock.lock("r", TTL).wait_timeout(TTL));
         sleep(secs(2)).await;
         cluster.nodes().for_each(|node| if down { node.restart() } else { node.resume() });
-        lock.await.unwrap().expect("the nodes are back in time");
+        drop(lock.await.unwrap().expect("the nodes are back in time"));
     }
 }
 

@@ -151,7 +151,7 @@ async fn s8_each_client_is_served_by_its_own_limit() {
         sleep(TTL).await;
         assert!(!next.is_finished() && held.iter().all(Permit::is_held));
         held.pop();
-        next.await.unwrap().unwrap();
+        drop(next.await.unwrap().unwrap());
     }
 }
 

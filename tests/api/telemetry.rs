@@ -12,13 +12,7 @@ const TTL: Duration = Duration::from_secs(9);
 
 #[test]
 fn the_page_lists_every_event_of_the_source_and_no_other() {
-    let source = [
-        include_str!("../../src/telemetry/call.rs"),
-        include_str!("../../src/telemetry/node.rs"),
-        include_str!("../../src/telemetry/request.rs"),
-        include_str!("../../src/telemetry/mod.rs"),
-    ]
-    .concat();
+    let source = include_str!("../../src/telemetry.rs");
     let source = source.split("#[cfg(test)]").next().unwrap();
     let mut told = BTreeSet::new();
     for call in ["tell!(", "debug!(", "info!(", "warn!(", "error!("] {
