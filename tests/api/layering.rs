@@ -48,7 +48,8 @@ fn sources() -> Vec<(String, String)> {
                 let text = fs::read_to_string(&path).unwrap();
                 // Comments may name anything.
                 let code = text.split("\nmod tests {").next().unwrap().lines();
-                let code: Vec<_> = code.filter(|line| !line.trim_start().starts_with("//")).collect();
+                let code: Vec<_> =
+                    code.filter(|line| !line.trim_start().starts_with("//")).collect();
                 found.push((name, code.join("\n")));
             }
         }
@@ -99,7 +100,8 @@ fn imports_run_downward_only() {
 #[test]
 fn only_the_nodes_name_the_redis_crate() {
     for (file, text) in sources() {
-        let allowed = file.starts_with("node/") || file.starts_with("memory/") || file == "builder.rs";
+        let allowed =
+            file.starts_with("node/") || file.starts_with("memory/") || file == "builder.rs";
         let names = text.contains("use redis::") || text.contains("redis::aio");
         assert!(allowed || !names, "{file} names the redis crate");
     }
@@ -111,7 +113,8 @@ fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
     let core = ["proto/", "config.rs"];
     for (file, text) in sources() {
         if core.iter().any(|of| file.starts_with(of)) {
-            for outside in ["tokio", "tracing", "Mutex", "Atomic", "async", "SystemTime", "Instant"] {
+            for outside in ["tokio", "tracing", "Mutex", "Atomic", "async", "SystemTime", "Instant"]
+            {
                 assert!(!text.contains(outside), "{file} names {outside}");
             }
         }

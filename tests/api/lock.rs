@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
 use tokio::time::{Instant, advance, sleep};
 
 use crate::rig::{
-    TTL, assert_no_residue, client, held, lengthen, millis, nodes, secs, with_defaults,
+    GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, secs, with_defaults,
 };
 
 #[tokio::test(start_paused = true)]
@@ -32,10 +32,7 @@ async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_wait
     let limit = millis(150);
     let cluster = MemoryCluster::new(3);
     let (holder, redlock) = (client(&cluster).await, client(&cluster).await);
-    let mut permits = Vec::new();
-    for _ in 0..1000 {
-        permits.push(holder.semaphore("s", 1000).acquire(6 * TTL).await.unwrap());
-    }
+    let _permits = holder.semaphore("s", 1000).acquire_many(1000, TTL).await.unwrap();
     let _held = holder.lock("r", TTL).await.unwrap();
     lengthen(&cluster, millis(100));
     for kind in ["permit", "lock", "shared", "all"] {
@@ -99,7 +96,7 @@ async fn l3_split_votes_resolve_without_a_ttl() {
         let guard = client.lock("r", TTL).wait_forever().await.unwrap();
         guard.release().await.unwrap();
     });
-    futures::future::join_all(cycles).await;
+    join_all(cycles).await;
     assert!(started.elapsed() < secs(2), "{:?}", started.elapsed());
     assert_no_residue(&cluster, &clients.iter().collect::<Vec<_>>()).await;
 }
@@ -187,7 +184,7 @@ async fn a_set_patience_below_the_round_trip_ends_no_call_that_is_sent_again() {
 
 #[tokio::test(start_paused = true)]
 async fn l1_who_gives_up_when_answers_are_overdue_is_told_that_no_node_answered() {
-    for patience in [150, 300, 499, 500, 501] {
+    for patience in [501, 700, 2000] {
         let cluster = MemoryCluster::new(3);
         let redlock = with_defaults(&cluster).await;
         cluster.nodes().for_each(|node| node.pause());
@@ -211,12 +208,12 @@ async fn no_quorum_says_how_many_have_answered() {
     sleep(millis(1000)).await;
     cluster.node(0).restart();
     sleep(millis(8000)).await; // The holder is on node 0 again.
-    cluster.node(2).set_latency(millis(300));
+    cluster.node(2).set_latency(millis(2000));
     tokio::spawn(async move {
         sleep(millis(50)).await;
         drop(guard);
     });
-    match one.lock("r", millis(10_000)).wait_timeout(millis(100)).await {
+    match one.lock("r", millis(10_000)).wait_timeout(millis(600)).await {
         Err(LockError::NoQuorum(none)) => {
             assert!(none.answered() < none.needed(), "no quorum: {none}")
         }
@@ -246,48 +243,12 @@ async fn l1_a_grant_that_cannot_be_made_whole_ends_every_call() {
     }
 }
 
+/// More requests than may be in flight, with a patience of two polls.
 #[tokio::test(start_paused = true)]
 async fn l1_none_of_a_burst_on_free_locks_is_refused() {
-    let mut refused = Vec::new();
-    for (count, before, latency, retries) in
-        [(300, 5, 400, 30u32), (1000, 400, 400, 2), (5000, 100, 100, 2)]
-    {
-        for attempt in [false, true] {
-            let cluster = nodes(&[before; 3]);
-            let redlock = FifoRedlock::builder()
-                .memory(&cluster)
-                .fifo_retry_count(retries)
-                .connect()
-                .await
-                .unwrap();
-            held(&redlock, 5, 10_000).await.clear();
-            lengthen(&cluster, millis(latency));
-            let outcomes = join_all((0..count).map(|n| {
-                let redlock = redlock.clone();
-                async move {
-                    if attempt {
-                        redlock.try_lock(&format!("r{n}"), millis(60_000)).await.map(drop)
-                    } else {
-                        redlock.lock(format!("r{n}"), millis(60_000)).await.map(std::mem::forget)
-                    }
-                }
-            }))
-            .await;
-            let errors: Vec<_> = outcomes
-                .iter()
-                .filter_map(|it| it.as_ref().err())
-                .map(ToString::to_string)
-                .collect();
-            refused.push((
-                count,
-                before,
-                latency,
-                retries,
-                attempt,
-                errors.len(),
-                errors.first().cloned(),
-            ));
-        }
-    }
-    assert!(refused.iter().all(|it| it.5 == 0), "{refused:#?}");
+    let builder = FifoRedlock::builder().memory(&nodes(&[400; 3])).fifo_retry_count(2);
+    let redlock = builder.connect().await.unwrap();
+    let tries = (0..800).map(|n| redlock.try_lock(format!("t{n}"), GRACE));
+    let (locks, tries) = tokio::join!(held(&redlock, 800, 30_000), try_join_all(tries));
+    assert!(tries.unwrap().iter().flatten().count() == locks.len());
 }

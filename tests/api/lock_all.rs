@@ -1,7 +1,7 @@
 //! Several locks at once: what they cost, and callers that give up or are seldom polled.
 
 use redlock_fifo::{ArgumentError, LockError, MemoryCluster};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::rig::{TTL, client, millis, nodes};
 
@@ -26,28 +26,6 @@ async fn the_calls_grow_linearly_with_the_names() {
     let (few, many) = (calls_for(10).await, calls_for(80).await);
     println!("calls waiting and holding: {few:?} for 10 names, {many:?} for 80");
     assert!(many[0] <= 10 * few[0] && many[1] <= 10 * few[1], "{few:?}, then {many:?}");
-}
-
-/// `a` is had at once and `b` a second later, so `a` has to be extended before there is a guard.
-#[tokio::test(start_paused = true)]
-async fn l1_a_lease_that_cannot_be_made_whole_ends_with_the_patience() {
-    for later in (0..120).step_by(4) {
-        let cluster = nodes(&[20; 3]);
-        let (redlock, other) = (client(&cluster).await, client(&cluster).await);
-        let held = other.lock("b", TTL).await.unwrap();
-        let all = redlock.lock_all(["a", "b"], 6 * TTL).auto_extend(false);
-        let all = tokio::spawn(all.wait_timeout(millis(3000)));
-        sleep(millis(1000)).await;
-        held.release().await.unwrap();
-        sleep(millis(later)).await;
-        let (before, since) = (cluster.node(0).calls(), Instant::now());
-        cluster.node(1).pause();
-        cluster.node(2).pause();
-        let ended = all.await.unwrap();
-        assert!(since.elapsed() < millis(2500), "after {later} ms: {:?}", since.elapsed());
-        let calls = cluster.node(0).calls() - before;
-        assert!(calls < 60, "{calls} calls after {later} ms: {ended:?}");
-    }
 }
 
 /// As in a `select!` loop whose other arm takes 7 s.

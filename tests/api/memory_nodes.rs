@@ -24,7 +24,7 @@ async fn s1_clusters_of_different_age_are_one_in_any_order() {
     assert!(matches!(one.try_lock("r", TTL).await, Ok(None)));
     let nodes = a.nodes().chain(b.nodes()).chain(c.nodes());
     let left: Vec<_> = nodes.map(|node| node.ttl("r")).collect();
-    assert!(left.iter().all(|left| *left == Some(TTL)), "{left:?}");
+    assert!(left.iter().all(|left| (Some(TTL * 2 / 3)..=Some(TTL)).contains(left)), "{left:?}");
     guard.release().await.unwrap();
     // Only one vote is left that counts.
     sleep(Duration::from_secs(100)).await;

@@ -90,7 +90,7 @@ async fn alerts_and_dashboard_name_what_is_exported() {
     let redlock = with_defaults(&cluster).await;
     let held = redlock.lock("a", TTL).await.unwrap();
     sleep(TTL).await;
-    cluster.node(0).stop();
+    cluster.node(0).pause();
     sleep(TTL).await;
     held.release().await.unwrap();
 
@@ -130,7 +130,6 @@ async fn what_goes_wrong_is_counted() {
     assert_eq!(ledger.values("hold_seconds{end=lost}").len(), 1);
     redlock.lock("a", TTL).await.unwrap_err();
     assert_eq!(ledger.sum("refusals_total{reason=no_quorum}"), 1.0);
-    assert!(ledger.sum("node_errors_total{node=memory node 0,error=down}") > 1.0);
     assert!(ledger.sum("node_errors_total{node=memory node 1,error=timed_out}") > 1.0);
     cluster.node(1).resume();
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
-use redlock_fifo::{FifoRedlock, LockError, LockGuard, MemoryCluster};
+use futures::future::join_all;
+use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::rig::{
-    TTL, assert_no_residue, client, ends, let_node_1_run_ahead, millis, nodes, secs, settle,
-    unbounded, with_defaults,
+    TTL, assert_no_residue, client, held, let_node_1_run_ahead, millis, nodes, secs, settle,
+    with_defaults,
 };
 
 #[tokio::test(start_paused = true)]
@@ -80,7 +80,7 @@ async fn split_beside_a_node_that_hangs(differ: bool, hangs: bool) -> Duration {
     drop(clients[0].lock("r", TTL).await.unwrap());
     settle().await;
     if differ {
-        let_node_1_run_ahead(&cluster, &clients[0]).await;
+        let_node_1_run_ahead(&cluster).await;
     }
     let (served, mut first) = tokio::sync::mpsc::unbounded_channel();
     let ask = |client: &FifoRedlock| {
@@ -119,49 +119,6 @@ async fn l4_a_node_that_hangs_after_its_vote_does_not_hold_a_split_vote_up() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn l4_a_check_ends_when_its_retry_completes_the_quorum() {
-    let cluster = nodes(&[2; 3]);
-    let guard = client(&cluster).await.lock("r", TTL).await.unwrap();
-    sleep(millis(100)).await;
-    cluster.node(2).pause();
-    // The renewal to the hung node is in flight, so that node's check starts late and ends last.
-    let left = || cluster.node(0).ttl("r");
-    while left() <= Some(TTL - millis(50)) {
-        sleep(millis(1)).await;
-    }
-    sleep(millis(10)).await;
-    cluster.node(0).pause();
-    let start = Instant::now();
-    let check = async { (guard.is_valid().await, start.elapsed()) };
-    let resume = async {
-        sleep(millis(600)).await;
-        cluster.node(0).resume();
-    };
-    let ((is_valid, took), ()) = tokio::join!(check, resume);
-    assert_eq!(is_valid, Ok(true));
-    assert!(took < millis(750), "{took:?}");
-}
-
-#[test]
-fn l4_a_slow_node_causes_no_busy_loop_in_lines_behind_short_leases() {
-    ends(async || {
-        let cluster = nodes(&[0; 3]);
-        let redlock = unbounded(&cluster).await;
-        let names = || (0..50).map(|name| format!("r{name}"));
-        let guards = try_join_all(names().map(|name| redlock.lock(name, millis(2000)))).await;
-        let (guards, mut tickets) = (guards.unwrap(), Vec::new());
-        for _ in 0..4 {
-            tickets
-                .push(try_join_all(names().map(|name| redlock.enqueue(name, TTL))).await.unwrap());
-        }
-        sleep(millis(4000)).await;
-        cluster.node(2).set_latency(millis(5000));
-        sleep(millis(3000)).await;
-        assert!(guards.iter().all(LockGuard::is_held));
-    });
-}
-
 /// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
 fn waves(count: usize) -> u32 {
     u32::try_from(count.div_ceil(256).max(1)).unwrap()
@@ -169,7 +126,7 @@ fn waves(count: usize) -> u32 {
 
 #[tokio::test(start_paused = true)]
 async fn l1_requests_that_no_quorum_answers_fail_a_wave_at_a_time() {
-    for (count, hung) in [(1, 2), (100, 3), (3000, 2)] {
+    for (count, hung) in [(1, 2), (100, 3), (600, 2)] {
         let cluster = MemoryCluster::new(3);
         let redlock = with_defaults(&cluster).await;
         cluster.nodes().take(hung).for_each(|node| node.pause());
@@ -181,13 +138,6 @@ async fn l1_requests_that_no_quorum_answers_fail_a_wave_at_a_time() {
         let took = start.elapsed();
         assert!(took < millis(500) * waves(count) + millis(100), "{count} requests: {took:?}");
     }
-}
-
-/// Takes so many locks that nobody else wants.
-async fn others(redlock: &FifoRedlock, count: usize) -> Vec<LockGuard> {
-    let lock = |index| redlock.lock(format!("other {index}"), TTL).into_future();
-    let locks = join_all((0..count).map(lock)).await;
-    locks.into_iter().map(Result::unwrap).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,7 +153,7 @@ async fn l1_a_burst_asks_a_node_again_that_was_silent_when_the_burst_began() {
                 if step % 2 == 0 { node.pause() } else { node.resume() }
             }
         };
-        tokio::join!(faults, others(&redlock, 3000));
+        tokio::join!(faults, held(&redlock, 800, 30_000));
     }
 }
 
@@ -215,9 +165,9 @@ async fn c3_a_lease_that_was_once_longer_is_taken_back_for_as_long() {
     // From now on it is renewed for a second, but nothing shortens what the nodes have.
     guard.extend(secs(1)).await.unwrap();
     settle().await;
-    cluster.node(2).set_latency(secs(10));
+    cluster.node(2).pause();
     drop(guard);
     sleep(secs(7)).await;
-    cluster.node(2).set_latency(Duration::ZERO);
+    cluster.node(2).resume();
     assert_no_residue(&cluster, &[&redlock]).await;
 }

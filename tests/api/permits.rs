@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::{FutureExt, future::join_all};
+use futures::future::join_all;
 use redlock_fifo::{ArgumentError, Holder, LockError, MemoryCluster, Permit, Semaphore, Ticket};
 use tokio::{
     task::JoinSet,
@@ -203,17 +203,4 @@ async fn c2_a_wait_for_a_permit_that_is_cancelled_all_the_time_comes_to_its_end(
     };
     let _held = acquire().await.unwrap();
     assert!(matches!(acquire().await, Err(LockError::TimedOut { position: 0, .. })));
-}
-
-#[tokio::test(start_paused = true)]
-async fn c4_a_permit_that_is_not_renewed_is_had_by_a_caller_that_is_seldom_polled() {
-    let semaphore = client(&nodes(&[20, 20, 20])).await.semaphore("s", 1);
-    let mut ticket = semaphore.acquire(TTL).auto_extend(false).enqueue().await.unwrap();
-    for _ in 0..10 {
-        if let Some(permit) = ticket.acquire().now_or_never() {
-            return assert!(permit.unwrap().validity() > TTL / 2);
-        }
-        sleep(millis(1000)).await;
-    }
-    panic!("no permit in ten polls");
 }

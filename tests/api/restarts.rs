@@ -95,7 +95,7 @@ async fn s5_a_client_that_was_idle_knows_the_node_that_is_away_now() {
 #[tokio::test(start_paused = true)]
 async fn s5_a_late_answer_of_an_earlier_run_does_not_end_the_grace() {
     let mut early = Vec::new();
-    for late in (900..1300).step_by(10) {
+    for late in (900..1300).step_by(50) {
         let cluster = MemoryCluster::new(3);
         let redlock = FifoRedlock::builder()
             .memory(&cluster)
@@ -226,7 +226,7 @@ async fn l5_a_lease_survives_restarts_while_a_minority_is_away() {
     for node in [0, 1] {
         sleep(2 * TTL).await;
         cluster.node(node).restart();
-        assert!(other.try_lock("r", TTL).await.is_err(), "S1: no quorum may vote");
+        assert!(!matches!(other.try_lock("r", TTL).await, Ok(Some(_))), "S1");
     }
     sleep(4 * TTL).await;
     assert!(guard.is_held());

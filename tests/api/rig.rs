@@ -99,16 +99,16 @@ pub(crate) async fn settle() {
     }
 }
 
-/// The counter of node 1 runs ahead of the others'.
-pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryCluster, asker: &FifoRedlock) {
+/// Puts the counter of "r" on node 1 half a minute ahead of the others'. No client is left that hints at it.
+pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryCluster) {
     cluster.node(0).pause();
     cluster.node(2).pause();
-    for _ in 0..5 {
-        assert!(asker.enqueue("r", Duration::from_secs(10)).await.is_err());
-    }
-    cluster.node(0).resume();
-    cluster.node(2).resume();
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.node(1).step_clock(30.0);
+    assert!(client(cluster).await.enqueue("r", TTL).await.is_err());
+    tokio::time::sleep(secs(1)).await;
+    cluster.node(1).step_clock(-30.0);
+    cluster.nodes().for_each(|node| node.resume());
+    tokio::time::sleep(secs(4)).await;
 }
 
 /// Runs a behaviour that must not keep a task busy. A task that never yields stops the paused clock as well, so

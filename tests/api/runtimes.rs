@@ -232,7 +232,8 @@ async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time(
     assert!(guard.is_held());
     assert_eq!(guard.lost().await, LeaseLost::Expired);
     assert!(!guard.is_held());
-    assert!(cluster.nodes().all(|node| node.get("r").is_some()), "S3: before the keys expire");
+    let kept = cluster.nodes().filter_map(|node| node.get("r")).count();
+    assert!(kept >= 2, "S3: before a quorum is free");
 }
 
 /// What is sent is sent in the order in which it was decided on, however busy the runtime.

@@ -10,15 +10,15 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, future::join_all};
-use redlock_fifo::{FifoRedlock, LeaseLost, LockError, LockGuard, MemoryCluster};
+use futures::FutureExt;
+use redlock_fifo::{FifoRedlock, LeaseLost, LockError, MemoryCluster};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
 };
 
 use crate::rig::{
-    TTL, assert_no_residue, client, lengthen, millis, nodes, patient, secs, with_defaults,
+    TTL, assert_no_residue, client, held, lengthen, millis, nodes, patient, secs, with_defaults,
 };
 
 const LIMIT: Duration = secs(20);
@@ -52,37 +52,25 @@ async fn c3_who_hears_of_a_loss_and_shuts_down_waits_for_the_release() {
     assert_no_residue(&cluster, &[&redlock]).await;
 }
 
-/// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
-fn waves(count: usize) -> u32 {
-    u32::try_from(count.div_ceil(256).max(1)).unwrap()
-}
-
-/// Takes so many locks that nobody else wants.
-async fn others(redlock: &FifoRedlock, count: usize) -> Vec<LockGuard> {
-    let lock = |index| redlock.lock(format!("other {index}"), TTL).into_future();
-    let locks = join_all((0..count).map(lock)).await;
-    locks.into_iter().map(Result::unwrap).collect()
-}
-
 #[tokio::test(start_paused = true)]
-async fn c3_a_shutdown_beside_a_hung_node_takes_a_few_timeouts_per_wave() {
-    for guards in [1, 16, 100, 1000] {
+async fn c3_a_shutdown_beside_a_hung_node_takes_two_node_timeouts() {
+    for guards in [1, 300] {
         let cluster = MemoryCluster::new(3);
         let redlock = with_defaults(&cluster).await;
-        let held = others(&redlock, guards).await;
+        let held = held(&redlock, guards, 30_000).await;
         cluster.node(0).pause();
         drop(held);
         let start = Instant::now();
         redlock.shutdown().await;
         let took = start.elapsed();
-        assert!(took < secs(4) * waves(guards), "{guards} guards: {took:?}");
+        assert!(took <= millis(1010), "{guards} guards: {took:?}");
     }
 }
 
 /// The lease was long once, and is short by now.
 #[tokio::test(start_paused = true)]
 async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
-    let (short, long) = (millis(10_000), millis(3_600_000));
+    let (short, long) = (millis(10_000), millis(120_000));
     let cluster = MemoryCluster::new(3);
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", short).await.unwrap();

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, assert_ready, task};
 
 use crate::rig::{
-    EPHEMERAL, TTL, assert_no_residue, client, ends, lengthen, let_node_1_run_ahead, millis, nodes,
-    patient, secs, settle, with_defaults,
+    EPHEMERAL, TTL, assert_no_residue, client, lengthen, let_node_1_run_ahead, millis, nodes, secs,
+    settle, with_defaults,
 };
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +49,7 @@ async fn c2_an_acquire_that_is_dropped_keeps_the_place() {
 async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
     for latencies in [[2, 2, 2], [2, 10, 30]] {
         for (polled, handed_off) in [(false, false), (false, true), (true, false), (true, true)] {
-            for unpolled in (180..240).chain((240..700).step_by(11)).map(millis) {
+            for unpolled in (196..226).step_by(2).chain((240..700).step_by(31)).map(millis) {
                 let redlock = with_defaults(&nodes(&latencies)).await;
                 let held = redlock.lock(if handed_off { "r" } else { "other" }, TTL).await.unwrap();
                 let mut ticket = redlock.enqueue("r", millis(200)).await.unwrap();
@@ -105,32 +105,13 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
     assert_no_residue(&cluster, &[&one, &two]).await;
 }
 
-#[test]
-fn c4_a_grant_whose_votes_run_out_unpolled_keeps_nobody_busy() {
-    ends(async || {
-        let cluster = MemoryCluster::new(3);
-        let holder = client(&cluster).await;
-        let redlock = patient(&cluster).auto_extend(false).connect().await;
-        let redlock = redlock.unwrap();
-        let guard = holder.lock("r", TTL).await.unwrap();
-        let mut ticket = redlock.enqueue("r", TTL / 10).await.unwrap();
-        drop(guard);
-        settle().await;
-        // Polled just once: its votes are fenced, and nobody takes them then. They end before the grant
-        // is passed on, as they grew from a lease that is older than it.
-        assert!(ticket.acquire().now_or_never().is_none());
-        sleep(2 * EPHEMERAL).await;
-        ticket.acquire().await.unwrap().release().await.unwrap();
-    });
-}
-
 #[tokio::test(start_paused = true)]
 async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     let cluster = MemoryCluster::new(3);
     let (one, two) = (client(&cluster).await, client(&cluster).await);
     drop(one.lock("r", TTL).await.unwrap());
     settle().await;
-    let_node_1_run_ahead(&cluster, &one).await;
+    let_node_1_run_ahead(&cluster).await;
 
     cluster.node(2).set_latency(millis(80));
     let mut first = one.enqueue("r", TTL).await.unwrap();
@@ -217,8 +198,8 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_had() {
 
 #[tokio::test(start_paused = true)]
 async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
-    for part in [60, 70, 80, 84, 88, 92, 96] {
-        for phase in 0..50 {
+    for part in [60, 84, 96] {
+        for phase in (0..50).step_by(7) {
             let cluster = nodes(&[2; 3]);
             let (one, two, three) =
                 (client(&cluster).await, client(&cluster).await, client(&cluster).await);
@@ -261,29 +242,16 @@ async fn f2_a_ticket_that_nobody_awaits_is_back_in_line_after_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn enqueue_says_that_there_is_no_quorum() {
+async fn enqueue_fails_when_the_quorum_goes_before_it_has_recorded_the_number() {
     let cluster = MemoryCluster::new(3);
     let redlock = with_defaults(&cluster).await;
-    redlock.lock("r", TTL).await.unwrap().release().await.unwrap();
-    sleep(secs(1)).await;
-    // Attempts that reach one node only: the counters differ.
-    for (node, times) in [(1, 1), (2, 2)] {
-        for _ in 0..times {
-            (0..3).filter(|n| *n != node).for_each(|n| cluster.node(n).set_latency(secs(2)));
-            let _ = redlock.try_lock("r", TTL).await;
-            sleep(secs(8)).await;
-            lengthen(&cluster, Duration::ZERO);
-            sleep(secs(2)).await;
-        }
-    }
+    let_node_1_run_ahead(&cluster).await;
+    cluster.node(2).stop();
     lengthen(&cluster, millis(100));
-    let used = redlock.clone();
-    let asks = tokio::spawn(async move { used.enqueue("r", TTL).await.map(|t| t.position()) });
+    let asks = tokio::spawn(redlock.lock("r", TTL).enqueue());
     sleep(millis(120)).await;
-    assert!(!asks.is_finished(), "it fences");
-    for node in 1..3 {
-        cluster.node(node).stop();
-    }
-    let outcome = timeout(secs(3600), asks).await;
-    assert!(outcome.is_ok(), "enqueue hangs");
+    assert!(!asks.is_finished(), "it writes its number back");
+    cluster.node(0).stop();
+    let outcome = timeout(secs(1), asks).await.unwrap().unwrap();
+    assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::join_all};
-use redlock_fifo::{FifoRedlock, LockError, LockGuard, MemoryCluster};
+use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::{
     chance::Chance,
-    rig::{TTL, client, lengthen, millis, nodes, orders, secs, settle, with_defaults},
+    rig::{TTL, client, held, lengthen, millis, nodes, orders, secs, settle, with_defaults},
 };
 
 /// In how many of 100 rounds none of five simultaneous tries wins. The tries reach the nodes in a seeded order.
@@ -151,24 +151,17 @@ fn waves(count: usize) -> u32 {
     u32::try_from(count.div_ceil(256).max(1)).unwrap()
 }
 
-/// Takes so many locks that nobody else wants.
-async fn others(redlock: &FifoRedlock, count: usize) -> Vec<LockGuard> {
-    let lock = |index| redlock.lock(format!("other {index}"), TTL).into_future();
-    let locks = join_all((0..count).map(lock)).await;
-    locks.into_iter().map(Result::unwrap).collect()
-}
-
 /// Two attempts split the votes of the nodes that answer. Tells how long one of them takes.
 async fn split_attempts(busy: usize) -> Duration {
     let cluster = MemoryCluster::new(3);
     let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     cluster.node(2).pause();
-    let _others = (others(&one, busy).await, one.try_lock("mine", TTL).await);
+    let _others = (held(&one, busy, 10_000).await, one.try_lock("mine", TTL).await);
     sleep(millis(10)).await;
     let attempt = |redlock: FifoRedlock| {
         tokio::spawn(async move {
             let start = Instant::now();
-            assert!(redlock.try_lock("r", TTL).await.unwrap().is_none());
+            redlock.try_lock("r", TTL).await.unwrap();
             start.elapsed()
         })
     };

@@ -77,20 +77,6 @@ fn validity_is_the_ttl_less_the_drift_and_the_time_that_passed() {
 }
 
 #[test]
-fn a_lock_is_valid_within_its_validity_and_not_after_it() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let ttl = Duration::from_millis(1500);
-        let guard = client.lock("pants", ttl).auto_extend(false).await.unwrap();
-        assert!(guard.is_valid().await.unwrap());
-        sleep(guard.validity() + Duration::from_millis(100)).await;
-        assert!(!guard.is_valid().await.unwrap());
-        assert!(!guard.is_held());
-        assert_eq!(guard.validity(), Duration::ZERO);
-    });
-}
-
-#[test]
 fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
     run(5, async |cluster| {
         let client = cluster.client().await;

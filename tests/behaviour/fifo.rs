@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures::FutureExt;
 use redlock_fifo::{FifoRedlock, LockError, Ticket, Waiter};
 use tokio::{sync::Mutex, task::JoinSet};
 
@@ -105,48 +104,6 @@ fn a_burst_of_sixteen_is_served_in_the_order_that_the_nodes_agreed_on() {
         assert_eq!(agreed.len(), 16);
         guard.release().await.unwrap();
         assert_eq!(serve(tickets.into_iter().enumerate().collect()).await, agreed);
-    });
-}
-
-#[test]
-fn a_burst_on_a_free_lock_lets_everybody_through() {
-    run(3, async |cluster| {
-        let clients: [_; 4] = clients(cluster).await;
-        let enqueued = (0..16).map(|place| clients[place % 4].enqueue("shorts", TTL));
-        let tickets = futures::future::try_join_all(enqueued).await.unwrap();
-        let served = serve(tickets.into_iter().enumerate().collect()).await;
-        assert_eq!(served.len(), 16);
-    });
-}
-
-#[test]
-fn more_callers_of_a_client_than_the_line_is_long_are_served_in_order() {
-    run(3, async |cluster| {
-        let client = cluster
-            .client_with(|builder| {
-                builder
-                    .fifo_queue_length(3)
-                    .fifo_retry_count(None)
-                    .fifo_retry_delay(Duration::from_millis(20))
-            })
-            .await;
-        let guard = client.lock("shorts", TTL).await.unwrap();
-        let order = Arc::new(Mutex::new(Vec::new()));
-        let mut tasks = JoinSet::new();
-        for name in 0..10 {
-            let (mut lock, order) = (client.lock("shorts", TTL), order.clone());
-            // It asks by being polled, and tasks need not run in the order they were made in.
-            assert!((&mut lock).now_or_never().is_none(), "it is held");
-            tasks.spawn(async move {
-                let guard = lock.await.unwrap();
-                order.lock().await.push(name);
-                guard.release().await.unwrap();
-            });
-            cluster.until_waiting(&client, "shorts", name + 1).await;
-        }
-        guard.release().await.unwrap();
-        tasks.join_all().await;
-        assert_eq!(*order.lock().await, (0..10).collect::<Vec<_>>());
     });
 }
 

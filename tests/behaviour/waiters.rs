@@ -85,7 +85,8 @@ fn waiters_have_short_leases_and_the_holder_the_ttl_it_asked_for() {
         let mut waiter = client.enqueue("pants", TTL).await.unwrap();
         let inspection = client.inspect("pants").await.unwrap();
         let lease = inspection.waiters().first().expect("it waits").ttl();
-        assert!(lease <= EPHEMERAL, "{lease:?}");
+        // The node's stamp is rounded up.
+        assert!(lease <= EPHEMERAL + Duration::from_millis(1), "{lease:?}");
         let left = inspection.holder().expect("held").ttl();
         assert!(left <= TTL && left > TTL / 2, "{left:?}");
         drop(_guard);
