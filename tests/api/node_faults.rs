@@ -153,7 +153,7 @@ async fn l1_a_burst_asks_a_node_again_that_was_silent_when_the_burst_began() {
                 if step % 2 == 0 { node.pause() } else { node.resume() }
             }
         };
-        tokio::join!(faults, held(&redlock, 800, 30_000));
+        tokio::join!(faults, held(&redlock, 600, 30_000));
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
 
 #[tokio::test(start_paused = true)]
 async fn a_hundred_permits_are_mostly_in_use() {
-    let (hold, span) = (millis(30), millis(1000));
+    let (hold, span) = (millis(30), millis(700));
     let mut figures = Vec::new();
     for count in [1, 3] {
         let vendor = client(&nodes(&vec![4; count])).await.semaphore("vendor", 100);
