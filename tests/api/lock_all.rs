@@ -1,9 +1,10 @@
 //! Several locks at once: what they cost, and callers that give up or are seldom polled.
 
+use futures::FutureExt;
 use redlock_fifo::{ArgumentError, LockError, MemoryCluster};
 use tokio::time::{sleep, timeout};
 
-use crate::rig::{TTL, client, millis, nodes};
+use crate::rig::{TTL, client, millis, nodes, with_defaults};
 
 /// The calls to one node while `count` names are waited for, and while they are held. The last name is taken at first.
 async fn calls_for(count: usize) -> [u64; 2] {
@@ -56,4 +57,23 @@ async fn nothing_is_sent_if_one_of_many_names_cannot_be_had() {
     assert_eq!(unnamed, LockError::Argument(ArgumentError::EmptyResource));
     sleep(TTL).await;
     assert!(cluster.node(0).used().is_empty());
+}
+
+/// The first name is deleted while the call waits for the second, which is taken again as soon as the call lets go.
+#[tokio::test(start_paused = true)]
+async fn l1_a_call_that_has_to_start_again_and_again_ends_with_its_patience() {
+    let cluster = nodes(&[2; 3]);
+    let (redlock, other) = (with_defaults(&cluster).await, client(&cluster).await);
+    let mut held = other.lock("b", TTL).await.unwrap();
+    let all = tokio::spawn(redlock.lock_all(["a", "b"], millis(300)));
+    for _ in 0..60 {
+        sleep(millis(100)).await;
+        cluster.nodes().for_each(|node| node.delete("a"));
+        let mut next = other.enqueue("b", TTL).await.unwrap();
+        sleep(millis(200)).await;
+        drop(held);
+        held = next.acquire().await.unwrap();
+    }
+    let outcome = all.now_or_never().expect("it has ended").unwrap();
+    assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{outcome:?}");
 }

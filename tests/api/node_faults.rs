@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::rig::{
-    TTL, assert_no_residue, client, held, let_node_1_run_ahead, millis, nodes, secs, settle,
+    GRACE, TTL, assert_no_residue, client, held, let_node_1_run_ahead, millis, nodes, secs, settle,
     with_defaults,
 };
 
@@ -170,4 +170,33 @@ async fn c3_a_lease_that_was_once_longer_is_taken_back_for_as_long() {
     sleep(secs(7)).await;
     cluster.node(2).resume();
     assert_no_residue(&cluster, &[&redlock]).await;
+}
+
+/// The three votes come one after another, so each has another counter. The first node cannot be given the token.
+#[tokio::test(start_paused = true)]
+async fn l4_a_node_that_votes_and_stops_does_not_hold_the_token_up() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    cluster.node(1).set_nx("r", "dead", millis(300));
+    cluster.node(2).set_nx("r", "dead", millis(600));
+    let lock = tokio::spawn(redlock.lock("r", GRACE));
+    sleep(millis(100)).await;
+    cluster.node(0).stop();
+    drop(timeout(millis(600), lock).await.expect("two nodes are free").unwrap().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_to_a_hung_node_is_repeated_about_once_a_second() {
+    let cluster = MemoryCluster::new(3);
+    let guard = client(&cluster).await.lock("r", GRACE).await.unwrap();
+    settle().await;
+    cluster.node(0).pause();
+    let before = cluster.node(0).calls();
+    guard.release().await.unwrap();
+    sleep(secs(20)).await;
+    cluster.node(0).resume();
+    let calls = cluster.node(0).calls() - before;
+    assert!(calls <= 25, "{calls} in 20 s");
+    sleep(secs(2)).await;
+    assert_eq!(cluster.node(0).get("r"), None);
 }

@@ -255,3 +255,18 @@ async fn enqueue_fails_when_the_quorum_goes_before_it_has_recorded_the_number() 
     let outcome = timeout(secs(1), asks).await.unwrap().unwrap();
     assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
 }
+
+/// The nodes confirmed a release when it first stood aside. That must not pass for an answer the second time.
+#[tokio::test(start_paused = true)]
+async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
+    let cluster = MemoryCluster::new(3);
+    let mut ticket = client(&cluster).await.enqueue("r", secs(1)).await.unwrap();
+    sleep(millis(1500)).await;
+    cluster.nodes().for_each(|node| node.pause());
+    let turn = tokio::spawn(async move { ticket.acquire().await });
+    sleep(millis(400)).await;
+    tokio::time::advance(secs(4)).await;
+    sleep(millis(20)).await;
+    cluster.nodes().for_each(|node| node.resume());
+    drop(timeout(secs(2), turn).await.expect("the nodes are back").unwrap().unwrap());
+}

@@ -181,3 +181,15 @@ async fn l4_a_split_vote_beside_a_hung_node_costs_one_node_timeout_per_wave() {
         assert!(took < millis(500) * waves(busy) + millis(100), "beside {busy} others: {took:?}");
     }
 }
+
+/// A request that has sent many commands pauses between them. Its release must not wait for that.
+#[tokio::test(start_paused = true)]
+async fn c3_a_try_does_not_overtake_the_release_of_a_busy_guard() {
+    let redlock = FifoRedlock::in_memory(3);
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    for _ in 0..40 {
+        assert_eq!(guard.is_valid().await, Ok(true));
+    }
+    drop(guard);
+    assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
+}
