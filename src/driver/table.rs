@@ -335,7 +335,9 @@ impl Table {
         let is_drained =
             self.wait_for_all(Request::blocks_nobody, self.clock.now().plus(limit)).await;
         if !is_drained {
-            self.with_state(|state| state.update_all(Request::let_expire));
+            self.with_state(|state| {
+                state.update_all(|request, cx| request.let_expire(LeaseLost::Drained, cx))
+            });
         }
         is_drained
     }

@@ -438,7 +438,7 @@ impl Request {
             {
                 scan.add(node, list, cx.nodes.quorum());
             }
-            (Phase::Held(_), Reply::Revoked) => self.lose(LeaseLost::Revoked, cx),
+            (Phase::Held(_), Reply::Revoked) => self.let_expire(LeaseLost::Revoked, cx),
             (Phase::Held(_), Reply::Voted { .. }) => self.note_renewal(valid_before, cx),
             (Phase::Held(_), _) => self.on_denial(was_deleted, cx),
             _ => {}
@@ -919,10 +919,11 @@ impl Request {
         lease.max_hold_end.map_or(until, |limit| until.min(limit))
     }
 
-    /// Ends a lease whose work may still be running. A release would cut short the validity that its guard reported.
-    pub(crate) fn let_expire(&mut self, cx: Cx<'_>) {
+    /// Ends a lease from outside, while its work may be running. A release would cut short the validity that its
+    /// guard reported.
+    pub(crate) fn let_expire(&mut self, why: LeaseLost, cx: Cx<'_>) {
         if matches!(self.phase, Phase::Held(_)) {
-            self.lose(LeaseLost::Drained, cx);
+            self.lose(why, cx);
             let lease = self.votes.iter_mut().filter(|vote| !vote.is_denied());
             lease.for_each(|vote| vote.expires = Time::ORIGIN);
         }
