@@ -153,3 +153,26 @@ async fn a_command_that_was_renamed_away_is_named() {
         assert_eq!(problem, WrongServer::MissingCommand { command: command.to_lowercase() });
     }
 }
+
+/// A runtime that nobody drives stands for the frozen process.
+#[test]
+fn l1_a_client_that_was_frozen_while_its_connections_were_forgotten_gets_the_lock() {
+    let carrier = carrier();
+    let servers = servers(3);
+    let links = links(&carrier, &servers);
+    let frozen = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("built");
+    let redlock = frozen.block_on(async {
+        let urls = links.iter().map(Link::url);
+        let redlock = redlock_fifo::FifoRedlock::connect(urls).await.expect("connected");
+        redlock.lock("r", TTL).await.expect("free").release().await.expect("held");
+        until("released on all", || crate::clients::residue(&servers, "r").is_empty()).await;
+        redlock
+    });
+    links.iter().for_each(Link::forget);
+    std::thread::sleep(Duration::from_secs(3));
+    frozen.block_on(async {
+        let guard =
+            redlock.lock("r", TTL).wait_timeout(TTL).await.expect("the servers are healthy");
+        guard.release().await.expect("held");
+    });
+}

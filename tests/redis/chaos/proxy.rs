@@ -3,7 +3,7 @@
 //! Bytes are carried in order, both ways. What is held back is carried when the way opens again, also
 //! for a client that has long gone: so a request may run late, as it does on a real network.
 
-use std::{path::PathBuf, time::Duration};
+use std::{future::pending, path::PathBuf, time::Duration};
 
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -55,20 +55,23 @@ impl Way {
 pub(crate) struct Link {
     url: String,
     way: watch::Sender<Way>,
+    forget: watch::Sender<()>,
 }
 
 impl Link {
     /// Carries from a port of its own to `socket`, for as long as `runtime` lives.
     pub(crate) fn start(runtime: &Runtime, socket: PathBuf) -> Self {
         let (way, ways) = watch::channel(Way::Open);
+        let (forget, mut forgets) = watch::channel(());
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a free port");
         let port = listener.local_addr().expect("an address").port();
         runtime.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(connect(client, socket.clone(), ways.clone()));
+                forgets.mark_unchanged();
+                tokio::spawn(connect(client, socket.clone(), ways.clone(), forgets.clone()));
             }
         });
-        Self { url: format!("redis://127.0.0.1:{port}"), way }
+        Self { url: format!("redis://127.0.0.1:{port}"), way, forget }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -79,25 +82,35 @@ impl Link {
     pub(crate) fn set(&self, way: Way) {
         self.way.send_replace(way);
     }
+
+    /// Forgets the present connections, as a NAT does: they carry nothing more, and neither end is told.
+    pub(crate) fn forget(&self) {
+        self.forget.send_replace(());
+    }
 }
 
-async fn connect(client: TcpStream, socket: PathBuf, mut ways: watch::Receiver<Way>) {
+async fn connect(
+    mut client: TcpStream,
+    socket: PathBuf,
+    mut ways: watch::Receiver<Way>,
+    mut forgets: watch::Receiver<()>,
+) {
     let cut = |way: &Way| *way == Way::Cut;
     if cut(&ways.borrow_and_update()) {
         return;
     }
     // Without it every small answer waits for the acknowledgement of the one before.
     let _ = client.set_nodelay(true);
-    let Ok(server) = UnixStream::connect(socket).await else {
+    let Ok(mut server) = UnixStream::connect(socket).await else {
         return;
     };
-    let ((from_client, to_client), (from_server, to_server)) =
-        (client.into_split(), server.into_split());
+    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
     let (there, back) = (ways.clone(), ways.clone());
     tokio::select! {
         () = carry(from_client, to_server, there, Direction::ToServer) => {}
         () = carry(from_server, to_client, back, Direction::ToClient) => {}
-        _ = ways.wait_for(cut) => {}
+        _ = async { ways.wait_for(cut).await.is_ok() } => {}
+        Ok(()) = forgets.changed() => pending().await,
     }
 }
 
