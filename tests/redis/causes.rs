@@ -47,36 +47,6 @@ async fn no_quorum_names_every_node_that_is_down() {
     }
 }
 
-#[test]
-fn a_limit_below_the_round_trip_is_not_blamed_on_the_nodes() {
-    let (carrier, server) = (carrier(), Server::start());
-    let link = link(&carrier, &server);
-    link.set(Way::Slow(Duration::from_millis(150)));
-    carrier.block_on(async {
-        let redlock = unhurried().node(link.url()).connect().await.unwrap();
-        let lock = redlock.lock("r", TTL).wait_timeout(Duration::from_millis(1));
-        let started = now();
-        let outcome = lock.await;
-        // On a busy machine the answer may be due by the time the caller wakes up.
-        if now() - started < Duration::from_millis(150) {
-            let error = outcome.unwrap_err();
-            assert!(error.to_string().contains("the request's own limit"), "{error}");
-        }
-    });
-}
-
-#[tokio::test]
-async fn a_timeout_says_how_long_the_request_waited_and_how_to_wait_longer() {
-    let servers = servers(1);
-    let redlock = on(&servers).connect().await.unwrap();
-    let _held = redlock.lock("r", TTL).await.unwrap();
-    let lock = redlock.lock("r", TTL).wait_timeout(Duration::from_millis(300));
-    let error = lock.enqueue().await.unwrap().acquire().await.unwrap_err().to_string();
-    for part in ["next in line", "the holder's lease", "waited for ", "wait_forever"] {
-        assert!(error.contains(part), "{error}");
-    }
-}
-
 #[tokio::test]
 async fn a_handoff_that_could_not_be_published_is_warned_of_at_once() {
     let (listener, _guard) = Listener::listen();

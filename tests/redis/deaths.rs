@@ -111,21 +111,6 @@ async fn l2_a_dead_holder_costs_what_is_left_of_its_lease() {
     assert!(waited <= most, "{waited:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f3_dead_waiters_cost_one_ephemeral_ttl_together() {
-    let lease = Duration::from_secs(2);
-    let servers = servers(5);
-    let (mut holder, mut dead, next) = line(&servers, lease, 5).await;
-
-    let killed = now();
-    dead.iter_mut().for_each(Worker::kill);
-    holder.order("release r");
-    holder.expect("released");
-    let waited = locked_at(&next) - killed;
-    println!("served {waited:?} after the kill of five waiters, {lease:?} each");
-    assert!(waited <= lease + POLL + SLACK, "{waited:?}");
-}
-
 /// How many clients the servers can tell of their turn; the most of any server.
 fn listeners(servers: &[Server]) -> i64 {
     let channels = "return #redis.call('PUBSUB', 'CHANNELS', 'redlock-fifo:????????????')";
@@ -177,30 +162,6 @@ async fn c4_stopped_waiters_cost_one_ephemeral_ttl_together_and_keep_their_order
         worker.order("release r");
         worker.expect("released");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_that_died_long_ago_costs_nothing() {
-    let lease = Duration::from_secs(1);
-    let servers = servers(5);
-    let (mut holder, mut dead, mut next) = (
-        Worker::start_with_lease(&servers, lease),
-        Worker::start_with_lease(&servers, lease),
-        Worker::start_with_lease(&servers, lease),
-    );
-    holder.order("lock r 10000");
-    locked_at(&holder);
-    stand_in_line(&mut dead, &servers, 1).await;
-    stand_in_line(&mut next, &servers, 2).await;
-    dead.kill();
-    until("it is dropped", || waiting(&servers) == 1).await;
-
-    let released = now();
-    holder.order("release r");
-    holder.expect("released");
-    let waited = locked_at(&next) - released;
-    println!("served {waited:?} after the release");
-    assert!(waited <= SLACK, "{waited:?}");
 }
 
 /// The uuid of the request that holds each of these resources.

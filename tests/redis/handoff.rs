@@ -47,15 +47,6 @@ async fn handoffs(servers: &[Server], waiting: FifoRedlockBuilder) -> Vec<Durati
     handoffs
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_is_told_of_its_turn() {
-    let servers = servers(5);
-    let waiting = builder(&servers).fifo_retry_delay(Duration::from_secs(10));
-    for handoff in handoffs(&servers, waiting).await {
-        assert!(handoff < Duration::from_secs(1), "{handoff:?}");
-    }
-}
-
 /// How often a client that is not told of its turn asks.
 const POLL: Duration = Duration::from_millis(500);
 

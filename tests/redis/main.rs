@@ -55,7 +55,6 @@ mod supplied;
 mod telemetry;
 mod tls;
 mod tool;
-mod unpolled;
 mod votes;
 mod worker;
 

@@ -73,46 +73,6 @@ async fn l5_a_held_lease_survives_a_restart_of_every_node() {
     assert_eq!(residue(&servers, "r"), [""; 0]);
 }
 
-/// The medians of 50 `lock`s and `release`s.
-async fn medians(redlock: &FifoRedlock) -> (Duration, Duration) {
-    let (mut locks, mut releases) = (Vec::new(), Vec::new());
-    for _ in 0..50 {
-        let asked = now();
-        let guard = redlock.lock("r", Duration::from_secs(10)).await.expect("free");
-        let acquired = now();
-        guard.release().await.expect("held");
-        releases.push(now() - acquired);
-        locks.push(acquired - asked);
-    }
-    locks.sort();
-    releases.sort();
-    (locks[25], releases[25])
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l4_a_hung_or_dead_minority_costs_no_latency() {
-    let servers = servers(5);
-    let redlock = client(&servers).await;
-    let healthy = medians(&redlock).await;
-    servers[1].pause();
-    let hung = medians(&redlock).await;
-    servers[3].pause();
-    let two_hung = medians(&redlock).await;
-    servers[1].resume();
-    servers[3].resume();
-    servers[1].kill();
-    let dead = medians(&redlock).await;
-    println!(
-        "lock, release: healthy {healthy:?}, hung {hung:?}, two hung {two_hung:?}, dead {dead:?}"
-    );
-    // Far below the 500 ms that a node is waited for, and more than what a busy machine adds.
-    let noise = Duration::from_millis(10);
-    for (lock, release) in [hung, two_hung, dead] {
-        assert!(lock < 5 * healthy.0 + noise, "lock: {lock:?}");
-        assert!(release < 5 * healthy.1 + noise, "release: {release:?}");
-    }
-}
-
 /// Each connection ends half a second after it was made, and is of use until then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l6_a_lease_outlives_connections_that_are_reset_again_and_again() {

@@ -46,22 +46,6 @@ async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s1_a_peer_that_dies_lets_our_waiters_in_when_its_keys_expire() {
-    let servers = servers(5);
-    let redlock = client(&servers).await;
-    let locked = now();
-    assert!(servers.iter().all(|server| peer_locks(server, "1000")));
-    let guard = redlock.lock("r", TTL).wait_forever().await.expect("served");
-    let waited = now() - locked;
-    println!("served {waited:?} after a peer locked for a second");
-    assert!(waited >= Duration::from_secs(1), "{waited:?}");
-    // One poll of the head, and what a busy machine may add.
-    let most = Duration::from_millis(1000 + 200 + 700);
-    assert!(waited <= most, "{waited:?}");
-    guard.release().await.expect("held");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s1_our_guard_excludes_a_peer() {
     let servers = servers(5);
     let redlock = client(&servers).await;

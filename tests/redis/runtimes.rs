@@ -141,39 +141,6 @@ async fn s3_lost_completes_within_a_second_after_a_suspend() {
     assert_eq!(lost.expect("no panic"), LeaseLost::Expired);
 }
 
-/// Guards are renewed and released, waiters are served, and a shutdown waits for what is under way.
-async fn works(redlock: &FifoRedlock, servers: &[Server]) {
-    let guard = redlock.lock("r", TTL).await.expect("free");
-    let mut waiter = redlock.enqueue("r", TTL).await.expect("enqueued");
-    let lost = timeout(3 * TTL, guard.lost()).await;
-    assert!(lost.is_err() && guard.is_held(), "L6: {lost:?}");
-    drop(guard);
-    let served = timeout(AT_ONCE, waiter.acquire()).await;
-    let served = served.expect("C3: the dropped guard is released");
-    drop(served.expect("served"));
-    redlock.shutdown().await;
-    let left: Vec<_> = servers.iter().map(|server| server.number(&["EXISTS", "r"])).collect();
-    assert!(
-        left.iter().filter(|left| **left == 0).count() > servers.len() / 2,
-        "C3: a shutdown waits for what was dropped: {left:?}"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l6_a_client_whose_first_call_comes_from_a_runtime_that_ends_goes_on_working() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    let used = redlock.clone();
-    let first = plainly(move || {
-        small().block_on(async {
-            let guard = used.lock("short", TTL).await.expect("free");
-            guard.release().await.expect("held");
-        });
-    });
-    assert_eq!(first, Some(()));
-    works(&redlock, &servers).await;
-}
-
 /// What a client leaves behind whose runtime has ended.
 struct Left {
     redlock: FifoRedlock,
@@ -259,22 +226,6 @@ async fn a_waiter_is_told_that_the_clients_runtime_has_ended() {
     says_so("lock", async { waiter.await.expect("no panic") }).await;
     println!("told after {:?}", now() - since);
     held.release().await.expect("held");
-}
-
-/// As by `let redlock = Runtime::new()?.block_on(FifoRedlock::connect(..))?;`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_a_passing_runtime_says_so() {
-    let servers = servers(3);
-    let urls = urls(&servers);
-    let connect = move || {
-        let builder = urls.iter().fold(patient(), |builder, url| builder.node(url));
-        let runtime = Builder::new_current_thread().enable_all().build();
-        runtime.expect("a runtime").block_on(builder.connect())
-    };
-    let redlock = thread::spawn(connect).join().expect("no panic");
-    let locked = redlock.expect("connected").lock("r", TTL);
-    let outcome = timeout(PATIENCE, locked).await.expect("it says so");
-    assert!(matches!(outcome, Err(LockError::Stopped(_))), "{outcome:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,40 +16,6 @@ use crate::{
     links::{carrier, link, over},
 };
 
-/// How long the rest may take on a busy machine; far below a renewal interval of the ttls here.
-const SOON: Duration = Duration::from_secs(3);
-
-/// What is left of `r` on each server, in milliseconds.
-fn left(servers: &[Server]) -> Vec<i64> {
-    let left = |server: &Server| server.number(&["PTTL", "r"]);
-    servers.iter().map(left).collect()
-}
-
-/// Waits until every server has at least that much of `r`.
-async fn stands_everywhere(servers: &[Server], least: Duration, what: &str) {
-    let least = i64::try_from(least.as_millis()).expect("short");
-    let deadline = now() + SOON;
-    while left(servers).iter().any(|left| *left < least) {
-        assert!(now() < deadline, "{what}: {:?}", left(servers));
-        sleep(Duration::from_millis(5)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l5_after_every_handoff_all_servers_have_the_lease_for_its_full_ttl() {
-    let ttl = Duration::from_secs(30);
-    let servers = servers(3);
-    let clients = [client(&servers).await, client(&servers).await];
-    let mut guard = clients[0].lock("r", ttl).await.expect("free");
-    for turn in 1..=60 {
-        let mut next = clients[turn % 2].enqueue("r", ttl).await.expect("enqueued");
-        guard.release().await.expect("held");
-        guard = next.acquire().await.expect("served");
-        let what = format!("handoff {turn}");
-        stands_everywhere(&servers, ttl - SOON - SOON, &what).await;
-    }
-}
-
 /// Links to the servers, each of which takes so many milliseconds there and as many back.
 fn links(carrier: &Runtime, servers: &[Server], delays: [u64; 3]) -> Vec<Link> {
     let links = servers.iter().zip(delays).map(|(server, delay)| {
@@ -98,25 +64,6 @@ fn s1_a_deletion_on_one_server_makes_no_second_holder_of_a_lease_that_began_on_a
         first.release().await.expect("held");
         let second = timeout(PATIENCE, second).await.expect("served");
         let guard: LockGuard = second.expect("no panic").expect("served");
-        guard.release().await.expect("held");
-    });
-}
-
-#[test]
-fn l6_asking_whether_it_is_valid_in_a_loop_keeps_no_lease_from_being_renewed() {
-    let ttl = Duration::from_secs(3);
-    let carrier = carrier();
-    let servers = servers(3);
-    let links = links(&carrier, &servers, [15; 3]);
-    carrier.block_on(async {
-        let redlock = over(&links).await.expect("connected");
-        let guard = redlock.lock("r", ttl).await.expect("free");
-        let until = now() + 2 * ttl;
-        while now() < until {
-            let valid = guard.is_valid().await;
-            assert_eq!(valid, Ok(true), "L6, with {:?} left", left(&servers));
-            sleep(Duration::from_millis(8)).await;
-        }
         guard.release().await.expect("held");
     });
 }

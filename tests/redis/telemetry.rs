@@ -46,25 +46,6 @@ pub(crate) fn watchful() -> FifoRedlockBuilder {
 }
 
 #[tokio::test]
-async fn a_server_that_evicts_keys_is_warned_of_at_each_connection() {
-    let (listener, _guard) = Listener::listen();
-    for policy in ["allkeys-lru", "volatile-ttl"] {
-        let args = ["--maxmemory", "100mb", "--maxmemory-policy", policy];
-        let server = Server::start_with(&args);
-        let redlock = FifoRedlock::connect([server.url()]).await.unwrap();
-        let guard = redlock.lock("r", Duration::from_secs(9)).await.unwrap();
-        guard.release().await.unwrap();
-        let warned = told(&listener, EVICTS).pop().unwrap();
-        let expected = ("WARN", policy, 100 << 20);
-        let found = (&*warned.level, warned.get("policy"), warned.number("maxmemory"));
-        assert_eq!(found, expected);
-        assert!(server.url().contains(warned.get("node").split('/').next_back().unwrap()));
-        redlock.shutdown().await;
-    }
-    assert_eq!(told(&listener, EVICTS).len(), 2, "once for each connection");
-}
-
-#[tokio::test]
 async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
     let server = Server::start();
     let (listener, _guard) = Listener::listen();

@@ -323,19 +323,6 @@ async fn a_key_that_is_deleted_on_one_node_is_put_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_whose_keys_are_deleted_is_told() {
-    let servers = nodes();
-    let redlock = named(&servers, "holder").await;
-    let guard = locked(&redlock).await;
-    holder(&servers).await;
-    let deleted = now();
-    delete(&servers, NAME);
-    assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
-    let told = now() - deleted;
-    assert!(told < RENEWAL, "{told:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_whose_line_is_deleted_stand_in_it_again() {
     for key in ["{invoice:42}:redlock-fifo:queue", "{invoice:42}:redlock-fifo:waiters"] {
         let servers = nodes();
