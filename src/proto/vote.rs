@@ -229,6 +229,11 @@ impl Vote {
         if let (true, Some(last)) = (has_not_run, self.last) {
             self.expires = last.expired;
         }
+        // A node whose key has never been a lock has nothing to release, and would refuse that for a whole span.
+        let is_release = self.last.is_some_and(|last| last.op == Op::Release);
+        if is_release && error == NodeError::NotALock && self.answered_at == Time::ORIGIN {
+            self.expires = Time::ORIGIN;
+        }
         let is_answer = has_not_run || error == NodeError::NotALock;
         self.call = if is_answer { Call::Answered } else { Call::Lost };
         // The reading of the node's clock may have been old. The answer has brought a new one.
