@@ -50,6 +50,7 @@ end
 
 local function read_counter(lock)
   lock.counter = lock.counter or tonumber(redis.call('GET', lock.counter_key) or 0) or 0
+  if lock.counter >= 2 ^ 53 - 1 then error('WRONGTYPE this counter is beyond the exact numbers', 0) end
   return lock.counter
 end
 
