@@ -15,7 +15,7 @@ mod limits;
 #[path = "../peers/src/link.rs"]
 mod link;
 mod profile;
-#[path = "../../tests/redis/chaos/proxy.rs"]
+#[path = "../../tests/redis/harness/proxy.rs"]
 #[allow(dead_code)]
 mod proxy;
 mod sick;

@@ -1,15 +1,21 @@
-//! Processes that are killed while they hold or wait.
+//! Processes that are killed or stopped while they hold or wait.
 
-use std::{thread, time::Duration};
+use std::{
+    io::{Read, Write},
+    os::unix::net::UnixStream,
+    thread,
+    time::Duration,
+};
 
 use futures::future::join_all;
 use redlock_fifo::FifoRedlock;
+use tokio::time::timeout;
 
 use test_support::Server;
 
 use crate::{
     clients::{PATIENCE, builder, client, now, servers, until},
-    process::Worker,
+    harness::{links::socket, process::Worker, until_in_line, waiting},
 };
 
 /// What a busy machine may add to a promised time.
@@ -19,7 +25,7 @@ const SLACK: Duration = Duration::from_millis(700);
 const POLL: Duration = Duration::from_millis(200);
 
 /// What is left of the lease of `r` on each of the servers, the shortest first.
-fn left(servers: &[Server]) -> Vec<Duration> {
+fn lease_left(servers: &[Server]) -> Vec<Duration> {
     let left = |server: &Server| {
         let millis = server.number(&["PTTL", "r"]);
         Duration::from_millis(u64::try_from(millis).unwrap_or_default())
@@ -32,7 +38,7 @@ fn left(servers: &[Server]) -> Vec<Duration> {
 /// Has a worker ask for `r`, and waits until all servers know of its ticket.
 async fn stand_in_line(worker: &mut Worker, servers: &[Server], place: i64) {
     worker.order("lock r 10000");
-    until("it stands in line", || waiting(servers) == place).await;
+    until("it stands in line", || servers.iter().all(|server| waiting(server) == place)).await;
 }
 
 /// A holder of `r`, `waiters` in line for it, and one more behind them, who are each a process.
@@ -81,12 +87,6 @@ async fn l1_c3_a_process_that_was_stopped_reads_the_answers_that_have_come() {
     assert!(stopped > 2, "{stopped}");
 }
 
-/// How many wait for `r` on the server with the shortest line.
-fn waiting(servers: &[Server]) -> i64 {
-    let waiting = |server: &Server| server.number(&["ZCARD", "{r}:redlock-fifo:queue"]);
-    servers.iter().map(waiting).min().expect("servers")
-}
-
 /// When a worker got its lock.
 fn locked_at(worker: &Worker) -> Duration {
     let report = worker.expect("locked");
@@ -103,7 +103,7 @@ async fn l2_a_dead_holder_costs_what_is_left_of_its_lease() {
 
     let killed = now();
     holder.kill();
-    let (asked, left) = (now(), left(&servers));
+    let (asked, left) = (now(), lease_left(&servers));
     let waited = locked_at(&next) - killed;
     println!("served {waited:?} after the kill, with {left:?} left on the nodes");
     assert!(waited >= left[2], "S1: a quorum still had the lease for {left:?}: {waited:?}");
@@ -154,7 +154,7 @@ async fn c4_stopped_waiters_cost_one_ephemeral_ttl_together_and_keep_their_order
     next.order("held r");
     assert_eq!(next.expect("held"), ["true"], "S1");
     // Their tickets have the lowest numbers, so they are in line again before anyone new.
-    until("they stand in line again", || waiting(&servers) == 3).await;
+    until("they stand in line again", || servers.iter().all(|server| waiting(server) == 3)).await;
     next.order("release r");
     next.expect("released");
     for worker in &mut stopped {
@@ -225,4 +225,60 @@ async fn f3_each_of_many_locks_that_are_released_at_once_has_a_next_holder() {
     join_all(released).await.into_iter().for_each(|released| released.expect("held"));
     let free: Vec<_> = names.iter().filter(|name| server.number(&["EXISTS", name]) == 0).collect();
     assert_eq!(free, [""; 0]);
+}
+
+const DEAD: i64 = 16;
+
+/// A connection that is told of all that is published, for as long as it lives.
+fn listen_to_everything(server: &Server) -> UnixStream {
+    let mut stream = UnixStream::connect(socket(server)).expect("connected");
+    stream.write_all(b"PSUBSCRIBE *\r\n").expect("sent");
+    let mut sign = [0];
+    stream.read_exact(&mut sign).expect("subscribed");
+    stream
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f3_a_dead_process_costs_two_polls_in_all_also_beside_a_stranger_that_hears_everything() {
+    let ttl = Duration::from_secs(10);
+    let servers = servers(3);
+    let _strangers: Vec<_> = servers.iter().map(listen_to_everything).collect();
+    let redlock = client(&servers).await;
+    let held = redlock.lock("r", ttl).await.expect("free");
+    let mut dies = Worker::start(&servers);
+    for place in 1..=DEAD {
+        dies.order("lock r 10000");
+        until_in_line(&servers, place).await;
+    }
+    let mut next = redlock.enqueue("r", ttl).await.expect("enqueued");
+    until_in_line(&servers, DEAD + 1).await;
+    dies.kill();
+    until("the servers notice", || listeners(&servers) == 1).await;
+    let released = now();
+    held.release().await.expect("held");
+    let guard = next.acquire().await.expect("served");
+    let waited = now() - released;
+    println!("served {waited:?} after the release, behind {DEAD} waiters of a dead process");
+    assert!(waited <= 2 * POLL + SLACK, "F3: {waited:?}");
+    guard.release().await.expect("held");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn l2_a_holder_that_was_handed_the_lock_and_dies_costs_its_ttl() {
+    let ttl = Duration::from_secs(1);
+    let servers = servers(3);
+    let redlock = client(&servers).await;
+    let held = redlock.lock("r", ttl).await.expect("free");
+    let mut dies = Worker::start(&servers);
+    dies.order("lock r 1000");
+    until_in_line(&servers, 1).await;
+    held.release().await.expect("held");
+    dies.expect("locked");
+    dies.kill();
+    let killed = now();
+    let asked = timeout(PATIENCE, redlock.lock("r", ttl).wait_forever()).await;
+    let _next = asked.expect("served").expect("served");
+    let waited = now() - killed;
+    println!("served {waited:?} after the kill");
+    assert!(waited <= ttl + SLACK, "{waited:?}");
 }

@@ -4,7 +4,7 @@
 use std::{
     panic,
     sync::{
-        Once,
+        Arc, Once,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -18,8 +18,10 @@ use test_support::Server;
 
 use crate::{
     clients::{PATIENCE, builder, now, servers, until},
-    fake::{Act, Fake, Manner},
-    misbehaviour,
+    harness::{
+        fake::{Act, Call, Fake, Manner},
+        left,
+    },
 };
 
 /// Of leases and of waiter ttls: what a hostile node does not confirm is given up after that.
@@ -70,12 +72,6 @@ async fn cycles(redlock: &FifoRedlock, times: usize, what: &str) -> (Duration, D
     (took[times / 2], took[times - 1])
 }
 
-/// All that is left on `honest`, but counters.
-fn left(honest: &[Server]) -> Vec<String> {
-    let keys = honest.iter().flat_map(Server::keys);
-    keys.filter(|key| !key.ends_with(":redlock-fifo:seq")).collect()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l4_one_hostile_node_of_three_costs_nothing() {
     let before = panics();
@@ -89,7 +85,7 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
 
     let mut ends = Vec::new();
     let mut slowest = (Duration::ZERO, String::new());
-    for (name, manner) in misbehaviour::all() {
+    for (name, manner) in all() {
         let hostile: [Fake; 1] = fakes(&manner).await;
         let redlock = beside(&honest, &hostile).connect().await.unwrap();
         let (median, worst) = cycles(&redlock, 15, &plain(&name)).await;
@@ -156,7 +152,7 @@ async fn s1_two_hostile_nodes_of_three_get_nobody_the_lock() {
         redlock.shutdown().await;
     };
     // Not all at once: what a machine cannot do in a second looks like a hung node.
-    let mut attempts = stream::iter(misbehaviour::all()).map(attempt).buffer_unordered(24);
+    let mut attempts = stream::iter(all()).map(attempt).buffer_unordered(24);
     while timeout(PATIENCE, attempts.next()).await.expect("in time").is_some() {}
     assert_eq!(left(&honest), [""; 0]);
     assert_eq!(panics(), before, "a task panicked");
@@ -176,7 +172,7 @@ async fn a_hung_node_does_not_pile_up_requests() {
     const LOCKERS: usize = 50;
     let honest = servers(2);
     for how in [Act::Hang, Act::Stop] {
-        let manner = misbehaviour::requests(move |_| vec![how.clone()]);
+        let manner = requests(move |_| vec![how.clone()]);
         let [hung] = fakes(&manner).await;
         let redlock = beside(&honest, std::slice::from_ref(&hung)).connect().await.unwrap();
         let idle = tasks(&hung);
@@ -222,24 +218,145 @@ async fn a_hung_node_does_not_pile_up_requests() {
     assert_eq!(left(&honest), [""; 0]);
 }
 
-/// Somebody uses the name, or the key of its counter, for something else.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shutdown_waiting() {
-    let servers = servers(3);
-    for server in &servers {
-        server.text(&["HSET", "hash", "f", "1"]);
-        server.text(&["SET", "{high}:redlock-fifo:seq", "9007199254740992"]);
+/// Every error that a server has reason to give, and some that none has.
+const ERRORS: [&str; 22] = [
+    "OOM command not allowed when used memory > 'maxmemory'.",
+    "READONLY You can't write against a read only replica.",
+    "LOADING Redis is loading the dataset in memory",
+    "NOAUTH Authentication required.",
+    "WRONGPASS invalid username-password pair",
+    "NOPERM this user has no permissions to run the 'evalsha' command",
+    "NOPERM No permissions to access a key",
+    "NOSCRIPT No matching script. Please use EVAL.",
+    "MOVED 3999 127.0.0.1:6381",
+    "ASK 3999 127.0.0.1:6381",
+    "CROSSSLOT Keys in request don't hash to the same slot",
+    "CLUSTERDOWN The cluster is down",
+    "TRYAGAIN Multiple keys request during rehashing of slot",
+    "MASTERDOWN Link with MASTER is down",
+    "NOREPLICAS Not enough good replicas to write.",
+    "BUSY Redis is busy running a script.",
+    "MISCONF Redis is configured to save RDB snapshots",
+    "WRONGTYPE Operation against a key holding the wrong kind of value",
+    "EXECABORT Transaction discarded because of previous errors.",
+    "UNKILLABLE Sorry the script already executed write commands",
+    "ERR unknown command",
+    "",
+];
+
+/// Replies that no command of ours has.
+const REPLIES: [&[u8]; 44] = [
+    b"\x00\xff\x13\x37 garbage \xfe\r\n",
+    b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n",
+    b"\r\n\r\n\r\n",
+    b"+OK\r\n",
+    b"+\r\n",
+    b"$-1\r\n",
+    b"$0\r\n\r\n",
+    b"$3\r\n\xff\xfe\xfd\r\n",
+    b"$-7\r\n",
+    b"$99999999999999999999\r\n",
+    b"$9223372036854775807\r\nx",
+    b"$10\r\nhalf",
+    b"*-1\r\n",
+    b"*0\r\n",
+    b"*-7\r\n",
+    b"*2\r\n:1\r\n",
+    b"*99999999999999999999\r\n",
+    b"*9223372036854775807\r\n:1\r\n",
+    b":1\r\n",
+    b":-1\r\n",
+    b":9223372036854775807\r\n",
+    b":-9223372036854775808\r\n",
+    b":99999999999999999999999\r\n",
+    b":one\r\n",
+    b":\r\n",
+    b"_\r\n",
+    b"#t\r\n",
+    b",1.5\r\n",
+    b",nan\r\n",
+    b",inf\r\n",
+    b"(3492890328409238509324850943850943825024385\r\n",
+    b"=9\r\ntxt:hello\r\n",
+    b"!21\r\nSYNTAX invalid syntax\r\n",
+    b"%1\r\n+a\r\n:1\r\n",
+    b"%9223372036854775807\r\n",
+    b"~1\r\n:1\r\n",
+    b"|1\r\n+ttl\r\n:3600\r\n",
+    b">0\r\n",
+    b">-1\r\n",
+    b">1\r\n:1\r\n",
+    b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nr\r\n",
+    b">3\r\n$9\r\nsubscribe\r\n$1\r\nx\r\n:1\r\n",
+    b">3\r\n$11\r\nunsubscribe\r\n$-1\r\n:0\r\n",
+    b"+OK\r\n+OK\r\n+OK\r\n+OK\r\n+OK\r\n+OK\r\n",
+];
+
+/// All of them, each with a name.
+fn all() -> Vec<(String, Manner)> {
+    let mut all: Vec<(String, Manner)> = Vec::new();
+    for error in ERRORS {
+        all.push((format!("-{error}"), says(format!("-{error}\r\n").into_bytes())));
     }
-    let redlock = builder(&servers).connect().await.unwrap();
-    let long = Duration::from_secs(600);
-    for turn in 0..20 {
-        for name in ["hash", "high"] {
-            let refused = redlock.lock(name, long).await;
-            assert!(matches!(refused, Err(LockError::NoQuorum(_))), "{refused:?}");
-        }
-        let guard = redlock.lock(format!("good {turn}"), TTL).await;
-        guard.unwrap().release().await.unwrap();
+    for reply in REPLIES {
+        all.push((String::from_utf8_lossy(reply).into_owned(), says(reply.to_vec())));
     }
-    let shutdown = timeout(PATIENCE, redlock.shutdown()).await;
-    shutdown.expect("refusals are no reason to wait for 600 s");
+    all.extend(slow_or_broken());
+    all
+}
+
+/// Half a vote, or none, and then nothing; and an end in the middle of everything.
+fn slow_or_broken() -> Vec<(String, Manner)> {
+    let half = |call: &Call| {
+        let vote = vote(call);
+        vote[..vote.len() / 2].to_vec()
+    };
+    let named = |name: &str, manner: Manner| (name.to_owned(), manner);
+    vec![
+        named("hangs", requests(|_| vec![Act::Hang])),
+        named("closes", requests(|_| vec![Act::Close])),
+        named(
+            "half a vote, then nothing",
+            requests(move |call| vec![Act::Send(half(call)), Act::Hang]),
+        ),
+        named(
+            "half a vote, then the end",
+            requests(move |call| vec![Act::Send(half(call)), Act::Close]),
+        ),
+        named("one byte a second", requests(|call| vec![Act::Drip(vote(call))])),
+        named(
+            "hangs at every second connection, half-way through the handshake",
+            Arc::new(|call| {
+                let relapsed = call.connection > 0 && call.words[0] == "TIME";
+                (relapsed || call.is_request()).then(|| vec![Act::Hang])
+            }),
+        ),
+        named(
+            "an error without an end in sight",
+            says(format!("-ERR {}\r\n", "x".repeat(1 << 16)).into_bytes()),
+        ),
+        named("brackets without end", says(b"*1\r\n".repeat(1000))),
+        named(
+            "knows no script ever",
+            Arc::new(|call| {
+                call.is_request()
+                    .then(|| vec![Act::Send(b"-NOSCRIPT No matching script.\r\n".to_vec())])
+            }),
+        ),
+    ]
+}
+
+/// Answers each request with the same bytes.
+fn says(bytes: Vec<u8>) -> Manner {
+    requests(move |_| vec![Act::Send(bytes.clone())])
+}
+
+/// Spoils the requests and shakes hands as it should.
+fn requests(answer: impl Fn(&Call) -> Vec<Act> + Send + Sync + 'static) -> Manner {
+    Arc::new(move |call| call.is_request().then(|| answer(call)))
+}
+
+/// What would be a vote.
+fn vote(call: &Call) -> Vec<u8> {
+    call.envelope("*4\r\n+voted\r\n:5\r\n:9000\r\n:0\r\n")
 }

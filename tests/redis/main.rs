@@ -17,46 +17,31 @@ mod nodes;
 mod recorder;
 
 mod addresses;
-mod answers;
 #[path = "../behaviour/mod.rs"]
 mod behaviour;
-mod cancelled;
-mod causes;
+mod bursts;
 mod chaos;
-mod clocks;
+mod connections;
+mod contention;
 mod counts;
 mod deaths;
-mod end_to_end;
-mod fake;
-mod handoff;
+mod harness;
 mod hostile;
-mod left_over;
-mod links;
-mod listeners;
+mod keys;
 mod lost_updates;
-mod memory_full;
-mod misbehaviour;
-#[cfg(unix)]
-mod moved;
-mod node_loss;
 mod operating;
 mod peers;
-mod process;
-mod refused_writes;
+mod refusals;
+mod restarts;
 mod rollouts;
-mod rounds;
 mod runtimes;
 mod services;
 mod setups;
-mod snapshots;
 mod soak;
-mod standing;
 mod supplied;
-mod telemetry;
 mod tls;
 mod tool;
-mod votes;
-mod worker;
+mod warnings;
 
 /// The nodes that the behaviours run on here.
 type Kind = nodes::Servers;

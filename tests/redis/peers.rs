@@ -6,10 +6,12 @@ use redis::Value;
 
 use test_support::Server;
 
-use crate::clients::{client, now, servers, until};
+use crate::{
+    clients::{client, servers},
+    harness::until_in_line,
+};
 
 const TTL: Duration = Duration::from_secs(10);
-
 const UNLOCK: &str = r#"if redis.call("get",KEYS[1]) == ARGV[1] then return redis.call("del",KEYS[1]) else return 0 end"#;
 
 /// What redlock-py and its kin send to lock; whether this server granted it.
@@ -22,10 +24,6 @@ fn peer_unlocks(server: &Server) -> bool {
     server.number(&["EVAL", UNLOCK, "1", "r", "a peer"]) == 1
 }
 
-fn waits(server: &Server) -> bool {
-    server.number(&["ZCARD", "{r}:redlock-fifo:queue"]) > 0
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
     let servers = servers(5);
@@ -36,7 +34,7 @@ async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
     assert!(tried.is_none(), "{tried:?}");
 
     let waiter = tokio::spawn(redlock.lock("r", TTL).wait_forever());
-    until("it stands in line", || held.iter().all(waits)).await;
+    until_in_line(held, 1).await;
     assert!(held[..2].iter().all(peer_unlocks));
     // On one more the peer still has it: now a quorum is ours to have.
     let guard = waiter.await.expect("no panic").expect("served");

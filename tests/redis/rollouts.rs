@@ -1,25 +1,26 @@
 //! Each step of the page *Changing the nodes*, taken by one process after the other while all of them contend.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
+use redlock_fifo::{FifoRedlock, LockError};
 use tokio::time::sleep;
 
 use test_support::Server;
 
 use crate::{
-    clients::{patient, servers, until},
-    process::Worker,
-    rounds::{Rounds, TTL},
+    clients::{PATIENCE, now, patient, servers, until},
+    harness::{
+        process::{Acquisition, Worker},
+        worker::{Toil, report},
+    },
 };
 
+const TTL: Duration = Duration::from_secs(2);
 const GRACE: Duration = TTL;
 const PROCESSES: usize = 8;
-
-/// How many clients listen on a server.
-pub(crate) fn listening(server: &Server) -> usize {
-    let channels = server.command(&["PUBSUB", "CHANNELS", "redlock-fifo:????????????"]);
-    channels.as_sequence().expect("a list").len()
-}
 
 /// The distinct names of the clients on a server, as the page asks for them.
 fn names(server: &Server) -> BTreeSet<String> {
@@ -128,5 +129,80 @@ async fn clients_have_the_same_name_only_if_their_nodes_and_settings_agree() {
     for (builder, distinct) in builders {
         clients.push(builder.connect().await.expect("connected"));
         assert_eq!(names(&servers[0]).len(), distinct, "{:?}", names(&servers[0]));
+    }
+}
+
+/// How often the name changes.
+const ROUND: Duration = Duration::from_millis(50);
+
+fn round_at(time: Duration) -> u128 {
+    time.as_millis() / ROUND.as_millis()
+}
+
+/// In a worker: takes the name of each round once, and reports that.
+pub(crate) fn contend(redlock: &FifoRedlock, toil: &mut Toil) {
+    let (redlock, stopped) = (redlock.clone(), toil.stopped());
+    toil.start(async move {
+        while !*stopped.borrow() {
+            let into = u64::try_from(now().as_nanos() % ROUND.as_nanos()).expect("short");
+            sleep(ROUND - Duration::from_nanos(into)).await;
+            let asked = now();
+            let guard = match redlock.lock(format!("r{}", round_at(asked)), TTL).await {
+                // The machine is too busy.
+                Err(LockError::NoQuorum(_)) => continue,
+                guard => guard.expect("the lock"),
+            };
+            let (acquired, token) = (now(), guard.fencing_token());
+            sleep(Duration::from_millis(2)).await;
+            let released = now();
+            if guard.is_held() {
+                report(&Acquisition { asked, recorded: None, acquired, released, token }.write());
+            }
+        }
+    });
+}
+
+/// What the workers have reported, by round.
+#[derive(Default)]
+struct Rounds(BTreeMap<u128, Vec<Acquisition>>);
+
+impl Rounds {
+    /// Waits until `worker` gets a lock that it asks for from now on.
+    fn await_turn(&mut self, worker: &Worker) {
+        let since = now();
+        while self.note(&worker.expect("served")).asked < since {}
+    }
+
+    /// The next report of `worker` that is not about a round, without its first word, which must be `word`.
+    fn expect(&mut self, worker: &Worker, word: &str) -> Vec<String> {
+        let deadline = now() + PATIENCE;
+        loop {
+            let mut report = worker.report();
+            let first = report.remove(0);
+            if first == word {
+                return report;
+            }
+            assert!(first == "served" && now() < deadline, "not {word}: {first} {report:?}");
+            self.note(&report);
+        }
+    }
+
+    /// Ends `worker`, and checks all that it has reported.
+    fn stop(&mut self, worker: &mut Worker) {
+        worker.order("stop");
+        self.expect(worker, "done");
+        worker.kill();
+    }
+
+    fn note(&mut self, words: &[String]) -> Acquisition {
+        let served = Acquisition::read(words);
+        let round = self.0.entry(round_at(served.asked)).or_default();
+        round.push(served);
+        round.sort_by_key(|served| served.acquired);
+        for pair in round.windows(2) {
+            assert!(pair[0].released <= pair[1].acquired, "S1: {pair:?}");
+            assert!(pair[0].token < pair[1].token, "S2: {pair:?}");
+        }
+        served
     }
 }

@@ -2,13 +2,13 @@
 
 use std::{
     error::Error,
-    future::Future,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{OnceLock, mpsc},
     thread,
     time::Duration,
 };
 
-use redlock_fifo::{FifoRedlock, LeaseLost, LockError, LockGuard, Ticket};
+use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, Ticket};
 use tokio::{
     runtime::{Builder, Runtime},
     time::{sleep, timeout},
@@ -16,7 +16,10 @@ use tokio::{
 
 use test_support::Server;
 
-use crate::clients::{PATIENCE, client, now, patient, servers, until, urls};
+use crate::{
+    clients::{PATIENCE, client, now, patient, residue, servers, until, urls},
+    harness::connections,
+};
 
 const TTL: Duration = Duration::from_secs(1);
 
@@ -37,7 +40,7 @@ fn small() -> Runtime {
     builder.enable_all().build().expect("a runtime")
 }
 
-async fn connect(urls: &[String]) -> FifoRedlock {
+async fn client_at(urls: &[String]) -> FifoRedlock {
     let builder = urls.iter().fold(patient(), |builder, url| builder.node(url));
     builder.connect().await.expect("connected")
 }
@@ -49,7 +52,7 @@ fn on_a_blocked_runtime(servers: &[Server]) -> (LockGuard, mpsc::Sender<()>) {
     let (block, unblock) = mpsc::channel::<()>();
     thread::spawn(move || {
         small().block_on(async {
-            let redlock = connect(&urls).await;
+            let redlock = client_at(&urls).await;
             let lock = redlock.lock("r", TTL).wait_forever();
             give.send(lock.await.expect("locked")).expect("taken");
             let _ = unblock.recv();
@@ -86,7 +89,7 @@ async fn s3_with_lock_stops_its_work_while_the_clients_runtime_is_blocked() {
     let (now_block, blocks) = mpsc::channel::<()>();
     thread::spawn(move || {
         small().block_on(async {
-            let redlock = connect(&urls).await;
+            let redlock = client_at(&urls).await;
             let first = redlock.lock("first", TTL).await.expect("free");
             first.release().await.expect("held");
             give.send(redlock).expect("taken");
@@ -118,7 +121,7 @@ async fn s3_lost_completes_in_time_when_the_clients_runtime_has_ended() {
     let servers = servers(3);
     let urls = urls(&servers);
     let guard = plainly(move || {
-        small().block_on(async { connect(&urls).await.lock("r", TTL).await.expect("free") })
+        small().block_on(async { client_at(&urls).await.lock("r", TTL).await.expect("free") })
     });
     let guard = guard.expect("locked");
     let lost = timeout(TTL + AT_ONCE, guard.lost()).await;
@@ -152,7 +155,7 @@ fn outlives_its_runtime(servers: &[Server]) -> Left {
     let urls = urls(servers);
     let left = plainly(move || {
         small().block_on(async {
-            let redlock = connect(&urls).await;
+            let redlock = client_at(&urls).await;
             let ttl = Duration::from_secs(30);
             let guard = redlock.lock("held", ttl).await.expect("free");
             let ticket = redlock.enqueue("held", ttl).await.expect("enqueued");
@@ -207,7 +210,7 @@ async fn a_waiter_is_told_that_the_clients_runtime_has_ended() {
     let (end, ended) = mpsc::channel::<()>();
     let client_thread = thread::spawn(move || {
         small().block_on(async {
-            give.send(connect(&urls).await).expect("taken");
+            give.send(client_at(&urls).await).expect("taken");
             while ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
                 sleep(Duration::from_millis(1)).await;
             }
@@ -228,20 +231,48 @@ async fn a_waiter_is_told_that_the_clients_runtime_has_ended() {
     held.release().await.expect("held");
 }
 
+/// Ends with a holder, a waiter in a task, a ticket, a lock that was polled once, and one that never was.
+/// Their handles outlive it.
+async fn ends_in_the_middle(runtime: Runtime, servers: &[Server]) {
+    let urls: Vec<String> = servers.iter().map(Server::url).collect();
+    let ended = std::thread::spawn(move || {
+        let left = runtime.block_on(async {
+            let nodes =
+                urls.iter().fold(crate::clients::patient(), |builder, url| builder.node(url));
+            let redlock = nodes.fifo_ephemeral_ttl(TTL).connect().await.unwrap();
+            let guard = redlock.lock("r", TTL).await.unwrap();
+            let waiter = tokio::spawn(redlock.lock("r", TTL).wait_forever());
+            let ticket = redlock.enqueue("r", TTL).await.unwrap();
+            let mut polled_once = tokio_test::task::spawn(redlock.lock("r", TTL).wait_forever());
+            assert!(polled_once.poll().is_pending());
+            let never_polled = redlock.lock("r", TTL);
+            (guard, waiter, ticket, polled_once, never_polled, redlock)
+        });
+        drop(runtime);
+        let lost = left.0.lost();
+        let held = left.0.is_held();
+        catch_unwind(AssertUnwindSafe(move || drop((left, lost)))).expect("no drop panics");
+        held
+    });
+    ended.join().expect("no panic");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kept_lost_keeps_no_connection() {
+async fn c1_a_runtime_that_ends_leaves_leases_that_run_out_and_no_connection() {
     let servers = servers(3);
-    let connections = || {
-        let told = servers[0].text(&["CLIENT", "LIST"]);
-        told.lines().filter(|line| !line.contains(" sub=0 ")).count()
-    };
-    let redlock = client(&servers).await;
-    let guard = redlock.lock("r", TTL).await.expect("free");
-    let lost = guard.lost();
-    assert_eq!(connections(), 1);
-    guard.release().await.expect("held");
-    redlock.shutdown().await;
-    drop(redlock);
-    until("the connection is gone", || connections() == 0).await;
-    assert_eq!(lost.await, LeaseLost::Released);
+    let runtimes = [Builder::new_current_thread(), Builder::new_multi_thread()];
+    for mut runtime in runtimes {
+        let runtime = runtime.enable_all().build().unwrap();
+        ends_in_the_middle(runtime, &servers).await;
+        until("no connection is left", || servers.iter().all(|server| connections(server) == 0))
+            .await;
+        let next = client(&servers).await;
+        let asked = now();
+        let guard = next.lock("r", TTL).wait_forever().await.unwrap();
+        // What is left of the lease, and of the places of all who waited behind it.
+        assert!(now() - asked < 3 * TTL, "{:?}", now() - asked);
+        guard.release().await.unwrap();
+        next.shutdown().await;
+        until("it has run out", || residue(&servers, "r").is_empty()).await;
+    }
 }

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use test_support::Server;
 
 use crate::{
-    clients::{PATIENCE, builder, patient, servers, until},
-    rollouts::listening,
+    clients::{PATIENCE, builder, now, patient, residue, servers, until},
+    harness::{listening, until_in_line},
 };
 
 const TTL: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ const TTL: Duration = Duration::from_secs(30);
 /// The page that says which rights a user needs.
 const TUNING: &str = include_str!("../../src/docs/tuning.md");
 
-async fn connect(url: &str) -> FifoRedlock {
+async fn client_at(url: &str) -> FifoRedlock {
     let connected = patient().node(url).connect().await;
     connected.unwrap_or_else(|error| panic!("{error}"))
 }
@@ -80,7 +80,7 @@ async fn a_server_whose_scripts_are_flushed_all_the_time() {
         }
     });
     for _ in 0..100 {
-        connect(&server.url()).await;
+        client_at(&server.url()).await;
     }
     drop(stop);
     flushing.join().expect("no panic");
@@ -138,8 +138,8 @@ async fn a_server_on_ipv6() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn databases_of_a_server_have_locks_of_their_own() {
     let server = Server::start_tcp(&[]);
-    let third = connect(&format!("{}/3", server.url())).await;
-    let zeroth = connect(&server.url()).await;
+    let third = client_at(&format!("{}/3", server.url())).await;
+    let zeroth = client_at(&server.url()).await;
     let guard = third.lock("r", TTL).await.expect("free");
     let other = zeroth.try_lock("r", TTL).await.expect("answered");
     assert!(other.is_some());
@@ -207,4 +207,76 @@ async fn no_documented_right_is_more_than_is_needed() {
         let missing = WrongServer::MissingRights { right: right.to_owned() };
         assert_eq!(refusal(&login(&server, &others)).await, missing);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_that_was_renamed_away_is_named() {
+    for command in ["GET", "DEL", "INCR", "PTTL", "ZRANGE", "ZSCORE"] {
+        let server = Server::start_with(&["--rename-command", command, ""]);
+        let servers = [server];
+        let outcome = builder(&servers).connect().await;
+        let Err(BuildError::WrongServer { problem, .. }) = outcome else {
+            panic!("{command}: {outcome:?}");
+        };
+        assert_eq!(problem, WrongServer::MissingCommand { command: command.to_lowercase() });
+    }
+}
+
+/// How long the waiters of one client took after the holder of another released, in turn.
+async fn handoffs(servers: &[Server], waiting: FifoRedlockBuilder) -> Vec<Duration> {
+    let holding = builder(servers).connect().await.expect("connected");
+    let waiting: FifoRedlock = waiting.connect().await.expect("connected");
+    let mut guard = holding.lock("r", TTL).await.expect("free");
+    let mut handoffs = Vec::new();
+    for in_line_everywhere in [true, false, true, false] {
+        let mut ticket = waiting.enqueue("r", TTL).await.expect("enqueued");
+        let waiter =
+            tokio::spawn(async move { ticket.acquire().await.map(|guard| (guard, now())) });
+        if in_line_everywhere {
+            until_in_line(servers, 1).await;
+        }
+        let released = now();
+        guard.release().await.expect("held");
+        let served = timeout(PATIENCE, waiter).await.expect("served");
+        let (next, at) = served.expect("no panic").expect("served");
+        handoffs.push(at - released);
+        guard = next;
+    }
+    guard.release().await.expect("held");
+    holding.shutdown().await;
+    waiting.shutdown().await;
+    assert_eq!(residue(servers, "r"), [""; 0]);
+    println!("handoffs: {handoffs:?}");
+    handoffs
+}
+
+/// How often a client that is not told of its turn asks.
+const POLL: Duration = Duration::from_millis(500);
+
+async fn comes_with_a_poll(servers: &[Server], waiting: FifoRedlockBuilder) {
+    for handoff in handoffs(servers, waiting.fifo_retry_delay(POLL)).await {
+        assert!(handoff <= 3 * POLL, "{handoff:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_over_resp2_asks_for_its_turn() {
+    let servers = servers(3);
+    let urls = servers.iter().map(|server| format!("{}?protocol=resp2", server.url()));
+    comes_with_a_poll(&servers, urls.fold(patient(), FifoRedlockBuilder::node)).await;
+}
+
+fn driver(server: &Server) -> redis::Client {
+    redis::Client::open(server.url()).expect("a url")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_over_connection_managers_asks_for_its_turn() {
+    let servers = servers(3);
+    let mut waiting = patient();
+    for server in &servers {
+        let manager = driver(server).get_connection_manager().await;
+        waiting = waiting.connection(manager.expect("connected"));
+    }
+    comes_with_a_poll(&servers, waiting).await;
 }

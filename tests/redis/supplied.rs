@@ -3,14 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use redis::aio::ConnectionManager;
-use redlock_fifo::{BuildError, WrongServer};
+use redlock_fifo::{BuildError, FifoRedlock, WrongServer};
 use tokio::time::timeout;
 
 use test_support::Server;
 
 use crate::{
     clients::{PATIENCE, now, patient, servers},
-    fake::{Act, Call, Fake},
+    events::Listener,
+    harness::fake::{Act, Call, Fake},
 };
 
 /// The ttl as well.
@@ -90,4 +91,19 @@ async fn s5_a_manager_is_refused_if_its_server_reports_no_run_id() {
     let has_none = matches!(refused, BuildError::WrongServer { problem: WrongServer::NoRunId, .. });
     assert!(has_none, "{refused:?}");
     patient().node(fake.url()).connect().await.expect("its URL works");
+}
+
+#[tokio::test]
+async fn a_supplied_connection_to_a_server_that_evicts_keys_is_warned_of() {
+    let server =
+        Server::start_with(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-random"]);
+    let client = redis::Client::open(server.url()).unwrap();
+    let connection = client.get_connection_manager().await.unwrap();
+    let (listener, _guard) = Listener::listen();
+    let builder = FifoRedlock::builder().connection(connection);
+    let redlock = builder.connect().await.unwrap();
+    let warned = listener.only("node may evict locks");
+    assert_eq!(warned.get("node"), "connection 0");
+    assert_eq!(warned.get("policy"), "volatile-random");
+    redlock.shutdown().await;
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder, WrongServer};
+use redlock_fifo::{BuildError, FifoRedlockBuilder, WrongServer};
 use rustls::crypto::{CryptoProvider, ring};
 use tokio::{runtime::Runtime, time::timeout};
 
@@ -17,7 +17,7 @@ use test_support::Server;
 
 use crate::{
     clients::{PATIENCE, now, patient, servers, until},
-    rollouts::listening,
+    harness::{connect, listening},
 };
 
 const TTL: Duration = Duration::from_secs(30);
@@ -117,10 +117,6 @@ async fn problem(builder: FifoRedlockBuilder) -> String {
         }
         other => panic!("{other:?}"),
     }
-}
-
-async fn connect(builder: FifoRedlockBuilder) -> FifoRedlock {
-    builder.connect().await.expect("connected")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -21,7 +21,7 @@ use super::{LONGEST_TTL, RESOURCES, TASKS};
 use crate::{
     chance::Chance,
     clients::now,
-    worker::{Toil, report},
+    harness::worker::{Toil, report},
 };
 
 /// How often a process looks whether it runs, and what it takes for a stall.

@@ -7,10 +7,13 @@ use std::{fmt, time::Duration};
 
 use super::{
     GRACE, LONGEST_TTL, NODES, SLOTS,
-    proxy::{Link, Way},
     rig::{Contestant, Rig, pass},
 };
-use crate::{chance::Chance, clients::now};
+use crate::{
+    chance::Chance,
+    clients::now,
+    harness::links::{Link, Way},
+};
 
 /// What a fault does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     chance::Chance,
     clients::now,
-    worker::{Toil, report},
+    harness::worker::{Toil, report},
 };
 
 /// Starts the tasks of this process. They run until it is told to stop.

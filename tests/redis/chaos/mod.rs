@@ -20,6 +20,7 @@ use std::{
 use crate::{
     chance::Chance,
     clients::{PATIENCE, now, patient},
+    harness::links::Way,
 };
 
 mod contender;
@@ -29,7 +30,6 @@ mod history;
 mod kinds;
 mod mixer;
 mod promises;
-pub(crate) mod proxy;
 mod rig;
 mod validators;
 
@@ -38,7 +38,6 @@ use faults::{Fault, Kind, ailing, forgetting, mortality, network};
 use history::History;
 pub(crate) use mixer::mix;
 use promises::{Findings, Trial};
-use proxy::Way;
 use rig::{Contestant, Rig, lock, pass};
 
 const NODES: usize = 5;

@@ -11,14 +11,14 @@ use tokio::runtime::Runtime;
 
 use test_support::Server;
 
-use super::{
-    EPHEMERAL, GRACE, NODE_TIMEOUT, NODES, SLOTS, faults::Fault, history::History, proxy::Link,
-};
+use super::{EPHEMERAL, GRACE, NODE_TIMEOUT, NODES, SLOTS, faults::Fault, history::History};
 use crate::{
     chance::Chance,
     clients::{PATIENCE, now},
-    links::link,
-    process::Worker,
+    harness::{
+        links::{Link, link},
+        process::Worker,
+    },
 };
 
 /// What the faults act on.

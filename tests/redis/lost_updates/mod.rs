@@ -16,7 +16,7 @@ use test_support::Server;
 use crate::{
     chance::Chance,
     clients::{PATIENCE, now, servers},
-    process::Worker,
+    harness::process::Worker,
 };
 
 mod store;

@@ -8,7 +8,7 @@ use tokio::{sync::watch, time::sleep};
 use super::store::{Check, Store};
 use crate::{
     chance::Chance,
-    worker::{Toil, report},
+    harness::worker::{Toil, report},
 };
 
 /// Has this process add to all sets until it is to stop.

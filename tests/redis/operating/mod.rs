@@ -11,7 +11,7 @@ use test_support::Server;
 
 use crate::{
     clients::{builder, now, until},
-    process::Worker,
+    harness::process::Worker,
 };
 use page::{Answer, Vars, blocks, run};
 

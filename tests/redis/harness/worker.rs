@@ -13,12 +13,11 @@ use std::{
 use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder, LockGuard};
 use tokio::{sync::watch, task::JoinSet};
 
+use super::process::Acquisition;
 use crate::{
     chaos,
     clients::{now, patient},
-    lost_updates,
-    process::Acquisition,
-    rounds,
+    lost_updates, rollouts,
 };
 
 /// Says to a child that it is one, and what its nodes and its settings are.
@@ -102,7 +101,7 @@ async fn work(order: &str, mut orders: tokio::sync::mpsc::UnboundedReceiver<Vec<
                 let lease = Duration::from_millis(lease.parse().expect("ms"));
                 lost_updates::add(&redlock, store, lease, &mut toil).await;
             }
-            ["rounds"] => rounds::contend(&redlock, &mut toil),
+            ["rounds"] => rollouts::contend(&redlock, &mut toil),
             ["stop"] => {
                 toil.stop().await;
                 redlock.shutdown().await;

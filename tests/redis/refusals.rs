@@ -1,8 +1,7 @@
-//! Servers that refuse every write: to their clients they have failed, for as long as that lasts.
+//! Servers that refuse every write, or every write that needs memory.
 
 use std::{
     fs,
-    future::IntoFuture,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -18,6 +17,7 @@ use test_support::Server;
 use crate::{
     clients::{PATIENCE, builder, now, servers, until},
     events::Listener,
+    harness::{calls, left, waiting},
 };
 
 const TTL: Duration = Duration::from_secs(4);
@@ -124,25 +124,9 @@ fn refusal(server: &Server) -> Option<String> {
     code.filter(|code| !code.is_empty()).map(str::to_owned)
 }
 
-/// How many scripts the server has been asked to run so far.
-fn calls(server: &Server) -> u64 {
-    server.commandstats()["evalsha"]
-}
-
 async fn client(servers: &[Server]) -> FifoRedlock {
     let builder = builder(servers).fifo_ephemeral_ttl(LEASE);
     builder.connect().await.expect("connected")
-}
-
-/// How many wait for `r` on this server.
-fn waiting(server: &Server) -> i64 {
-    server.number(&["ZCARD", "{r}:redlock-fifo:queue"])
-}
-
-/// All that is left on the servers, but counters.
-fn left(servers: &[Server]) -> Vec<String> {
-    let keys = servers.iter().flat_map(Server::keys);
-    keys.filter(|key| !key.ends_with(":redlock-fifo:seq")).collect()
 }
 
 /// Who has the vote of each server for `r`.
@@ -387,4 +371,48 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
         kept.release().await.expect("a quorum confirms");
         end(vec![holding, waits], &servers).await;
     }
+}
+
+/// A line of five keeps its places and its order while two servers refuse for some leases of theirs.
+async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: impl FnOnce()) {
+    let (holding, one, two) = (client(servers).await, client(servers).await, client(servers).await);
+    let held = holding.lock("r", 6 * TTL).await.expect("free");
+    let mut line: Vec<Ticket> = Vec::new();
+    for turn in 0..5 {
+        let client = [&one, &two][turn % 2];
+        line.push(client.enqueue("r", TTL).await.expect("enqueued"));
+    }
+    until("all stand in line everywhere", || servers.iter().all(|server| waiting(server) == 5))
+        .await;
+    refuse();
+    sleep(4 * LEASE).await;
+    recover();
+    let kept: Vec<_> = servers.iter().map(waiting).collect();
+    let mut newcomer = holding.enqueue("r", TTL).await.expect("enqueued");
+    assert!(held.is_held(), "L6: keeping a lease needs no memory");
+    held.release().await.expect("held");
+    let mut last = 0;
+    for (place, ticket) in line.iter_mut().enumerate() {
+        let guard = tokio::select! {
+            biased;
+            guard = newcomer.acquire() => {
+                panic!("F2: the newcomer passed waiter {place}, {kept:?} were left in line: {guard:?}")
+            }
+            guard = timeout(PATIENCE, ticket.acquire()) => guard.expect("served").expect("served"),
+        };
+        assert!(guard.fencing_token() > last, "F1: waiter {place}");
+        last = guard.fencing_token();
+        guard.release().await.expect("held");
+    }
+    let guard = newcomer.acquire().await.expect("served");
+    guard.release().await.expect("held");
+    assert_eq!(kept, [5; 3], "F2: nobody was thrown out of the line");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f2_servers_without_memory_throw_no_waiter_out() {
+    let servers = servers(3);
+    let refuse = || servers[..2].iter().for_each(|server| set(server, "maxmemory", "1"));
+    let recover = || servers[..2].iter().for_each(|server| set(server, "maxmemory", "0"));
+    keeps_its_order(&servers, refuse, recover).await;
 }

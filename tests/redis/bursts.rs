@@ -1,13 +1,4 @@
 //! Many requests at once: a burst is slow, never refused, and costs no connection.
-//!
-//! A binary of its own, one test after the other: what else runs would take the processors from the servers.
-
-// A test may fail by panicking, and measures the time that the code under test must not read.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-
-#[path = "../common/clients.rs"]
-#[allow(dead_code)]
-mod clients;
 
 use std::time::Duration;
 

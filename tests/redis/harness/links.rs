@@ -7,7 +7,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use test_support::Server;
 
-use crate::{chaos::proxy::Link, clients::patient};
+pub(crate) use super::proxy::{Link, Way};
+use crate::clients::{patient, until};
 
 /// A runtime that carries between clients and servers.
 pub(crate) fn carrier() -> Runtime {
@@ -32,4 +33,20 @@ pub(crate) async fn over(links: &[Link]) -> Result<FifoRedlock, BuildError> {
     let urls = links.iter().map(Link::url);
     let builder = urls.fold(patient(), FifoRedlockBuilder::node);
     builder.connect().await
+}
+
+pub(crate) fn links(carrier: &Runtime, servers: &[Server]) -> Vec<Link> {
+    let link = |server| link(carrier, server);
+    servers.iter().map(link).collect()
+}
+
+/// Breaks all connections over these links, and then carries like that.
+pub(crate) async fn cut(links: &[Link], servers: &[Server], next: Way) {
+    for (link, server) in links.iter().zip(servers) {
+        link.set(Way::Cut);
+        // But for the one that asks.
+        let clients = || server.text(&["CLIENT", "LIST"]).lines().count();
+        until("all are gone", || clients() == 1).await;
+        link.set(next);
+    }
 }

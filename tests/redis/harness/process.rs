@@ -1,6 +1,6 @@
 //! Other processes: this test binary, run again.
 //!
-//! A child runs [`worker_process`](crate::worker::worker_process) alone, which does what lines on its input
+//! A child runs [`worker_process`](super::worker::worker_process) alone, which does what lines on its input
 //! say and reports in lines on its stderr. It ends when its input does, that is with its parent, however
 //! that ends.
 
@@ -15,10 +15,8 @@ use std::{
 
 use test_support::Server;
 
-use crate::{
-    clients::{PATIENCE, urls},
-    worker::{MARK, ORDER},
-};
+use super::worker::{MARK, ORDER};
+use crate::clients::{PATIENCE, urls};
 
 /// A child process with a client of its own.
 #[derive(Debug)]
@@ -42,7 +40,7 @@ impl Worker {
     /// The same with nodes at `urls` and `settings` as a worker knows them, between commas.
     pub(crate) fn start_at(urls: &[String], settings: &str) -> Self {
         let mut child = Command::new(env::current_exe().expect("this program"))
-            .args(["worker::worker_process", "--exact", "--nocapture"])
+            .args(["harness::worker::worker_process", "--exact", "--nocapture"])
             .env(ORDER, format!("{settings} {}", urls.join(" ")))
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

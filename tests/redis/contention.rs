@@ -10,7 +10,7 @@ use test_support::Server;
 
 use crate::{
     clients::{residue, servers, urls},
-    process::{Acquisition, Worker},
+    harness::process::{Acquisition, Worker},
 };
 
 const PROCESSES: usize = 8;

@@ -1,0 +1,188 @@
+//! Keys that somebody else uses, or has damaged or deleted.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use redlock_fifo::{LockError, LockGuard, NodeError, NodeFailure};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    clients::{PATIENCE, builder, client, servers, until},
+    events::Listener,
+    harness::{
+        links::{Way, carrier, links, over},
+        told,
+    },
+};
+
+const TTL: Duration = Duration::from_secs(30);
+
+#[tokio::test]
+async fn s1_a_damaged_key_names_its_resource_and_makes_no_second_holder() {
+    let (listener, _guard) = Listener::listen();
+    let servers = servers(3);
+    let redlock =
+        builder(&servers).node_timeout(PATIENCE).key_prefix("app:").connect().await.unwrap();
+    let mut damages = Vec::new();
+    for part in ["queue", "waiters", "seq"] {
+        damages.extend(["SET junk", "HSET a b", "RPUSH a", "SADD a"].map(|how| (part, how)));
+    }
+    let counters = ["ZADD 1 a", "SET 1.5", "SET inf", "SET 9223372036854775807"];
+    damages.extend(counters.map(|how| ("seq", how)));
+    for (index, (part, how)) in damages.into_iter().enumerate() {
+        let name = format!("r{index}");
+        let key = format!("{{app:{name}}}:redlock-fifo:{part}");
+        let mut words: Vec<_> = how.split(' ').collect();
+        words.insert(1, &key);
+        for server in &servers {
+            server.command(&["SET", &format!("app:{name}"), "a holder", "EX", "600"]);
+            server.command(&words);
+        }
+        let error = redlock.enqueue(&name, TTL).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("`{name}`")), "{words:?}: {error}");
+        if let Err(error) = redlock.inspect(&name).await {
+            assert!(
+                error.to_string().contains(&format!("`{name}`")),
+                "inspect, {words:?}: {error}"
+            );
+        }
+    }
+    let warned = told(&listener, "key is not a lock");
+    assert_eq!(warned[0].get("resource"), "r0");
+}
+
+/// Lua rounds this counter up to 2^63, which the server may send as a negative number.
+#[tokio::test]
+async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
+    let servers = crate::clients::servers(1);
+    let redlock = crate::clients::client(&servers).await;
+    servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
+    let error = redlock.lock("r", TTL).await.expect_err("damaged");
+    assert!(error.to_string().contains("`r`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_name_that_somebody_else_uses_is_told_at_once() {
+    let servers = servers(3);
+    let (listener, _guard) = Listener::listen();
+    let redlock = client(&servers).await;
+    let ttl = Duration::from_secs(9);
+    let all = |words: &[&str]| servers.iter().for_each(|server| drop(server.command(words)));
+    all(&["SET", "theirs", "{\"card\": 4111}"]);
+    all(&["HSET", "map", "card", "4111"]);
+    for name in ["theirs", "map"] {
+        let lock = timeout(PATIENCE, redlock.lock(name, ttl).wait_forever()).await;
+        let Err(LockError::NoQuorum(failed)) = lock.unwrap() else {
+            panic!("{name} is no lock");
+        };
+        let no_lock = |failure: &NodeFailure| *failure.error() == NodeError::NotALock;
+        assert!(failed.failures().iter().filter(|it| no_lock(it)).count() >= 2, "{failed}");
+        assert!(failed.to_string().contains(&format!("`{name}`")), "{failed}");
+        assert!(matches!(redlock.try_lock(name, ttl).await, Err(LockError::NoQuorum(_))));
+        let seen = redlock.inspect(name).await;
+        assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");
+    }
+    assert_eq!(listener.only("key is not a lock").get("resource"), "theirs");
+    // One node is a minority, whatever is there.
+    servers[0].command(&["SET", "mixed", "theirs"]);
+    redlock.lock("mixed", ttl).await.unwrap().release().await.unwrap();
+    for server in &servers {
+        assert_eq!(server.text(&["GET", "theirs"]), "{\"card\": 4111}");
+    }
+    assert_eq!(servers[0].text(&["GET", "mixed"]), "theirs");
+    redlock.shutdown().await;
+}
+
+/// Somebody uses the name, or the key of its counter, for something else.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shutdown_waiting() {
+    let servers = servers(3);
+    for server in &servers {
+        server.text(&["HSET", "hash", "f", "1"]);
+        server.text(&["SET", "{high}:redlock-fifo:seq", "9007199254740992"]);
+    }
+    let redlock = builder(&servers).connect().await.unwrap();
+    let long = Duration::from_secs(600);
+    for turn in 0..20 {
+        for name in ["hash", "high"] {
+            let refused = redlock.lock(name, long).await;
+            assert!(matches!(refused, Err(LockError::NoQuorum(_))), "{refused:?}");
+        }
+        let guard = redlock.lock(format!("good {turn}"), TTL).await;
+        guard.unwrap().release().await.unwrap();
+    }
+    let shutdown = timeout(PATIENCE, redlock.shutdown()).await;
+    shutdown.expect("refusals are no reason to wait for 600 s");
+}
+
+/// Of one batch, one key is somebody else's: the script ends there, and what it did before is done.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_beside_a_key_of_another_type_is_no_lost_lease() {
+    let servers = servers(1);
+    let redlock = client(&servers).await;
+    for n in 0..20 {
+        let (good, bad) = (format!("good{n}"), format!("bad{n}"));
+        let queue = format!("{{{bad}}}:redlock-fifo:queue");
+        let good = redlock.lock(good, TTL).await.expect("free");
+        let bad = redlock.lock(bad, TTL).await.expect("free");
+        servers[0].command(&["SET", &queue, "theirs"]);
+        let (good, _) = tokio::join!(good.release(), bad.release());
+        assert_eq!(good, Ok(()), "round {n}");
+        servers[0].command(&["DEL", &queue]);
+    }
+}
+
+#[test]
+fn s1_a_deletion_on_one_server_makes_no_second_holder_of_a_lease_that_began_on_a_bare_quorum() {
+    let ttl = Duration::from_secs(10);
+    let carrier = carrier();
+    let servers = servers(3);
+    let links = links(&carrier, &servers);
+    links[2].set(Way::Slow(Duration::from_millis(10)));
+    carrier.block_on(async {
+        let (far, near) = (over(&links).await.expect("connected"), client(&servers).await);
+        far.inspect("r").await.expect("all are connected");
+        sleep(Duration::from_millis(200)).await;
+        let first = tokio::spawn(far.lock("r", ttl));
+        until("it has two of three votes", || {
+            servers[..2].iter().all(|server| server.number(&["EXISTS", "r"]) == 1)
+        })
+        .await;
+        let second = tokio::spawn(near.lock("r", ttl).wait_forever());
+        let first = first.await.expect("no panic").expect("free");
+        until("the second stands in line", || {
+            servers[..2]
+                .iter()
+                .all(|server| server.number(&["ZCARD", "{r}:redlock-fifo:queue"]) == 1)
+        })
+        .await;
+        // Many round trips, but only a small part of a third of the ttl.
+        sleep(Duration::from_millis(600)).await;
+        servers[0].command(&["DEL", "r"]);
+        let two = async {
+            while !(second.is_finished() && first.is_held()) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let two = timeout(ttl, two).await;
+        assert!(two.is_err(), "S1: two holders at once");
+        first.release().await.expect("held");
+        let second = timeout(PATIENCE, second).await.expect("served");
+        let guard: LockGuard = second.expect("no panic").expect("served");
+        guard.release().await.expect("held");
+    });
+}
+
+#[tokio::test]
+async fn a_search_for_names_ends_when_it_is_dropped() {
+    let servers = servers(1);
+    servers[0].command(&["EVAL", "for i = 1, 20000 do redis.call('SET', i, '') end", "0"]);
+    let redlock = builder(&servers).node_timeout(PATIENCE).connect().await.unwrap();
+    let scans = || servers[0].commandstats().get("scan").copied().unwrap_or(0);
+    redlock.resources().await.unwrap();
+    let whole = scans();
+    assert!(redlock.resources().now_or_never().is_none());
+    // A search that went on would keep pace with this one.
+    redlock.resources().await.unwrap();
+    assert!(scans() < whole * 5 / 2, "{} steps, {whole} for one search", scans());
+}

@@ -1,0 +1,211 @@
+//! Errors and warnings about servers name the real cause.
+//!
+//! Events are heard on the thread that emits them, so the runtimes here have one thread.
+
+use std::{sync::Arc, time::Duration};
+
+use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockError};
+use tokio::time::{sleep, timeout};
+
+use test_support::Server;
+
+use crate::{
+    clients::{PATIENCE, builder, servers, until, urls},
+    events::Listener,
+    harness::{
+        awaited,
+        fake::{Act, Call, Fake, Manner, now_millis},
+        told, unhurried,
+    },
+    recorder::{Ledger, Recorded},
+};
+
+const TTL: Duration = Duration::from_secs(30);
+const EVICTS: &str = "node may evict locks";
+const APART: &str = "clocks of nodes are far apart";
+
+fn on(servers: &[Server]) -> FifoRedlockBuilder {
+    urls(servers).iter().fold(unhurried(), FifoRedlockBuilder::node)
+}
+
+#[tokio::test]
+async fn why_a_lost_node_stays_away_is_warned_of() {
+    let (listener, _guard) = Listener::listen();
+    let servers = servers(1);
+    let _redlock = on(&servers).connect().await.unwrap();
+    servers[0].kill();
+    let warned = awaited(&listener, "node not reachable").await;
+    assert!(warned.get("cause").contains("refused"), "{warned:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_quorum_names_every_node_that_is_down() {
+    let servers = servers(3);
+    let redlock = on(&servers).connect().await.unwrap();
+    servers.iter().for_each(Server::kill);
+    // This waits for all nodes, so the client knows afterwards that they are gone.
+    redlock.inspect("r").await.unwrap_err();
+    for _ in 0..200 {
+        let Err(LockError::NoQuorum(failed)) = redlock.lock("r", TTL).await else {
+            panic!("all nodes are down");
+        };
+        assert_eq!((failed.answered(), failed.failures().len()), (0, 3), "{failed}");
+    }
+}
+
+#[tokio::test]
+async fn a_handoff_that_could_not_be_published_is_warned_of_at_once() {
+    let (listener, _guard) = Listener::listen();
+    let servers = servers(1);
+    // The regular check of the rights does not come within this test.
+    let redlock = on(&servers).fifo_ephemeral_ttl(PATIENCE).connect().await.unwrap();
+    // A handoff within one client publishes nothing.
+    let other = on(&servers).fifo_ephemeral_ttl(PATIENCE).connect().await.unwrap();
+    let held = other.lock("r", TTL).await.unwrap();
+    let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
+    servers[0].command(&["ACL", "SETUSER", "default", "-@pubsub"]);
+    held.release().await.unwrap();
+    let _next = ticket.acquire().await.unwrap();
+    let warned = awaited(&listener, "permission revoked").await;
+    assert!(warned.get("problem").contains("publish"), "{warned:?}");
+}
+
+#[tokio::test]
+async fn a_right_that_is_withdrawn_from_a_living_client_is_warned_of() {
+    let server = Server::start();
+    let user = |rules: &[&str]| server.command(&[&["ACL", "SETUSER", "lock"], rules].concat());
+    user(&["on", "nopass", "~*", "&*", "+@all"]);
+    let (listener, _guard) = Listener::listen();
+    let builder = builder(std::slice::from_ref(&server));
+    // Rights are tried more often the shorter it is.
+    let builder = builder.fifo_ephemeral_ttl(Duration::from_millis(50));
+    let redlock = builder.credentials(|| ("lock".into(), "".into())).connect().await.unwrap();
+    user(&["-publish"]);
+    until("warned", || !told(&listener, "permission revoked").is_empty()).await;
+    let warned = listener.only("permission revoked");
+    assert!(warned.get("problem").contains("publish"), "{warned:?}");
+    redlock.lock("r", PATIENCE).await.expect("it goes on").release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
+    let server = Server::start();
+    let (listener, _guard) = Listener::listen();
+    let redlock = FifoRedlock::connect([server.url()]).await.unwrap();
+    let set = |name: &str, value: &str| server.command(&["CONFIG", "SET", name, value]);
+    let back = async |times: usize| {
+        server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
+        let back = async {
+            while told(&listener, "node is back").len() < times {
+                sleep(Duration::from_millis(2)).await;
+            }
+        };
+        timeout(PATIENCE, back).await.unwrap();
+    };
+    // Each by itself evicts nothing.
+    set("maxmemory-policy", "allkeys-lfu");
+    back(1).await;
+    set("maxmemory-policy", "noeviction");
+    set("maxmemory", "100mb");
+    back(2).await;
+    assert!(told(&listener, EVICTS).is_empty());
+    set("maxmemory-policy", "allkeys-lfu");
+    back(3).await;
+    assert_eq!(listener.only(EVICTS).get("policy"), "allkeys-lfu");
+    redlock.shutdown().await;
+}
+
+/// A server whose clock is so many milliseconds ahead.
+async fn ahead(by: u64) -> Fake {
+    let manner: Manner = Arc::new(move |call: &Call| {
+        if call.words[0] != "TIME" {
+            return None;
+        }
+        let now = now_millis() + by;
+        let (seconds, micros) = (now / 1000, format!("{:06}", now % 1000 * 1000));
+        let answer = format!("*2\r\n$10\r\n{seconds}\r\n$6\r\n{micros}\r\n");
+        Some(vec![Act::Send(answer.into_bytes())])
+    });
+    Fake::start(manner).await
+}
+
+fn of(nodes: &[Fake]) -> FifoRedlockBuilder {
+    let builder = FifoRedlock::builder();
+    nodes.iter().fold(builder, |builder, node| builder.node(node.url()))
+}
+
+/// What a client of nodes says of their clocks: node, other, by how much the former is ahead, and the limit.
+async fn said(builder: FifoRedlockBuilder) -> Vec<(String, String, i64, u64)> {
+    let (listener, _guard) = Listener::listen();
+    let redlock = builder.connect().await.unwrap();
+    // `connect` waits for a quorum.
+    let all = async {
+        while told(&listener, "connected").len() < 3 {
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    timeout(PATIENCE, all).await.unwrap();
+    redlock.shutdown().await;
+    let warned = told(&listener, APART);
+    assert!(warned.iter().all(|told| told.level == "WARN"));
+    let fields = warned.iter().map(|told| {
+        let name = |field| told.get(field).to_owned();
+        let ahead = told.get("ahead_ms").parse().unwrap();
+        (name("node"), name("other"), ahead, told.number("limit_ms"))
+    });
+    fields.collect()
+}
+
+#[tokio::test]
+async fn a_clock_far_from_the_others_is_warned_of_with_both_nodes_named() {
+    let nodes = [ahead(0).await, ahead(20_000).await, ahead(1_000).await];
+    let name = |place: usize| format!("{}/0", nodes[place].url());
+    let said = said(of(&nodes)).await;
+    // Whoever connects later is compared with those before it.
+    assert!((1..=2).contains(&said.len()), "{said:?}");
+    for (node, other, ahead, limit) in said {
+        let forward = node == name(1);
+        assert!(forward || other == name(1), "{node} {other}");
+        assert!(node != other && (forward || node != name(1)));
+        let ahead = if forward { ahead } else { -ahead };
+        assert!((18_500..20_500).contains(&ahead), "{ahead}");
+        assert_eq!(limit, 14_000);
+    }
+}
+
+#[tokio::test]
+async fn clocks_may_differ_as_far_as_the_grace_covers() {
+    let nodes = [ahead(0).await, ahead(12_000).await, ahead(0).await];
+    assert_eq!(said(of(&nodes)).await, []);
+    // Nothing is ever lost without a grace.
+    assert_eq!(said(of(&nodes).restart_grace(Duration::ZERO)).await, []);
+    let short = of(&nodes).restart_grace(Duration::from_secs(24));
+    let warned = said(short).await;
+    assert!(!warned.is_empty());
+    assert!(warned.iter().all(|said| said.3 == 11_000), "{warned:?}");
+}
+
+#[tokio::test]
+async fn connections_are_counted_and_a_node_that_was_never_reached_has_none() {
+    let ledger = Arc::new(Ledger::default());
+    let recorded = Recorded(ledger.clone());
+    let _recorder = metrics::set_default_local_recorder(&recorded);
+    let [up, other, down] = [Server::start(), Server::start(), Server::start()];
+    down.kill();
+    let connections = |server: &Server| {
+        let path = server.socket_url();
+        let path = path.trim_start_matches("redis+unix://");
+        ledger.sum(&format!("node_connections{{node=unix:{path}}}"))
+    };
+    let urls = [&up, &other, &down].map(Server::url);
+    let redlock = FifoRedlock::connect(&urls).await.unwrap();
+    assert_eq!([&up, &other, &down].map(connections), [1.0, 1.0, 0.0]);
+    up.kill();
+    let gone = async {
+        while connections(&up) > 0.0 {
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    timeout(PATIENCE, gone).await.unwrap();
+    redlock.shutdown().await;
+}
