@@ -136,19 +136,19 @@ impl Actor {
             Patience::None => Some(Duration::ZERO),
         };
         let over = least.is_some_and(|least| spent + Duration::from_millis(2) >= least);
+        let waits = call != "try_lock" && call != "enqueue";
         match error {
-            LockError::NoQuorum(error) => {
-                let how = if over && call != "try_lock" && call != "enqueue" {
-                    " at the caller's limit"
-                } else {
-                    treated(way)
-                };
+            // A call that waits also waits for nodes that are away.
+            LockError::NoQuorum(error) if over => {
+                let how = if waits { " at the caller's limit" } else { treated(way) };
                 world.judge_no_quorum(call, client, order.ttl, asked.at, error, how);
             }
             LockError::ShutDown if world.is_shut(client) => {}
-            LockError::TimedOut { .. } if call != "try_lock" && call != "enqueue" && over => {}
+            LockError::TimedOut { .. } if waits && over => {}
             LockError::QueueFull { .. }
-                if call != "try_lock" && over && settings.queue.is_some() => {}
+                if call == "enqueue"
+                    && settings.queue.is_some()
+                    && !world.was_free(&order.resource, asked) => {}
             _ => world.fail(
                 &format!("VERDICT {call}"),
                 format!("c{client}, {patience:?}, after {spent:?}: {error}"),
@@ -632,7 +632,8 @@ impl Actor {
             about.touched.set(Instant::now());
             match outcome {
                 Some(Ok(())) => {
-                    let trusted = ttl.mul_f64(1.0 - world.plan.clients[client].drift);
+                    let trusted =
+                        world.plan.span(ttl).mul_f64(1.0 - world.plan.clients[client].drift);
                     let least = trusted.saturating_sub(from.elapsed() + Duration::from_millis(4));
                     let left = guard.validity();
                     if left < least && about.max_hold.is_none() && way.is_steady() {

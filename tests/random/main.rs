@@ -22,6 +22,7 @@ mod actor;
 mod chance;
 mod drive;
 mod faults;
+mod kinds;
 mod run;
 mod scenarios;
 mod settings;

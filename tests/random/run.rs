@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use redlock_fifo::{LockError, MemoryCluster};
+use redlock_fifo::MemoryCluster;
 use tokio::{
     task::{JoinHandle, LocalSet, spawn_local},
     time::{sleep, sleep_until, timeout},
@@ -10,7 +10,9 @@ use tokio::{
 
 use crate::{
     actor::Actor,
-    faults, scenarios,
+    faults,
+    kinds::{Mixer, take_everything},
+    scenarios,
     settings::{Plan, Terms, Weather, log_millis},
     world::{Failure, World},
 };
@@ -77,8 +79,12 @@ async fn whole(world: &Rc<World>) {
             tasks.push(spawn_local(Actor::new(world.clone(), client, user).run()));
             user += 1;
         }
+        for _ in 0..2 * u8::from(plan.kinds) {
+            tasks.push(spawn_local(Mixer::new(world.clone(), client, user).run()));
+            user += 1;
+        }
     }
-    let waiters: Vec<_> =
+    let mut waiters: Vec<_> =
         (0..2).map(|place| spawn_local(wait_forever(world.clone(), 100 + place))).collect();
     let weather = spawn_local(faults::run(world.clone()));
     sleep_until(world.start + plan.horizon).await;
@@ -89,6 +95,7 @@ async fn whole(world: &Rc<World>) {
         end(task).await;
     }
     world.pocket.borrow_mut().clear();
+    waiters.push(spawn_local(take_everything(world.clone())));
 
     // L1: whoever still waits is served.
     let stray =
@@ -189,9 +196,6 @@ async fn wait_forever(world: Rc<World>, user: u64) {
             );
             sleep(plan.slowest() + Duration::from_millis(5)).await;
             drop(held);
-        }
-        Err(LockError::NoQuorum(error)) => {
-            world.judge_no_quorum("lock for ever", client, ttl, asked.at, &error, "")
         }
         Err(error) => world.fail("VERDICT lock for ever", format!("c{client}: {error}")),
     }

@@ -2,7 +2,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use redlock_fifo::{LockGuard, Ticket};
+use redlock_fifo::{LockGuard, Permit, Ticket};
 use tokio::{
     task::spawn_local,
     time::{Instant, sleep, timeout},
@@ -42,10 +42,11 @@ pub(crate) async fn run(world: &Rc<World>) {
             return;
         }
         let (x, y) = (open[chance.place(open.len())], open[chance.place(open.len())]);
-        match chance.below(4) {
+        match chance.below(5) {
             0 => unpolled(world, chance, x, y, ttl, other).await,
             1 => dead_holder(world, chance, x, y, ttl, other).await,
             2 => crowd(world, chance, &open, ttl).await,
+            3 => free_permits(world, chance, &open, ttl).await,
             _ => many_dropped(world, chance, x, ttl).await,
         }
         let bound = Duration::from_secs(90);
@@ -222,4 +223,23 @@ async fn many_dropped(world: &Rc<World>, chance: &mut Chance, x: usize, ttl: Dur
     drop(guards);
     world.count("scenarios C3");
     cleared(world, world.plan.slowest() * 6 + Duration::from_millis(50), "C3 scenario").await;
+}
+
+/// Permits that fit in together are all had at the first try, and `available` counts them.
+async fn free_permits(world: &Rc<World>, chance: &mut Chance, open: &[usize], ttl: Duration) {
+    let weights: Vec<_> = (0..log(chance, 1, 30)).map(|_| 1 + chance.below(3) as u32).collect();
+    let spare = chance.below(3) as u32;
+    let limit = weights.iter().sum::<u32>() + spare;
+    let mut semaphore = || world.clients[open[chance.place(open.len())]].semaphore("h", limit);
+    let tries = weights.iter().map(|weight| semaphore().acquire_many(*weight, ttl).try_once());
+    let permits = futures::future::join_all(tries).await;
+    if let Some(refused) = permits.iter().find(|permit| !matches!(permit, Ok(Some(_)))) {
+        return world.fail("L1 permits", format!("{weights:?} of {limit}: {refused:?}"));
+    }
+    let available = semaphore().available().await;
+    let are_held = permits.iter().flatten().flatten().all(Permit::is_held);
+    if are_held && !matches!(available, Ok(free) if free == spare) {
+        world.fail("VERDICT available", format!("{available:?}, not {spare} of {limit}"));
+    }
+    world.count("scenarios permits");
 }

@@ -40,6 +40,8 @@ pub(crate) struct Settings {
     pub(crate) drift: f64,
     pub(crate) auto: bool,
     pub(crate) max_hold: Option<Duration>,
+    /// The limit that this client gives the semaphore.
+    pub(crate) permits: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -74,7 +76,12 @@ pub(crate) struct Plan {
     pub(crate) shorter: bool,
     /// Clients are shut down.
     pub(crate) shut: bool,
+    /// Readers, `lock_all` and permits take part.
+    pub(crate) kinds: bool,
 }
+
+/// The shortest ttl and waiter ttl, in milliseconds.
+const LEAST_TTL: u64 = 100;
 
 /// From `least` to `most`, as many draws in each power of two.
 pub(crate) fn log(chance: &mut Chance, least: u64, most: u64) -> u64 {
@@ -117,17 +124,13 @@ impl Plan {
         let room = if sound { slowest * 4 + 10 } else { 1 };
         let grace = match chance.below(5) {
             0 => Duration::ZERO,
-            1 | 2 => log_millis(chance, 2100, 60_000),
-            3 => log_millis(chance, 20, 60_000),
+            1 => log_millis(chance, 1001, 60_000),
+            2 | 3 => log_millis(chance, 1001, 4000),
             _ => Duration::from_secs(30),
         };
-        let least = if sound { (room * 6).max(30) } else { 20 };
+        let least = if sound { (room * 6).max(LEAST_TTL) } else { LEAST_TTL };
         let base = log(chance, least, 60_000);
-        let mut ttls = ((base / 4).max(least), (base * 4).min(60_000).max(least));
-        let grace_millis = u64::try_from(grace.as_millis()).unwrap();
-        if restarts && grace_millis >= least && !chance.once_in(4) {
-            ttls = (ttls.0.min(grace_millis), ttls.1.min(grace_millis));
-        }
+        let ttls = ((base / 4).max(least), (base * 4).min(60_000).max(least));
         let horizon = (base * 8).clamp(2_000, 60_000);
         let horizon = if weather == Weather::Calm { horizon } else { horizon.max(20_000) };
         let slow = latency.iter().all(|span| !span.is_zero());
@@ -154,6 +157,7 @@ impl Plan {
             burst: with(chance, 25, "burst"),
             shut: with(chance, 10, "shut"),
             shorter: with(chance, 2, "shorter"),
+            kinds: with(chance, 2, "kinds"),
             latency,
         }
     }
@@ -168,13 +172,26 @@ impl Plan {
 
     /// Whether all the clocks and memories are such that S1 is promised.
     pub(crate) fn safe(&self) -> bool {
-        let covered = !self.restarts || Duration::from_millis(self.ttls.1) <= self.grace;
-        self.weather != Weather::Wild && covered
+        self.weather != Weather::Wild && !(self.restarts && self.grace.is_zero())
+    }
+
+    /// Whether every waiter keeps its place, so that F1 is promised.
+    pub(crate) fn fair(&self) -> bool {
+        !matches!(self.weather, Weather::Outages | Weather::Wild) && !self.restarts
+    }
+
+    /// The longest time for which a lease of `ttl` is trusted at once.
+    pub(crate) fn span(&self, ttl: Duration) -> Duration {
+        if self.grace.is_zero() { ttl } else { ttl.min(self.grace) }
+    }
+
+    pub(crate) fn most_permits(&self) -> u32 {
+        self.clients.iter().map(|settings| settings.permits).max().unwrap_or_default()
     }
 
     /// Whether settings and ttl suit the round trips, so that what is promised of time can be asked for.
     pub(crate) fn sound(&self, client: usize, ttl: Duration) -> bool {
-        let settings = &self.clients[client];
+        let (settings, ttl) = (&self.clients[client], self.span(ttl));
         let need = self.slowest() * 4 + Duration::from_millis(8);
         let left = |span: Duration| {
             span.mul_f64(1.0 - settings.drift).saturating_sub(Duration::from_millis(2))
@@ -187,6 +204,11 @@ impl Plan {
             && need <= settings.ephemeral / 3
     }
 
+    /// Whether that is so, and no node fails.
+    pub(crate) fn is_easy(&self, client: usize, ttl: Duration) -> bool {
+        self.weather == Weather::Calm && self.sound(client, ttl)
+    }
+
     /// For how long at most a client counts no vote of a node that has restarted: by a clock that drifts, too.
     pub(crate) fn longest_grace(&self) -> Duration {
         let drift = self.clients.iter().map(|settings| settings.drift);
@@ -194,7 +216,7 @@ impl Plan {
         self.grace + self.grace.mul_f64(drift) + Duration::from_millis(2)
     }
 
-    /// Whether that is so for every client and ttl of the run.
+    /// Whether the settings are sound for every client and ttl of the run.
     pub(crate) fn all_sound(&self) -> bool {
         (0..self.clients.len()).all(|client| self.sound(client, Duration::from_millis(self.ttls.0)))
     }
@@ -232,7 +254,7 @@ impl Settings {
             1 => f64::from(u32::try_from(chance.below(51)).unwrap()) / 100.0,
             _ => 0.01,
         };
-        let span = if sound { room * 6 } else { 20 };
+        let span = if sound { room * 6 } else { 0 };
         let poll =
             if slow && chance.once_in(12) { Duration::ZERO } else { log_millis(chance, 5, 1000) };
         Self {
@@ -249,11 +271,12 @@ impl Settings {
                 1 => Some(64),
                 _ => Some(1 + chance.below(6)),
             },
-            ephemeral: log_millis(chance, span.max(20), 60_000),
+            ephemeral: log_millis(chance, span.max(LEAST_TTL), 60_000),
             node_timeout: log_millis(chance, if sound { room } else { 10 }, 1000),
             drift,
             auto: !chance.once_in(4),
             max_hold: chance.once_in(8).then(|| log_millis(chance, 20, 60_000)),
+            permits: [2, 4, 4, 4, 4, 5][chance.place(6)],
         }
     }
 }

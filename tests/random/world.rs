@@ -13,6 +13,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     chance::Chance,
+    kinds::Kinds,
     settings::{Plan, Terms, Weather},
 };
 
@@ -101,7 +102,13 @@ struct Inner {
     released: VecDeque<(String, String, Instant)>,
     counts: BTreeMap<&'static str, u64>,
     shut: Vec<bool>,
-    restarted: bool,
+    restarts: Vec<Restart>,
+}
+
+struct Restart {
+    stopped: Instant,
+    started: Instant,
+    grace_ends: Instant,
 }
 
 pub(crate) struct World {
@@ -109,6 +116,7 @@ pub(crate) struct World {
     pub(crate) cluster: MemoryCluster,
     pub(crate) clients: Vec<FifoRedlock>,
     pub(crate) start: Instant,
+    pub(crate) kinds: Kinds,
     skip: Vec<String>,
     loud: bool,
     inner: RefCell<Inner>,
@@ -167,6 +175,7 @@ impl World {
             cluster,
             clients,
             start: now,
+            kinds: Kinds::default(),
             skip: terms.skip.clone(),
             loud: terms.loud,
             inner: RefCell::new(inner),
@@ -311,14 +320,13 @@ impl World {
 
     /// Its vote counts again after the grace.
     pub(crate) fn restarted(&self, node: usize) {
-        self.forgot(node);
         let mut inner = self.inner.borrow_mut();
-        inner.restarted = true;
-        inner.nodes[node].down = false;
-        let votes_from =
-            Some(Instant::now() + self.plan.longest_grace() + Duration::from_millis(1100));
-        inner.nodes[node].votes_from = votes_from;
-        inner.nodes[node].well_since = votes_from;
+        let (health, started) = (&mut inner.nodes[node], Instant::now());
+        let stopped = health.forgot.filter(|_| health.down).unwrap_or(started);
+        let grace_ends = started + self.plan.longest_grace() + Duration::from_millis(1100);
+        let from = Some(grace_ends);
+        *health = Health { well_since: from, votes_from: from, forgot: Some(started), down: false };
+        inner.restarts.push(Restart { stopped, started, grace_ends });
     }
 
     /// How many nodes were well from `from` on.
@@ -326,7 +334,7 @@ impl World {
         let inner = self.inner.borrow();
         // One that restarts in the first grace of a deployment puts all in grace; so does `cold_start_grace`.
         let first = self.start + self.plan.longest_grace() + Duration::from_millis(1100);
-        if (inner.restarted || self.plan.cold) && from < first {
+        if (!inner.restarts.is_empty() || self.plan.cold) && from < first {
             return 0;
         }
         let well = |health: &&Health| health.well_since.is_some_and(|since| since <= from);
@@ -399,8 +407,14 @@ impl World {
         let validity = guard.validity();
         self.note(|| format!("c{client} has {resource} by {how}, ttl {ttl:?}, token {token}, validity {validity:?}"));
         self.judge_birth(client, resource, asked, token, how);
+        if max_hold.is_none()
+            && self.plan.is_easy(client, ttl)
+            && validity < self.least_life(client, self.plan.span(ttl))
+        {
+            self.fail("L6 short", format!("c{client}'s guard starts with {validity:?} of {ttl:?}"));
+        }
         let votes = self.votes(resource);
-        let mine = |id: &&String| id.split(':').nth(2) == Some(&format!("c{client}"));
+        let mine = |id: &&String| id.split(':').nth(3) == Some(&format!("c{client}"));
         let ids: Vec<_> = votes.iter().flatten().filter(mine).collect();
         let times = |id: &String| ids.iter().filter(|other| **other == id).count();
         let id = ids.iter().copied().max_by_key(|id| times(id)).cloned();
@@ -434,6 +448,12 @@ impl World {
         Held { guard, about }
     }
 
+    /// However a guard came about, it has about two thirds of `ttl` before it.
+    fn least_life(&self, client: usize, ttl: Duration) -> Duration {
+        let trusted = ttl.mul_f64(1.0 - self.plan.clients[client].drift);
+        (trusted * 2 / 3).saturating_sub(self.plan.slowest() * 4 + Duration::from_millis(10))
+    }
+
     /// S2, F1 and F4 at the moment at which a guard comes out.
     pub(crate) fn judge_birth(
         &self,
@@ -444,16 +464,12 @@ impl World {
         how: &str,
     ) {
         let last = self.inner.borrow_mut().tokens.insert(resource.to_owned(), token);
-        let grace = self.plan.grace >= Duration::from_millis(2100);
         if let Some(last) = last
             && last >= token
             && self.plan.safe()
-            && (grace || !self.plan.restarts)
         {
             self.fail("S2", format!("c{client} has {resource} with token {token}, after {last}"));
         }
-        let fair =
-            !matches!(self.plan.weather, Weather::Outages | Weather::Wild) && !self.plan.restarts;
         let inner = self.inner.borrow();
         let first = |armed: &&Armed| {
             armed.resource == resource
@@ -463,7 +479,7 @@ impl World {
         let passed = inner.armed.iter().find(first).map(|armed| (armed.client, armed.recorded));
         drop(inner);
         if let Some((other, recorded)) = passed
-            && fair
+            && self.plan.fair()
         {
             let promise = if how == "try_lock" { "F4" } else { "F1" };
             self.fail(
@@ -517,6 +533,7 @@ impl World {
             }
         }
         self.judge_released();
+        self.kinds.sample(self);
     }
 
     fn judge_held(&self, guard: &LockGuard, about: &About) {
@@ -528,6 +545,9 @@ impl World {
         }
         if about.watched.get() == Watched::Heard {
             self.fail("S3 told", format!("lost() of {} is ready, and it is held", name()));
+        }
+        if guard.validity() > self.plan.span(about.ttl.get().1) {
+            self.fail("S5", format!("{} is trusted for {:?}", name(), guard.validity()));
         }
         if let Some(most) = about.max_hold
             && about.born.elapsed() > most + TIMER
@@ -561,7 +581,7 @@ impl World {
         self.judge_whole(guard, about, &nodes);
     }
 
-    /// H15: a lease stands on all nodes, for its full ttl, within a few round trips of the guard.
+    /// A lease stands on all nodes, for its full ttl, within a few round trips of the guard.
     fn judge_whole(
         &self,
         guard: &LockGuard,
@@ -655,17 +675,33 @@ impl World {
     }
 
     fn judge_lost(&self, about: &About, why: LeaseLost, name: &str) {
+        let ttl = about.ttl.get().0;
+        // A lease that is not renewed still lasts for its ttl, also where that is several spans.
+        let is_early = about.born.elapsed() < self.least_life(about.client, ttl);
         match why {
             LeaseLost::MaxHold if about.max_hold.is_some() => return,
-            LeaseLost::Expired if about.renews.get().is_none() => return,
+            LeaseLost::Expired if about.renews.get().is_none() && !is_early => return,
             LeaseLost::Expired | LeaseLost::QuorumLost => {}
             other => return self.fail("VERDICT lost", format!("{name}: {other}")),
         }
         let calm = matches!(self.plan.weather, Weather::Calm | Weather::Gentle);
-        if calm && self.plan.sound(about.client, about.ttl.get().0) {
+        if calm && self.plan.sound(about.client, ttl) && !self.lacked_a_node(about) {
             let promise = if self.plan.weather == Weather::Calm { "L6" } else { "L5" };
             self.fail(promise, format!("{name} was lost: {why}"));
         }
+    }
+
+    /// Whether a node could not back the lease during its grace: the lease is younger than the restart, or the node was
+    /// away for about two thirds of a span.
+    fn lacked_a_node(&self, about: &About) -> bool {
+        let (least, most) = about.ttl.get();
+        let settle = self.plan.slowest() * 10 + Duration::from_millis(30);
+        self.inner.borrow().restarts.iter().any(|restart| {
+            let away = restart.started - restart.stopped + settle;
+            restart.grace_ends + self.plan.span(most) > Instant::now()
+                && (about.born + settle > restart.stopped
+                    || away > self.least_life(about.client, self.plan.span(least)))
+        })
     }
 
     /// A release or leave was confirmed: from now on a minority at most may have that id.
