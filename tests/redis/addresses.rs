@@ -133,8 +133,8 @@ impl Site {
         let way = socket(&servers[0]).with_file_name("way");
         let site = Self { servers, way };
         site.lead_to(0);
-        // Until all have been up for longer than the grace, and did not start together by that.
-        std::thread::sleep(GRACE + Duration::from_secs(6));
+        // Until all have been up for longer than the grace, however their uptimes are rounded.
+        std::thread::sleep(GRACE + Duration::from_millis(2100));
         site
     }
 
@@ -210,7 +210,7 @@ fn s5_a_client_whose_process_stood_still_knows_it_as_well() {
     let others = others.expect("a runtime");
     let holding = others.block_on(site.holding());
     // `paused` has stood still since then.
-    std::thread::sleep(Duration::from_secs(9));
+    std::thread::sleep(Duration::from_secs(6));
     let guard = others.block_on(async { holding.lock("r", GRACE).await }).expect("free");
     site.move_on();
     let next =

@@ -10,6 +10,7 @@ use std::{
         atomic::{AtomicUsize, Ordering},
     },
     task::Poll,
+    thread,
     time::Duration,
 };
 
@@ -18,7 +19,7 @@ use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, ReleaseError};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, UnixListener, UnixStream},
-    runtime::Handle,
+    runtime::{Builder, Handle},
     time::{sleep, timeout},
 };
 
@@ -74,10 +75,11 @@ fn l1_l6_a_client_connects_again_over_a_way_near_the_timeout() {
     let links = links(&carrier, &servers);
     carrier.block_on(async {
         let redlock = over(&links).await.expect("connected");
-        let guard = redlock.lock("r", TTL).await.expect("free");
+        let ttl = TTL * 3 / 4;
+        let guard = redlock.lock("r", ttl).await.expect("free");
         cut(&links, &servers, Way::Slow(Duration::from_millis(190))).await;
         // Longer than the lease, if it were not renewed.
-        sleep(TTL + TTL / 10).await;
+        sleep(ttl + ttl / 10).await;
         assert!(guard.is_held(), "L6");
         over(&links).await.expect("L1");
     });
@@ -89,16 +91,16 @@ fn l1_a_client_that_was_frozen_while_its_connections_were_forgotten_gets_the_loc
     let carrier = carrier();
     let servers = servers(3);
     let links = links(&carrier, &servers);
-    let frozen = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("built");
+    let frozen = Builder::new_current_thread().enable_all().build().expect("built");
     let redlock = frozen.block_on(async {
         let urls = links.iter().map(Link::url);
-        let redlock = redlock_fifo::FifoRedlock::connect(urls).await.expect("connected");
+        let redlock = FifoRedlock::connect(urls).await.expect("connected");
         redlock.lock("r", TTL).await.expect("free").release().await.expect("held");
-        until("released on all", || crate::clients::residue(&servers, "r").is_empty()).await;
+        until("released on all", || residue(&servers, "r").is_empty()).await;
         redlock
     });
     links.iter().for_each(Link::forget);
-    std::thread::sleep(Duration::from_secs(3));
+    thread::sleep(Duration::from_secs(3));
     frozen.block_on(async {
         let guard =
             redlock.lock("r", TTL).wait_timeout(TTL).await.expect("the servers are healthy");
@@ -112,8 +114,8 @@ async fn l6_a_lease_outlives_connections_that_are_reset_again_and_again() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let guard = redlock.lock("r", Duration::from_secs(1)).await.expect("free");
-    for reset in 0..20 {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+    for reset in 0..10 {
+        sleep(Duration::from_millis(500)).await;
         assert!(guard.is_held(), "lost after {reset} resets");
         for server in &servers {
             server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);

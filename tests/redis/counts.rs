@@ -8,27 +8,14 @@ use tokio::time::sleep;
 
 use test_support::Server;
 
-use crate::clients::{PATIENCE, builder, client, residue, servers, until};
+use crate::{
+    clients::{PATIENCE, builder, client, residue, servers, until},
+    harness::{connect, until_in_line},
+};
 
 /// What the scripts call; the servers count that too, and it is no round trip.
-const WITHIN_SCRIPTS: &[&str] = &[
-    "get",
-    "set",
-    "del",
-    "pttl",
-    "pexpire",
-    "zadd",
-    "zrem",
-    "zcard",
-    "zrange",
-    "zrank",
-    "zrangebyscore",
-    "zremrangebyscore",
-    "zscore",
-    "time",
-    "publish",
-    "incr",
-];
+const WITHIN_SCRIPTS: &str = "get set del pttl pexpire zadd zrem zrange zrank zrangebyscore zremrangebyscore \
+                              zscore time publish pubsub pubsub|numsub";
 
 /// Forgets what was sent so far.
 fn reset(servers: &[Server]) {
@@ -52,7 +39,7 @@ fn sent(server: &Server) -> (u64, u64, Vec<String>) {
     let others = calls.into_keys();
     let others = others
         .filter(|name| !own.contains(&name.as_str()))
-        .filter(|name| scripts == 0 || !WITHIN_SCRIPTS.contains(&name.as_str()));
+        .filter(|name| scripts == 0 || !WITHIN_SCRIPTS.split(' ').any(|known| known == name));
     (scripts, pings, others.collect())
 }
 
@@ -68,14 +55,7 @@ async fn lock(redlock: &FifoRedlock, resource: &str, ttl: Duration) -> LockGuard
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_uncontended_cycle_takes_two_calls_per_node() {
     for count in [1, 3, 5] {
-        let servers = servers(count);
-        // A counter from the very start of a server may not be told from one of the run before, and starts anew.
-        sleep(Duration::from_secs(2)).await;
-        let redlock = client(&servers).await;
-        // With its first request a client takes note that its nodes are up, and asks again about what it has there.
-        cycle(&redlock).await;
-        let only_counted = |server: &Server| server.keys() == ["{r}:redlock-fifo:seq"];
-        until("locked and released on all", || servers.iter().all(only_counted)).await;
+        let (servers, redlock) = quiet(count).await;
         reset(&servers);
         for turn in 0..50 {
             // Names that no node has a counter of, too: all must start it alike.
@@ -105,11 +85,11 @@ async fn an_idle_client_sends_nothing_but_pings() {
     // The slowest node may still have the release before it.
     until("released on all", || residue(&servers, "r").is_empty()).await;
     reset(&servers);
-    sleep(Duration::from_secs(10)).await;
+    sleep(Duration::from_secs(6)).await;
     for server in &servers {
         let (scripts, pings, others) = sent(server);
         assert_eq!((scripts, others), (0, Vec::new()));
-        assert!(pings <= 11, "{pings}");
+        assert!(pings <= 7, "{pings}");
     }
 }
 
@@ -157,21 +137,31 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
 /// So long that no renewal and no poll falls into a count.
 const LONG: Duration = Duration::from_secs(1800);
 
+/// How long a test watches for calls that should not come.
+const SETTLE: Duration = Duration::from_millis(50);
+
 /// Servers, and a client that sends them nothing on a timer.
 async fn quiet(count: usize) -> (Vec<Server>, FifoRedlock) {
     let servers = servers(count);
-    // Counters from the first moments of a server start anew, which costs calls.
-    let is_young = |server: &Server| {
-        let info = server.text(&["INFO", "server"]);
-        (0..3).any(|seconds| info.contains(&format!("uptime_in_seconds:{seconds}\r")))
-    };
-    until("the servers have run for a while", || !servers.iter().any(is_young)).await;
-    let builder = builder(&servers).fifo_ephemeral_ttl(LONG).fifo_retry_delay(LONG / 10);
-    let redlock = builder.node_timeout(PATIENCE).connect().await.expect("connected");
-    cycle(&redlock).await;
-    let only_counted = |server: &Server| server.keys() == ["{r}:redlock-fifo:seq"];
-    until("locked and released on all", || servers.iter().all(only_counted)).await;
+    let redlock = quiet_client(&servers).await;
     (servers, redlock)
+}
+
+async fn quiet_client(servers: &[Server]) -> FifoRedlock {
+    let builder = builder(servers).fifo_ephemeral_ttl(LONG).fifo_retry_delay(LONG / 10);
+    let redlock = connect(builder.restart_grace(LONG).node_timeout(PATIENCE)).await;
+    // `connect` waits only for a quorum.
+    while redlock
+        .inspect("r")
+        .await
+        .expect("a quorum")
+        .nodes()
+        .iter()
+        .any(|it| it.error().is_some())
+    {
+        sleep(Duration::from_millis(2)).await;
+    }
+    redlock
 }
 
 /// Waits until each server has that many keys beside its counters, and returns the script calls of each.
@@ -192,22 +182,49 @@ async fn lock_all_of_128_free_names_takes_one_call_per_node() {
     all.release().await.expect("held");
 }
 
-/// With one node, no call depends on the order in which nodes answer.
+/// With one node a vote is the permit. With more, the client also scans the votes.
 #[tokio::test]
-async fn a_free_permit_of_1000_costs_no_more_than_one_of_4() {
-    let (servers, redlock) = quiet(1).await;
-    let cost = async |name: &str, permits| {
-        reset(&servers);
-        let permit = redlock.semaphore(name, permits).acquire(LONG).await.expect("free");
-        calls_until(&servers, 1).await;
-        permit.release().await.expect("held");
-        let calls = calls_until(&servers, 0).await[0];
-        // Every slot that was looked at has left a counter.
-        (calls, servers[0].keys().iter().filter(|key| key.contains(name)).count())
-    };
-    let (few, many) = (cost("few", 4).await, cost("many", 1000).await);
-    println!("calls and keys: {few:?} of 4, {many:?} of 1000");
-    assert!(many.0 <= few.0 && many.1 <= few.1, "{few:?}, {many:?}");
+async fn a_free_permit_and_its_release_take_two_calls_on_one_node_and_three_on_more() {
+    for (count, calls) in [(1, 2), (3, 3)] {
+        let (servers, redlock) = quiet(count).await;
+        for permits in [4, 1000] {
+            reset(&servers);
+            let permit = redlock.semaphore("r", permits).acquire_many(3, LONG).await.expect("free");
+            calls_until(&servers, 2).await;
+            permit.release().await.expect("held");
+            // The slowest node may be spared the scan.
+            let counted = calls_until(&servers, 0).await;
+            assert_eq!(counted.iter().max(), Some(&calls), "{permits} permits: {counted:?}");
+        }
+    }
+}
+
+/// The release is the only call: the next holder neither asks for its vote nor extends it.
+#[tokio::test]
+async fn a_handoff_takes_one_call_per_node_and_no_extension() {
+    for count in [1, 3] {
+        let (servers, first) = quiet(count).await;
+        let clients = [first, quiet_client(&servers).await];
+        let mut guard = lock(&clients[0], "r", LONG).await;
+        let mut counted = Vec::new();
+        for turn in 1..=10 {
+            let mut ticket = clients[turn % 2].enqueue("r", LONG).await.expect("enqueued");
+            until_in_line(&servers, 1).await;
+            sleep(SETTLE).await;
+            reset(&servers);
+            guard.release().await.expect("held");
+            guard = ticket.acquire().await.expect("served");
+            until_in_line(&servers, 0).await;
+            sleep(SETTLE).await;
+            counted.push(servers.iter().map(|server| sent(server).0).max());
+            for server in &servers {
+                assert!(server.number(&["PTTL", "r"]) > 1_700_000, "the vote lasts for the ttl");
+            }
+        }
+        // On a busy machine a push may be so late that the waiter asks for it.
+        counted.sort();
+        assert_eq!(counted[counted.len() / 2], Some(1), "{count} nodes: {counted:?}");
+    }
 }
 
 #[tokio::test]

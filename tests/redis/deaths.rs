@@ -15,7 +15,7 @@ use test_support::Server;
 
 use crate::{
     clients::{PATIENCE, builder, client, now, servers, until},
-    harness::{links::socket, process::Worker, until_in_line, waiting},
+    harness::{left, links::socket, process::Worker, until_in_line, waiting},
 };
 
 /// What a busy machine may add to a promised time.
@@ -37,8 +37,8 @@ fn lease_left(servers: &[Server]) -> Vec<Duration> {
 
 /// Has a worker ask for `r`, and waits until all servers know of its ticket.
 async fn stand_in_line(worker: &mut Worker, servers: &[Server], place: i64) {
-    worker.order("lock r 10000");
-    until("it stands in line", || servers.iter().all(|server| waiting(server) == place)).await;
+    worker.order("lock r 2000");
+    until_in_line(servers, place).await;
 }
 
 /// A holder of `r`, `waiters` in line for it, and one more behind them, who are each a process.
@@ -118,27 +118,10 @@ fn listeners(servers: &[Server]) -> i64 {
     servers.iter().map(listeners).max().expect("servers")
 }
 
-/// However long the waiter ttl is: who is not heard of is passed over, and the next one looks in time.
+/// Their connections stand, so they seem to listen. The first gets a vote, and the places of the others end meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f3_waiters_that_died_before_their_turn_cost_two_polls_each() {
-    let lease = Duration::from_secs(30);
-    let servers = servers(5);
-    let (mut holder, mut dead, next) = line(&servers, lease, 3).await;
-
-    dead.iter_mut().for_each(Worker::kill);
-    until("the servers notice", || listeners(&servers) == 2).await;
-    let released = now();
-    holder.order("release r");
-    holder.expect("released");
-    let waited = locked_at(&next) - released;
-    println!("served {waited:?} after the release, behind three that were killed");
-    assert!(waited <= 3 * 2 * POLL + POLL + SLACK, "{waited:?}");
-}
-
-/// The same of waiters whose processes are stopped: their connections stand, so they seem to listen.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c4_stopped_waiters_cost_one_ephemeral_ttl_together_and_keep_their_order() {
-    let lease = Duration::from_secs(2);
+async fn c4_stopped_waiters_cost_one_span_together_and_keep_their_order() {
+    let (lease, span) = (Duration::from_secs(1), Duration::from_secs(2));
     let servers = servers(5);
     let (mut holder, mut stopped, mut next) = line(&servers, lease, 3).await;
 
@@ -148,7 +131,7 @@ async fn c4_stopped_waiters_cost_one_ephemeral_ttl_together_and_keep_their_order
     holder.expect("released");
     let waited = locked_at(&next) - since;
     println!("served {waited:?} after three waiters were stopped, {lease:?} each");
-    assert!(waited <= lease + POLL + SLACK, "{waited:?}");
+    assert!(waited <= span + POLL + SLACK, "{waited:?}");
 
     stopped.iter().for_each(Worker::resume);
     next.order("held r");
@@ -209,17 +192,19 @@ async fn f3_each_of_many_locks_that_are_released_at_once_has_a_next_holder() {
     let redlock = builder.connect().await.expect("a node");
     let names: Vec<String> = (0..128).map(|place| format!("r{place}")).collect();
     let guards = join_all(names.iter().map(|name| redlock.lock(name, PATIENCE))).await;
-    // Forty waiters of a process that is gone.
-    let dead: Vec<String> =
-        (0..40).map(|place| format!("{place:08x}-0000-8000-8000-00000000dead:x:1")).collect();
-    let end =
-        (1000 * server.number(&["EVAL", "return redis.call('TIME')[1]", "0"]) + 60_000).to_string();
+    // Forty waiters that said they listen, by their odd stamps, and one that polls.
+    let dead: Vec<String> = (0..=40)
+        .map(|place| format!("{place:08x}-0000-8000-8000-00000000dead:00000000dead:60000:x:1"))
+        .collect();
+    let end = 1000 * server.number(&["EVAL", "return redis.call('TIME')[1]", "0"]) + 60_000;
+    let (listens, polls) = ((end + 1).to_string(), end.to_string());
     for name in &names {
-        for (key, score) in [("queue", "1"), ("waiters", &*end)] {
+        for (key, score) in [("queue", "1"), ("waiters", &*listens)] {
             let key = format!("{{{name}}}:redlock-fifo:{key}");
             let members = dead.iter().flat_map(|id| [score, id]);
             server.command(&["ZADD", &key].into_iter().chain(members).collect::<Vec<_>>());
         }
+        server.command(&["ZADD", &format!("{{{name}}}:redlock-fifo:waiters"), &polls, &dead[40]]);
     }
     let released = guards.into_iter().map(|guard| guard.expect("free").release());
     join_all(released).await.into_iter().for_each(|released| released.expect("held"));
@@ -239,7 +224,8 @@ fn listen_to_everything(server: &Server) -> UnixStream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f3_a_dead_process_costs_two_polls_in_all_also_beside_a_stranger_that_hears_everything() {
+async fn f3_the_waiters_of_a_dead_process_cost_nothing_also_beside_a_stranger_that_hears_everything()
+ {
     let ttl = Duration::from_secs(10);
     let servers = servers(3);
     let _strangers: Vec<_> = servers.iter().map(listen_to_everything).collect();
@@ -259,7 +245,7 @@ async fn f3_a_dead_process_costs_two_polls_in_all_also_beside_a_stranger_that_he
     let guard = next.acquire().await.expect("served");
     let waited = now() - released;
     println!("served {waited:?} after the release, behind {DEAD} waiters of a dead process");
-    assert!(waited <= 2 * POLL + SLACK, "F3: {waited:?}");
+    assert!(waited <= SLACK, "F3: {waited:?}");
     guard.release().await.expect("held");
 }
 

@@ -54,8 +54,8 @@ async fn s1_a_damaged_key_names_its_resource_and_makes_no_second_holder() {
 /// Lua rounds this counter up to 2^63, which the server may send as a negative number.
 #[tokio::test]
 async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
-    let servers = crate::clients::servers(1);
-    let redlock = crate::clients::client(&servers).await;
+    let servers = servers(1);
+    let redlock = client(&servers).await;
     servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
     let error = redlock.lock("r", TTL).await.expect_err("damaged");
     assert!(error.to_string().contains("`r`"), "{error}");
@@ -164,7 +164,8 @@ fn s1_a_deletion_on_one_server_makes_no_second_holder_of_a_lease_that_began_on_a
                 sleep(Duration::from_millis(1)).await;
             }
         };
-        let two = timeout(ttl, two).await;
+        // The holder notices the deletion within a third of its ttl.
+        let two = timeout(ttl / 2, two).await;
         assert!(two.is_err(), "S1: two holders at once");
         first.release().await.expect("held");
         let second = timeout(PATIENCE, second).await.expect("served");

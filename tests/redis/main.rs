@@ -31,6 +31,7 @@ mod keys;
 mod lost_updates;
 mod operating;
 mod peers;
+mod permits;
 mod refusals;
 mod restarts;
 mod rollouts;

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{FifoRedlock, LockGuard};
+use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockGuard};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -14,11 +14,11 @@ use tokio::{
 use test_support::Server;
 
 use crate::{
-    clients::{PATIENCE, builder, client, now, residue, servers, until},
-    harness::fake::Script,
+    clients::{PATIENCE, builder, client, patient, residue, servers, until},
     harness::{
         connect,
         fake::{Act, Call, Fake, now_millis},
+        links::{Link, Way, carrier, cut, links},
         until_in_line,
     },
 };
@@ -29,7 +29,7 @@ const TTL: Duration = Duration::from_secs(3);
 fn holder(server: &Server) -> Option<String> {
     let id: Option<String> =
         redis::from_redis_value(server.command(&["GET", "r"])).expect("a text or nil");
-    Some(id?.split(':').nth(2).expect("a name").to_owned())
+    Some(id?.split(':').nth(3).expect("a name").to_owned())
 }
 
 async fn named(servers: &[Server], name: &str) -> FifoRedlock {
@@ -97,15 +97,8 @@ async fn graceful(servers: &[Server]) -> FifoRedlock {
     builder.connect().await.expect("connected")
 }
 
-/// The lock, as soon as enough nodes vote for it.
 async fn lock(redlock: &FifoRedlock, resource: &str) -> LockGuard {
-    let deadline = now() + PATIENCE;
-    loop {
-        match redlock.lock(resource, SHORT).await {
-            Ok(guard) => return guard,
-            Err(error) => assert!(now() < deadline, "{error}"),
-        }
-    }
+    redlock.lock(resource, SHORT).wait_timeout(PATIENCE).await.expect("enough nodes vote")
 }
 
 /// The token of a lease that is given back at once.
@@ -223,9 +216,10 @@ async fn s2_a_stall_during_the_handshake_starts_no_counter_in_the_future() {
     let (stalled, ahead) = (OnceLock::new(), Arc::new(OnceLock::new()));
     let seen = ahead.clone();
     let fake = Fake::start(Arc::new(move |call: &Call| {
-        if call.script == Some(Script::Enqueue) {
-            let start = call.counter_start();
-            seen.get_or_init(|| (start / 1000).saturating_sub(now_millis()));
+        if call.is_request() {
+            // The hint is in microseconds, and so the highest number of the call.
+            let hint = call.words.iter().filter_map(|word| word.parse::<u64>().ok()).max();
+            seen.get_or_init(|| (hint.expect("numbers") / 1000).saturating_sub(now_millis()));
         }
         (call.words[0] == "TIME" && stalled.set(()).is_ok()).then(|| {
             let then = time(now_millis() + STALL);
@@ -236,5 +230,21 @@ async fn s2_a_stall_during_the_handshake_starts_no_counter_in_the_future() {
     let builder = builder(&[]).node(fake.url()).node_timeout(Duration::from_secs(3));
     let redlock = builder.restart_grace(Duration::ZERO).connect().await.expect("connected");
     let _ = redlock.try_lock("r", Duration::from_secs(9)).await;
-    assert!(ahead.get().is_some_and(|ahead| *ahead < STALL / 3), "{ahead:?} ms ahead");
+    // A hint is 500 ms ahead of the clock (R8).
+    assert!(ahead.get().is_some_and(|ahead| *ahead < 500 + STALL / 3), "{ahead:?} ms ahead");
+}
+
+#[test]
+fn s1_s5_a_lease_whose_ttl_is_above_the_grace_ends_before_restarted_nodes_vote() {
+    let (carrier, servers) = (carrier(), servers(3));
+    let links = links(&carrier, &servers);
+    carrier.block_on(async {
+        let holding = links.iter().map(Link::url).fold(patient(), FifoRedlockBuilder::node);
+        let holding = connect(holding.restart_grace(GRACE)).await;
+        let first = holding.lock("r", 10 * PATIENCE).await.expect("free");
+        cut(&links, &servers, Way::Cut).await;
+        servers[..2].iter().for_each(Server::restart);
+        let second = lock(&graceful(&servers).await, "r").await;
+        assert!(!first.is_held(), "S1: {first:?} beside {second:?}");
+    });
 }

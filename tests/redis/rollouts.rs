@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{FifoRedlock, LockError};
+use redlock_fifo::FifoRedlock;
 use tokio::time::sleep;
 
 use test_support::Server;
@@ -147,11 +147,7 @@ pub(crate) fn contend(redlock: &FifoRedlock, toil: &mut Toil) {
             let into = u64::try_from(now().as_nanos() % ROUND.as_nanos()).expect("short");
             sleep(ROUND - Duration::from_nanos(into)).await;
             let asked = now();
-            let guard = match redlock.lock(format!("r{}", round_at(asked)), TTL).await {
-                // The machine is too busy.
-                Err(LockError::NoQuorum(_)) => continue,
-                guard => guard.expect("the lock"),
-            };
+            let guard = redlock.lock(format!("r{}", round_at(asked)), TTL).await.expect("the lock");
             let (acquired, token) = (now(), guard.fencing_token());
             sleep(Duration::from_millis(2)).await;
             let released = now();

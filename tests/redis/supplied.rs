@@ -35,16 +35,7 @@ async fn s2_s5_a_server_that_restarts_behind_a_manager_has_no_vote_during_its_gr
     server.restart();
     let reconnected = async { while redis::cmd("PING").exec_async(&mut manager).await.is_err() {} };
     timeout(PATIENCE, reconnected).await.expect("reconnected");
-    // The node counts as down between the two sessions.
-    let locked = async {
-        loop {
-            match redlock.lock("r", GRACE).await {
-                Ok(guard) => return guard,
-                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    let second = timeout(PATIENCE, locked).await.expect("served in the end");
+    let second = redlock.lock("r", GRACE).wait_timeout(PATIENCE).await.expect("served in the end");
     assert!(now() - stopped >= GRACE, "S5: the vote counted after {:?}", now() - stopped);
     assert!(!first.is_held(), "S1: both are valid, {first:?} and {second:?}");
     assert!(second.fencing_token() > first.fencing_token(), "S2");
@@ -62,12 +53,7 @@ async fn s5_servers_that_restart_one_by_one_behind_managers_are_no_new_deploymen
 
     let stopped = now();
     servers.iter().for_each(Server::restart);
-    let locked = async {
-        while redlock.lock("other", GRACE).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, locked).await.expect("served in the end");
+    drop(redlock.lock("other", GRACE).wait_timeout(PATIENCE).await.expect("served in the end"));
     assert!(now() - stopped >= GRACE, "S5: the votes counted after {:?}", now() - stopped);
 }
 

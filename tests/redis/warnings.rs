@@ -41,12 +41,12 @@ async fn why_a_lost_node_stays_away_is_warned_of() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_quorum_names_every_node_that_is_down() {
     let servers = servers(3);
-    let redlock = on(&servers).connect().await.unwrap();
+    let redlock = on(&servers).retry_count(1).connect().await.unwrap();
     servers.iter().for_each(Server::kill);
     // This waits for all nodes, so the client knows afterwards that they are gone.
     redlock.inspect("r").await.unwrap_err();
     for _ in 0..200 {
-        let Err(LockError::NoQuorum(failed)) = redlock.lock("r", TTL).await else {
+        let Err(LockError::NoQuorum(failed)) = redlock.try_lock("r", TTL).await else {
             panic!("all nodes are down");
         };
         assert_eq!((failed.answered(), failed.failures().len()), (0, 3), "{failed}");
@@ -78,7 +78,7 @@ async fn a_right_that_is_withdrawn_from_a_living_client_is_warned_of() {
     let (listener, _guard) = Listener::listen();
     let builder = builder(std::slice::from_ref(&server));
     // Rights are tried more often the shorter it is.
-    let builder = builder.fifo_ephemeral_ttl(Duration::from_millis(50));
+    let builder = builder.fifo_ephemeral_ttl(Duration::from_millis(100));
     let redlock = builder.credentials(|| ("lock".into(), "".into())).connect().await.unwrap();
     user(&["-publish"]);
     until("warned", || !told(&listener, "permission revoked").is_empty()).await;

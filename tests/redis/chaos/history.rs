@@ -28,7 +28,9 @@ pub(crate) struct Life {
 pub(crate) struct Request {
     pub(crate) life: usize,
     pub(crate) resource: String,
+    /// Whether it is a reader or a permit.
     pub(crate) shared: bool,
+    pub(crate) permits: u64,
     /// Which method made the request, in runs that mix the kinds.
     pub(crate) call: String,
     pub(crate) asked: Duration,
@@ -81,6 +83,9 @@ impl History {
                 });
             }
             ["shared", id] => self.of(life, id).shared = true,
+            ["weighs", id, weight] => {
+                self.of(life, id).permits = number(weight.trim_start_matches("permits="))
+            }
             ["called", id, call] => self.of(life, id).call = call.to_owned(),
             ["recorded", id, at] => self.of(life, id).recorded = Some(time(at)),
             ["acquired", id, at, token] => {

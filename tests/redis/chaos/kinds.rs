@@ -1,11 +1,11 @@
-//! The validators for runs that mix readers, writers and permits.
+//! The validators of exclusion and of tokens, for readers, writers and permits.
 
 use std::time::Duration;
 
 use super::{PERMITS, history::Request, promises::Trial};
 
 impl Trial<'_> {
-    /// Only readers hold a name together. This includes S1, for locks and for the slots of permits.
+    /// Only readers hold a name together. This includes S1, whether the holders lived to see the overlap or not.
     pub(crate) fn s6(mut self) -> Self {
         for acquisitions in self.history.acquisitions() {
             let mut holders: Vec<&Request> = Vec::new();
@@ -50,15 +50,17 @@ impl Trial<'_> {
         self
     }
 
-    /// No more permits are valid at once than the semaphore has, whatever slots they name.
+    /// No more permits are valid at once than the semaphore has.
     pub(crate) fn s8(mut self) -> Self {
         let mut permits = self.history.acquisitions().concat();
-        permits.retain(|request| request.call == "semaphore");
+        permits.retain(|request| request.permits > 0);
         permits.sort_by_key(|permit| permit.acquired);
         let mut holders: Vec<&Request> = Vec::new();
         for next in permits {
             holders.retain(|holder| lasts_until(holder, next));
-            if holders.len() >= PERMITS as usize {
+            if holders.iter().map(|holder| holder.permits).sum::<u64>() + next.permits
+                > PERMITS.into()
+            {
                 self.broken("S8: too many permits", &holders, next);
             }
             holders.push(next);

@@ -1,6 +1,6 @@
 //! A process that asks for every kind of lease, all on the same few names.
 //!
-//! A request is reported only once it has a guard, with one entry per name. The slot of a permit counts as a name.
+//! A request is reported only once it has a guard, with one entry per name.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -85,14 +85,18 @@ impl Mixer {
 
     async fn permit(&mut self) -> Result<(), LockError> {
         // A lock has this name too, and must not be affected.
-        let (request, asked) = (self.redlock.semaphore("r0", PERMITS).acquire(self.ttl()), now());
+        let semaphore = self.redlock.semaphore("r0", PERMITS);
+        let weight = 1 + u32::from(self.chance.once_in(3));
+        let (request, asked) = (semaphore.acquire_many(weight, self.ttl()), now());
         let permit = if self.chance.once_in(3) {
             Some(request.enqueue().await?.acquire().await?)
         } else {
             self.acquire(request).await?
         };
         if let Some(permit) = permit {
-            let id = enter(&format!("slot-{}", permit.slot()), asked);
+            let id = enter("permits", asked);
+            report(&format!("shared {id}"));
+            report(&format!("weighs {id} permits={}", permit.permits()));
             acquired(id, "semaphore", permit.fencing_token());
             // Permits are held for longer than locks, or they would rarely run short.
             sleep(self.chance.millis(0, 150)).await;

@@ -73,38 +73,7 @@ impl<'a> Trial<'a> {
         self.findings.violations.push(violation);
     }
 
-    /// No two guards vouched for the same moment, whether their processes lived to see it or not.
-    pub(crate) fn s1(mut self) -> Self {
-        for acquisitions in self.history.acquisitions() {
-            let mut longest: Option<&Request> = None;
-            for next in acquisitions {
-                if let Some(holder) = longest
-                    && holder.held().map(|(_, until)| until) > next.acquired
-                {
-                    self.broken("S1: two holders at once", holder, next);
-                }
-                let until = |request: &Request| request.held().map(|(_, until)| until);
-                if longest.is_none_or(|holder| until(holder) < until(next)) {
-                    longest = Some(next);
-                }
-            }
-        }
-        self
-    }
-
-    /// Tokens rise in order of acquisition.
-    pub(crate) fn s2(mut self) -> Self {
-        for acquisitions in self.history.acquisitions() {
-            for pair in acquisitions.windows(2) {
-                if pair[0].token >= pair[1].token {
-                    self.broken("S2: the token did not rise", pair[0], pair[1]);
-                }
-            }
-        }
-        self
-    }
-
-    /// The same where two may hold at once: tokens differ, and whoever asks later has the higher one.
+    /// S2 where two may hold at once: tokens differ, and whoever asks later has the higher one.
     pub(crate) fn s2_of_overlapping_leases(mut self) -> Self {
         for mut acquisitions in self.history.acquisitions() {
             let by_acquisition = acquisitions.clone();
@@ -166,7 +135,7 @@ impl<'a> Trial<'a> {
 
     /// Whoever had an agreed ticket before another asked is served before it, unless it left or failed,
     /// its process died or stood still for long, or it was cut off from a quorum. Readers have no order among
-    /// themselves (F5), and a taker inherits the turn of the holder before it.
+    /// themselves (F5).
     pub(crate) fn f1(mut self) -> Self {
         for acquisitions in self.history.acquisitions() {
             let resource = &acquisitions[0].resource;

@@ -122,7 +122,8 @@ fn name(life: usize) -> String {
 
 fn residue(server: &Server) -> Vec<String> {
     let keys = server.keys();
-    let keys = keys.iter().filter(|key| !key.ends_with(":redlock-fifo:seq"));
+    // A semaphore's totals outlast a vote that has lapsed, and block nobody.
+    let keys = keys.iter().filter(|key| !key.ends_with(":seq") && !key.ends_with(":permits"));
     let left = |key: &String| {
         let listed = server.command(&["EVAL", LIST, "1", key]);
         let ids: Vec<String> = redis::from_redis_value(listed).expect("texts");

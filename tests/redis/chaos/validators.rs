@@ -30,8 +30,6 @@ fn history(lines: &[&str]) -> History {
 
 type Validator = fn(Trial<'_>) -> Trial<'_>;
 
-const S1: Validator = |trial| trial.s1();
-const S2: Validator = |trial| trial.s2();
 const S2_OVERLAPPING: Validator = |trial| trial.s2_of_overlapping_leases();
 const S3: Validator = |trial| trial.s3();
 const S6: Validator = |trial| trial.s6();
@@ -69,22 +67,20 @@ fn s1_sees_a_lease_that_another_one_overlaps_though_its_holder_is_dead() {
         let lines = two(&first, &[]);
         let lines = [&lines[..], &[&second[0], &second[1]]].concat();
         if bite {
-            bites(S1, "S1", &lines);
+            bites(S6, "S6", &lines);
         } else {
-            spares(S1, &lines);
+            spares(S6, &lines);
         }
     }
     let released = ["0 acquired 1 10 7", "0 held 1 10 100", "0 released 1 20"];
-    spares(S1, &two(&released, &["1 acquired 1 21 8", "1 held 1 21 100"]));
+    spares(S6, &two(&released, &["1 acquired 1 21 8", "1 held 1 21 100"]));
 }
 
 #[test]
 fn s2_sees_a_token_that_stands_still() {
     let first = ["0 acquired 1 10 8", "0 held 1 10 5"];
-    for validator in [S2, S2_OVERLAPPING] {
-        bites(validator, "S2", &two(&first, &["1 acquired 1 21 8", "1 held 1 21 5"]));
-        spares(validator, &two(&first, &["1 acquired 1 21 9", "1 held 1 21 5"]));
-    }
+    bites(S2_OVERLAPPING, "S2", &two(&first, &["1 acquired 1 21 8", "1 held 1 21 5"]));
+    spares(S2_OVERLAPPING, &two(&first, &["1 acquired 1 21 9", "1 held 1 21 5"]));
 }
 
 #[test]
@@ -171,7 +167,7 @@ fn s6_s7_see_a_writer_that_shares_its_time_or_its_token() {
 
 #[test]
 fn s8_sees_one_permit_too_many() {
-    let permit = |at| (at, 1, &["called # semaphore"][..]);
-    assert_eq!(broken(S8, &[0, 5, 9].map(permit)), ["S8"]);
-    assert_eq!(broken(S8, &[0, 5, 10].map(permit)), [""; 0]);
+    let (one, two) = (&["weighs # permits=1"][..], &["weighs # permits=2"][..]);
+    assert_eq!(broken(S8, &[(0, 1, one), (5, 1, two), (9, 1, one)]), ["S8"]);
+    assert_eq!(broken(S8, &[(0, 1, one), (5, 1, two), (10, 1, one)]), [""; 0]);
 }

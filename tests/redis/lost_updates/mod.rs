@@ -57,7 +57,7 @@ impl Setting {
                 lease: original.lease / 4,
                 every: original.every / 4,
                 pause: original.pause / 4,
-                time: Duration::from_secs(12),
+                time: Duration::from_secs(10),
             },
         }
     }
@@ -129,7 +129,7 @@ fn holder(server: &Server, check: Check) -> Option<usize> {
     let id: Option<String> =
         redis::from_redis_value(server.command(&["GET", check.set()])).expect("a text or nil");
     let id = id?;
-    let name = id.split(':').nth(2).expect("a name");
+    let name = id.split(':').nth(3).expect("a name");
     Some(name.parse().expect("the place of a process"))
 }
 

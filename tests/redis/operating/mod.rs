@@ -176,8 +176,7 @@ async fn the_state_of_a_resource_is_told() {
     }
 
     // What an id encodes.
-    assert!(id.contains(":web-1:1:"), "{id}");
-    assert!(id[36..].starts_with(":push-"), "{id}");
+    assert!(id[36 + 13..].starts_with(":6000:web-1:1:"), "{id}");
     let (_, asked) = id.rsplit_once(':').expect("a time");
     let asked = Duration::from_millis(asked.parse().expect("ms"));
     let before = before.duration_since(std::time::UNIX_EPOCH).expect("later");

@@ -121,7 +121,7 @@ async fn s1_a_lock_that_is_taken_away_is_given_on_after_its_ttl() {
     let (told, code) = ask(&servers, &["take-away", "nightly"]);
     assert_eq!(code, Some(0));
     assert!(told.contains("on 3 nodes, which is a quorum"), "{told}");
-    assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
+    assert_eq!(guard.lost().await, LeaseLost::Revoked);
     let lost = now();
     let _served = next.acquire().await.expect("served");
     assert!(now() - lost > Duration::from_secs(2), "not before the ttl was over");
@@ -260,4 +260,18 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
     assert_eq!(told[..2], [node(0) + "held by " + &name + ", 1 waiting", other]);
     assert!(told[2].starts_with(&(node(2) + "not connected")), "{told:?}");
     drop((guard, waits));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_semaphore_is_listed_and_breaks_no_command() {
+    let servers = servers(3);
+    let vendor = named(&servers, "web-1").await.semaphore("vendor", 3);
+    let permit = vendor.acquire_many(3, TTL).await.expect("free");
+    let _waits = vendor.acquire(TTL).enqueue().await.expect("room");
+    assert!(ask(&servers, &["list"]).0.starts_with("vendor\t"));
+    for args in [&["show", "vendor"][..], &["show", "vendor", "--json"], &["top", "--once"]] {
+        let (told, code) = ask(&servers, args);
+        assert!(told.contains("vendor") && matches!(code, Some(0 | 1)), "{args:?}: {told}");
+    }
+    assert!(permit.is_held());
 }

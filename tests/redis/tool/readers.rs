@@ -125,7 +125,7 @@ async fn a_lease_is_taken_away_only_from_the_reader_that_is_named() {
         assert_eq!(code, Some(0));
         assert!(told.contains("Other readers keep their leases"), "{told}");
         assert!(!guard.is_valid().await.expect("a quorum"));
-        assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
+        assert_eq!(guard.lost().await, LeaseLost::Revoked);
     }
     let _served = writer.acquire().await.expect("served");
 }
