@@ -21,23 +21,18 @@ macro_rules! script {
     };
 }
 
-const ENQUEUE: &str = script!("common", "enqueue");
-const RELEASE: &str = script!("common", "release");
-const EXTEND: &str = script!("common", "extend");
+const REQUESTS: &str =
+    script!("common", "locks", "permits", "enqueue", "confirm", "release", "batch");
 const UNLOCK: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) end return 0";
 const TTL: u64 = 10_000;
-const LEASE: u64 = 5_000;
-const KEEP: u64 = 120_000;
 /// A deadline that is never missed: the year 2100.
 const DEADLINE: u64 = 4_102_444_800_000;
 
 /// A client by hand.
 pub(crate) struct Floor {
     nodes: Vec<MultiplexedConnection>,
-    enqueue: String,
-    extend: String,
-    release: String,
+    requests: String,
     unlock: String,
     channel: String,
     told: Mutex<mpsc::UnboundedReceiver<()>>,
@@ -58,7 +53,7 @@ impl Floor {
         let channel = format!("redlock-fifo:{number:012x}");
         let (sender, told) = mpsc::unbounded_channel();
         let mut nodes = Vec::new();
-        let mut shas = <[String; 4]>::default();
+        let mut shas = <[String; 2]>::default();
         for url in urls {
             let sender = sender.clone();
             let listen = move |push: PushInfo| {
@@ -77,16 +72,16 @@ impl Floor {
             let opened = client.get_multiplexed_async_connection_with_config(&config);
             let mut node = opened.await.expect("a node");
             node.subscribe(&channel).await.expect("a channel");
-            for (sha, script) in shas.iter_mut().zip([ENQUEUE, EXTEND, RELEASE, UNLOCK]) {
+            for (sha, script) in shas.iter_mut().zip([REQUESTS, UNLOCK]) {
                 let mut load = cmd("SCRIPT");
                 load.arg("LOAD").arg(script);
                 *sha = load.query_async(&mut node).await.expect("loaded");
             }
             nodes.push(node);
         }
-        let [enqueue, extend, release, unlock] = shas;
+        let [requests, unlock] = shas;
         let told = Mutex::new(told);
-        Self { nodes, enqueue, extend, release, unlock, channel, told }
+        Self { nodes, requests, unlock, channel, told }
     }
 
     /// The scripts of this protocol for `resource`.
@@ -96,36 +91,48 @@ impl Floor {
 
     /// The same for one of several requests.
     pub(crate) fn scripts_of(&self, resource: &str, request: u64) -> Commands {
-        let id = self.id(request);
-        let mut lock = call(&self.enqueue, &[resource]);
-        lock.arg(&id).arg("").arg(TTL).arg("").arg(0);
-        let mut unlock = call(&self.release, &[resource]);
-        unlock.arg(&id);
-        Commands { lock: lock.into(), unlock: unlock.into() }
+        let call = |name| self.call(name, &[(resource.to_owned(), request)], false, TTL);
+        Commands { lock: call("enqueue"), unlock: call("release") }
     }
 
     /// One call that renews these leases, each of a name of its own.
     pub(crate) fn renewals(&self, leases: Range<u64>, ttl: u64) -> Arc<Cmd> {
-        let names: Vec<_> = leases.clone().map(|lease| format!("floor:{lease}")).collect();
-        let mut run = call(&self.extend, &names);
-        for lease in leases {
-            run.arg(self.id(lease)).arg(ttl).arg(1_u64 << 50).arg(1);
-        }
-        run.into()
+        let leases: Vec<_> = leases.map(|lease| (format!("floor:{lease}"), lease)).collect();
+        // A repair is a confirmation that also takes the vote the first time.
+        self.call("repair", &leases, true, ttl)
     }
 
     /// One call that keeps these places in one line.
     pub(crate) fn keep_alives(&self, places: Range<u64>) -> Arc<Cmd> {
-        let mut run = call(&self.enqueue, &vec!["floor"; places.clone().count()]);
-        for place in places {
-            run.arg(self.id(place)).arg((1 << 50) + place).arg(TTL).arg("").arg(0);
+        let places: Vec<_> = places.map(|place| ("floor".to_owned(), place)).collect();
+        self.call("enqueue", &places, true, TTL)
+    }
+
+    /// One call with the command `name` for each resource and request; `batch.lua` lists the arguments.
+    fn call(&self, name: &str, requests: &[(String, u64)], has_number: bool, ttl: u64) -> Arc<Cmd> {
+        let mut run = cmd("EVALSHA");
+        run.arg(&self.requests).arg(4 * requests.len());
+        for (resource, _) in requests {
+            run.arg(resource);
+            for suffix in ["queue", "waiters", "seq"] {
+                run.arg(format!("{{{resource}}}:redlock-fifo:{suffix}"));
+            }
+        }
+        run.arg(DEADLINE);
+        // Calls are reused, so a place lasts for an hour. An odd stamp says that the client listens.
+        let now = UNIX_EPOCH.elapsed().expect("after 1970").as_millis() as u64;
+        let (hint, stamp) = ((now + 500) * 1000, (now + 3_600_000) | 1);
+        for (_, request) in requests {
+            let number = if has_number { ((1 << 50) + request).to_string() } else { String::new() };
+            run.arg(name).arg(self.id(*request)).arg(number).arg(0);
+            run.arg(hint).arg(ttl).arg(stamp).arg("");
         }
         run.into()
     }
 
     fn id(&self, request: u64) -> String {
         let client = self.channel.rsplit(':').next().expect("twelve digits");
-        format!("{request:08x}-89ab-4cde-8f01-0123456789ab:push-{client}:floor:1700000000000")
+        format!("{request:08x}-89ab-4cde-8f01-0123456789ab:{client}:{TTL}:floor:1700000000000")
     }
 
     /// The bare commands of any Redlock.
@@ -194,26 +201,4 @@ impl Floor {
             told.recv().await.expect("connected");
         }
     }
-}
-
-/// The call of a script, up to the values that all calls start with.
-fn call(sha: &str, resources: &[impl AsRef<str>]) -> Cmd {
-    // These commands are reused, so their start does not move. Without a floor the counter stays below it, as a
-    // client's does, and the scripts take their usual path.
-    let start = UNIX_EPOCH.elapsed().expect("after 1970").as_micros() as u64;
-    let mut run = on_keys(sha, resources);
-    run.arg(DEADLINE).arg(start).arg(0).arg(KEEP).arg(400).arg(LEASE);
-    run
-}
-
-fn on_keys(sha: &str, resources: &[impl AsRef<str>]) -> Cmd {
-    let mut run = cmd("EVALSHA");
-    run.arg(sha).arg(4 * resources.len());
-    for resource in resources.iter().map(AsRef::as_ref) {
-        run.arg(resource);
-        for suffix in ["queue", "waiters", "seq"] {
-            run.arg(format!("{{{resource}}}:redlock-fifo:{suffix}"));
-        }
-    }
-    run
 }
