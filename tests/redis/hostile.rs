@@ -307,23 +307,14 @@ fn all() -> Vec<(String, Manner)> {
 
 /// Half a vote, or none, and then nothing; and an end in the middle of everything.
 fn slow_or_broken() -> Vec<(String, Manner)> {
-    let half = |call: &Call| {
-        let vote = vote(call);
-        vote[..vote.len() / 2].to_vec()
-    };
+    let half = || Act::Send(VOTE[..VOTE.len() / 2].to_vec());
     let named = |name: &str, manner: Manner| (name.to_owned(), manner);
     vec![
         named("hangs", requests(|_| vec![Act::Hang])),
         named("closes", requests(|_| vec![Act::Close])),
-        named(
-            "half a vote, then nothing",
-            requests(move |call| vec![Act::Send(half(call)), Act::Hang]),
-        ),
-        named(
-            "half a vote, then the end",
-            requests(move |call| vec![Act::Send(half(call)), Act::Close]),
-        ),
-        named("one byte a second", requests(|call| vec![Act::Drip(vote(call))])),
+        named("half a vote, then nothing", requests(move |_| vec![half(), Act::Hang])),
+        named("half a vote, then the end", requests(move |_| vec![half(), Act::Close])),
+        named("one byte a second", requests(|_| vec![Act::Drip(VOTE.to_vec())])),
         named(
             "hangs at every second connection, half-way through the handshake",
             Arc::new(|call| {
@@ -357,6 +348,4 @@ fn requests(answer: impl Fn(&Call) -> Vec<Act> + Send + Sync + 'static) -> Manne
 }
 
 /// What would be a vote.
-fn vote(call: &Call) -> Vec<u8> {
-    call.envelope("*4\r\n+voted\r\n:5\r\n:9000\r\n:0\r\n")
-}
+const VOTE: &[u8] = b"*2\r\n:1800000000000\r\n*4\r\n+voted\r\n:1800000000000000\r\n:0\r\n:0\r\n";

@@ -4,6 +4,7 @@
 //! misbehaviour even before, goes to its [`Manner`].
 
 use std::{
+    collections::BTreeMap,
     future::pending,
     sync::{
         Arc,
@@ -36,28 +37,11 @@ pub(crate) enum Act {
     Pause(Duration),
 }
 
-/// The scripts, in the order in which a client loads them.
+/// What a script is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Script {
-    Enqueue,
-    Extend,
-    Release,
-    Inspect,
-    TakeAway,
-    Resources,
-    Handshake,
-}
-
-impl Script {
-    const ALL: [Self; 7] = [
-        Self::Enqueue,
-        Self::Extend,
-        Self::Release,
-        Self::Inspect,
-        Self::TakeAway,
-        Self::Resources,
-        Self::Handshake,
-    ];
+    Requests,
+    Other,
 }
 
 /// A command as it came.
@@ -68,40 +52,12 @@ pub(crate) struct Call {
     pub(crate) script: Option<Script>,
     /// Which connection it came over, from 0.
     pub(crate) connection: usize,
-    /// The channel that was subscribed to on it.
-    pub(crate) channel: String,
 }
 
 impl Call {
-    /// A call of one of the scripts that a lock consists of.
+    /// A call of the script for requests.
     pub(crate) fn is_request(&self) -> bool {
-        self.script.is_some_and(|script| script != Script::Handshake)
-    }
-
-    /// The holder ids that it names, one for each group of keys.
-    pub(crate) fn ids(&self) -> Vec<&str> {
-        let keys: usize = self.words.get(2).map_or(0, |keys| keys.parse().unwrap());
-        let step = match self.script {
-            Some(Script::Enqueue) => 5,
-            Some(Script::Extend) => 4,
-            Some(Script::Release) => 1,
-            _ => return Vec::new(),
-        };
-        let ids = self.words.iter().skip(3 + keys + 6).step_by(step);
-        ids.map(String::as_str).collect()
-    }
-
-    /// The value from which an enqueue would start a counter.
-    pub(crate) fn counter_start(&self) -> u64 {
-        let keys: usize = self.words[2].parse().unwrap();
-        self.words[3 + keys + 1].parse().unwrap()
-    }
-
-    /// An answer with the same value for each group.
-    pub(crate) fn envelope(&self, value: &str) -> Vec<u8> {
-        let groups = self.ids().len();
-        let values = value.repeat(groups);
-        format!("*{}\r\n:{}\r\n{values}", groups + 1, now_millis()).into_bytes()
+        self.script == Some(Script::Requests)
     }
 }
 
@@ -116,7 +72,7 @@ pub(crate) fn now_millis() -> u64 {
 pub(crate) struct Counts {
     pub(crate) connections: AtomicUsize,
     pub(crate) open: AtomicUsize,
-    /// Calls of the scripts that a lock consists of.
+    /// Calls of the script for requests.
     pub(crate) requests: AtomicU64,
     /// The most of them on one connection.
     pub(crate) deepest: AtomicUsize,
@@ -146,8 +102,7 @@ impl Fake {
                     place: all.connections.fetch_add(1, Ordering::Relaxed),
                     requests: 0,
                     stream: BufReader::new(stream),
-                    loaded: Vec::new(),
-                    channel: String::new(),
+                    loaded: BTreeMap::new(),
                     run_id: run_id.clone(),
                     manner: manner.clone(),
                     counts: all.clone(),
@@ -184,9 +139,8 @@ struct Connection {
     place: usize,
     requests: usize,
     stream: BufReader<TcpStream>,
-    /// The hashes of the scripts, in the order in which they were loaded.
-    loaded: Vec<String>,
-    channel: String,
+    /// The scripts that were loaded, by their hashes.
+    loaded: BTreeMap<String, Script>,
     run_id: String,
     manner: Manner,
     counts: Arc<Counts>,
@@ -236,9 +190,8 @@ impl Connection {
             self.stream.read_exact(&mut word).await.ok()?;
             words.push(String::from_utf8_lossy(&word[..length]).into_owned());
         }
-        let known = self.loaded.iter().position(|hash| words.get(1) == Some(hash));
-        let script = known.map(|place| Script::ALL[place]);
-        let call = Call { words, script, connection: self.place, channel: self.channel.clone() };
+        let script = words.get(1).and_then(|hash| self.loaded.get(hash)).copied();
+        let call = Call { words, script, connection: self.place };
         if call.is_request() {
             self.requests += 1;
             self.counts.requests.fetch_add(1, Ordering::Relaxed);
@@ -270,23 +223,17 @@ impl Connection {
             }
             "SCRIPT" => {
                 let hash = sha1_smol::Sha1::from(&call.words[2]).digest().to_string();
-                self.loaded.push(hash.clone());
+                let is_for_requests = call.words[2].contains("local COMMANDS");
+                let script = if is_for_requests { Script::Requests } else { Script::Other };
+                self.loaded.insert(hash.clone(), script);
                 bulk(&hash)
             }
             "SUBSCRIBE" => {
-                self.channel.clone_from(&call.words[1]);
                 format!(">3\r\n{}{}:1\r\n", bulk("subscribe"), bulk(&call.words[1]))
             }
-            "EVALSHA" => match call.script {
-                Some(Script::Handshake) => bulk(""),
-                Some(Script::Inspect) => {
-                    let now = now_millis();
-                    format!(
-                        "*2\r\n:{now}\r\n*8\r\n+report\r\n:{now}\r\n$0\r\n\r\n:-2\r\n:0\r\n:0\r\n*0\r\n*0\r\n"
-                    )
-                }
-                _ => return call.envelope("*1\r\n+nothing\r\n"),
-            },
+            // As for a call that came after its deadline.
+            "EVALSHA" if call.is_request() => format!("*1\r\n:{}\r\n", now_millis()),
+            "EVALSHA" => bulk(""),
             _ => "+OK\r\n".to_owned(),
         };
         answer.into_bytes()
