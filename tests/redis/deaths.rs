@@ -15,7 +15,7 @@ use test_support::Server;
 
 use crate::{
     clients::{PATIENCE, builder, client, now, servers, until},
-    harness::{left, links::socket, process::Worker, until_in_line, waiting},
+    harness::{links::socket, process::Worker, until_in_line, waiting},
 };
 
 /// What a busy machine may add to a promised time.

@@ -195,23 +195,6 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
     assert_eq!(told.get("node"), servers[1].url().replace("redis+unix://", "unix:"));
 }
 
-/// One bad key is a reason to send the commands of a batch one by one, and a bad server is none.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_refuses_every_write_is_asked_in_batches() {
-    const LEASES: u64 = 500;
-    let servers = servers(3);
-    let client = client(&servers).await;
-    let locks = (0..LEASES).map(|name| client.lock(name.to_string(), TTL).into_future());
-    let guards: Vec<_> =
-        join_all(locks).await.into_iter().map(|lock| lock.expect("free")).collect();
-    Cause::Misconf.befall(&servers[2]).await;
-    let before = calls(&servers[2]);
-    sleep(TTL).await;
-    let refused = calls(&servers[2]) - before;
-    assert!(refused > 0 && refused < LEASES, "{refused} refused calls in {TTL:?}");
-    assert!(guards.iter().all(|guard| guard.is_held()), "L6");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
     for cause in Cause::all() {

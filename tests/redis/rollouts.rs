@@ -60,14 +60,8 @@ async fn roll_out(servers: &[Server], steps: &[&[usize]]) {
 }
 
 #[tokio::test]
-async fn s1_a_node_is_replaced_by_adding_one_and_then_removing_one() {
-    roll_out(&servers(4), &[&[0, 1, 2], &[0, 1, 2, 3], &[0, 1, 3]]).await;
-}
-
-#[tokio::test]
-async fn s1_one_node_becomes_three_and_three_become_five_one_by_one() {
-    let steps: [&[usize]; 5] = [&[0], &[0, 1], &[0, 1, 2], &[0, 1, 2, 3], &[0, 1, 2, 3, 4]];
-    roll_out(&servers(5), &steps).await;
+async fn s1_one_node_becomes_three_and_one_of_them_is_replaced_by_adding_and_removing() {
+    roll_out(&servers(4), &[&[0], &[0, 1], &[0, 1, 2], &[0, 1, 2, 3], &[0, 1, 3]]).await;
 }
 
 #[tokio::test]

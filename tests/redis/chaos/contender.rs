@@ -4,10 +4,7 @@
 //! merged log looks longer than it was.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -33,12 +30,10 @@ const SILENCE: Duration = Duration::from_secs(5);
 
 /// Has this process contend until it is to stop.
 pub(crate) fn contend(redlock: &FifoRedlock, seed: u64, toil: &mut Toil) {
-    let ids = Arc::<AtomicU64>::default();
     for task in 0..TASKS {
         let mut contender = Contender {
             redlock: redlock.clone(),
             chance: Chance::new(seed, task),
-            ids: ids.clone(),
             stopped: toil.stopped(),
         };
         toil.start(async move {
@@ -54,7 +49,7 @@ pub(crate) fn contend(redlock: &FifoRedlock, seed: u64, toil: &mut Toil) {
 }
 
 /// Reports whenever the process did not run.
-pub(super) async fn pulse() {
+async fn pulse() {
     loop {
         let before = now();
         sleep(PULSE).await;
@@ -69,8 +64,15 @@ pub(super) async fn pulse() {
 struct Contender {
     redlock: FifoRedlock,
     chance: Chance,
-    ids: Arc<AtomicU64>,
     stopped: watch::Receiver<bool>,
+}
+
+/// Starts an entry in the history, and returns its number.
+pub(super) fn enter(resource: &str, asked: Duration) -> u64 {
+    static IDS: AtomicU64 = AtomicU64::new(0);
+    let id = IDS.fetch_add(1, Ordering::Relaxed);
+    report(&format!("asked {id} {resource} {}", asked.as_nanos()));
+    id
 }
 
 /// Tells a step of a request, and when it was.
@@ -91,12 +93,10 @@ impl Contender {
 
     /// What is asked for next.
     fn ask(&mut self) -> (u64, String, Duration) {
-        let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let resource = format!("r{}", self.chance.below(RESOURCES));
         let most = u64::try_from(LONGEST_TTL.as_millis()).expect("short");
         let ttl = self.chance.millis(most / 4, most + 1);
-        report(&format!("asked {id} {resource} {}", now().as_nanos()));
-        (id, resource, ttl)
+        (enter(&resource, now()), resource, ttl)
     }
 
     async fn request(&mut self) {

@@ -31,7 +31,7 @@ pub(crate) struct Request {
     /// Whether it is a reader or a permit.
     pub(crate) shared: bool,
     pub(crate) permits: u64,
-    /// Which method made the request, in runs that mix the kinds.
+    /// Which method made the request, if a mixer did.
     pub(crate) call: String,
     pub(crate) asked: Duration,
     /// When `enqueue` returned.

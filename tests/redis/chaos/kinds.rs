@@ -26,7 +26,15 @@ impl Trial<'_> {
     }
 
     /// The same where S6 is void: a lease counts as earlier only if it began before the other was asked for.
-    pub(crate) fn s7_of_overlapping_leases(self) -> Self {
+    /// No two writers share a token even then.
+    pub(crate) fn s7_of_overlapping_leases(mut self) -> Self {
+        for mut writers in self.history.acquisitions() {
+            writers.retain(|request| !request.shared);
+            writers.sort_by_key(|request| request.token);
+            for pair in writers.windows(2).filter(|pair| pair[0].token == pair[1].token) {
+                self.broken("S2: two leases with one token", pair[0], pair[1]);
+            }
+        }
         self.tokens_rise(|request| Some(request.asked))
     }
 

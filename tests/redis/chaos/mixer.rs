@@ -1,18 +1,15 @@
-//! A process that asks for every kind of lease, all on the same few names.
+//! Tasks that ask for every kind of lease, all on the same few names.
 //!
 //! A request is reported only once it has a guard, with one entry per name.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
-};
+use std::time::Duration;
 
 use redlock_fifo::{FifoRedlock, Guard, LockError, LockGuard, LockRequest};
 use tokio::time::{sleep, timeout};
 
 use super::{
     LONGEST_TTL, PERMITS, RESOURCES, TASKS,
-    contender::{fail, pulse, tell},
+    contender::{enter, fail, tell},
 };
 use crate::{
     chance::Chance,
@@ -21,7 +18,7 @@ use crate::{
 };
 
 /// Starts the tasks of this process. They run until it is told to stop.
-pub(crate) async fn mix(redlock: &FifoRedlock, seed: u64, toil: &mut Toil) {
+pub(crate) fn mix(redlock: &FifoRedlock, seed: u64, toil: &mut Toil) {
     for task in 0..TASKS {
         let mut mixer = Mixer { redlock: redlock.clone(), chance: Chance::new(seed, task) };
         let stopped = toil.stopped();
@@ -31,7 +28,6 @@ pub(crate) async fn mix(redlock: &FifoRedlock, seed: u64, toil: &mut Toil) {
             }
         });
     }
-    tokio::spawn(pulse());
 }
 
 struct Mixer {
@@ -85,7 +81,7 @@ impl Mixer {
 
     async fn permit(&mut self) -> Result<(), LockError> {
         // A lock has this name too, and must not be affected.
-        let semaphore = self.redlock.semaphore("r0", PERMITS);
+        let semaphore = self.redlock.semaphore("m0", PERMITS);
         let weight = 1 + u32::from(self.chance.once_in(3));
         let (request, asked) = (semaphore.acquire_many(weight, self.ttl()), now());
         let permit = if self.chance.once_in(3) {
@@ -146,21 +142,13 @@ impl Mixer {
     }
 
     fn name(&mut self) -> String {
-        format!("r{}", self.chance.below(RESOURCES))
+        format!("m{}", self.chance.below(RESOURCES))
     }
 
     fn ttl(&mut self) -> Duration {
         let most = u64::try_from(LONGEST_TTL.as_millis()).expect("short");
         self.chance.millis(most / 4, most + 1)
     }
-}
-
-/// Starts an entry in the history, and returns its number.
-fn enter(resource: &str, asked: Duration) -> u64 {
-    static IDS: AtomicU64 = AtomicU64::new(0);
-    let id = IDS.fetch_add(1, Ordering::Relaxed);
-    report(&format!("asked {id} {resource} {}", asked.as_nanos()));
-    id
 }
 
 fn locked(call: &str, asked: Duration, guard: &LockGuard) -> u64 {

@@ -42,10 +42,10 @@ use rig::{Contestant, Rig, lock, pass};
 
 const NODES: usize = 5;
 
-/// Processes, and requests of each at a time.
+/// Processes. Each has `TASKS` contenders and as many mixers, and each of the two groups has its own `RESOURCES`.
 const SLOTS: usize = 4;
-const TASKS: u64 = 4;
-const RESOURCES: u64 = 4;
+const TASKS: u64 = 3;
+const RESOURCES: u64 = 3;
 const PERMITS: u32 = 3;
 
 /// Some ttls are above the grace, and some below.
@@ -55,9 +55,10 @@ const EPHEMERAL: Duration = Duration::from_secs(1);
 const NODE_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[test]
-fn s1_s2_s3_f1_l1_hold_while_nodes_connections_and_processes_fail() {
+fn s1_s2_s3_s6_s7_s8_f1_f5_l1_l7_hold_while_nodes_connections_and_processes_fail() {
     let run = Run::new(6);
-    let findings = run.go(&[Kind::Kill, Kind::Eclipse], |trial| trial.s6().s7().s3().f1().l1());
+    let findings =
+        run.go(&[Kind::Kill, Kind::Eclipse], |trial| trial.s6().s7().s8().s3().f1().l1());
     assert!(findings.ordered > 0, "no ticket was ever ahead of another");
     assert!(findings.lost > 0, "no lease was ever lost");
 }
@@ -65,19 +66,8 @@ fn s1_s2_s3_f1_l1_hold_while_nodes_connections_and_processes_fail() {
 /// What forgets without a restart has no grace: the next one may hold before the last one is told, and a
 /// ticket may be passed. Tokens rise all the same.
 #[test]
-fn s2_c1_c3_l1_hold_while_live_nodes_forget() {
-    Run::new(5).go(&[Kind::Forget], |trial| trial.s2_of_overlapping_leases().l1());
-}
-
-#[test]
-fn s6_s7_s8_f5_l7_hold_while_all_kinds_meet_and_everything_fails() {
-    Run::mixed(6).go(&[Kind::Kill, Kind::Eclipse], |trial| trial.s6().s7().s8().f1());
-}
-
-/// A node that is wiped while it runs voids S6 and S8, as it voids S1.
-#[test]
-fn s7_l7_c5_hold_while_all_kinds_meet_and_live_nodes_forget() {
-    Run::mixed(5).go(&[Kind::Forget], |trial| trial.s7_of_overlapping_leases());
+fn s2_s7_c1_c3_c5_l1_l7_hold_while_live_nodes_forget() {
+    Run::new(5).go(&[Kind::Forget], |trial| trial.s7_of_overlapping_leases().l1());
 }
 
 /// One run.
@@ -85,8 +75,6 @@ fn s7_l7_c5_hold_while_all_kinds_meet_and_live_nodes_forget() {
 struct Run {
     seed: u64,
     time: Duration,
-    /// Whether the processes ask for every kind of lease, or only for exclusive locks.
-    mixed: bool,
 }
 
 impl Run {
@@ -98,11 +86,7 @@ impl Run {
         let seed = setting("REDLOCK_FIFO_CHAOS_SEED").unwrap_or_else(drawn);
         println!("REDLOCK_FIFO_CHAOS_SEED={seed}");
         let seconds = setting("REDLOCK_FIFO_CHAOS_SECONDS").unwrap_or(seconds);
-        Self { seed, time: Duration::from_secs(seconds), mixed: false }
-    }
-
-    fn mixed(seconds: u64) -> Self {
-        Self { mixed: true, ..Self::new(seconds) }
+        Self { seed, time: Duration::from_secs(seconds) }
     }
 
     fn chance(&self, user: u64) -> Chance {
@@ -111,7 +95,7 @@ impl Run {
 
     /// Lets nodes forget in the ways of `forget`, and has the outcome tried.
     fn go(&self, forget: &[Kind], trial: impl FnOnce(Trial<'_>) -> Trial<'_>) -> Findings {
-        let rig = Rig::start(self.mixed);
+        let rig = Rig::start();
         let mut seeds = self.chance(0);
         let contestants: Vec<Contestant> =
             (0..SLOTS).map(|slot| Contestant::start(&rig, slot, seeds.below(u64::MAX))).collect();
@@ -127,9 +111,7 @@ impl Run {
             let mortal = scope.spawn(|| mortality(&rig, self.chance(4), contestants, until));
             mortal.join().expect("no panic")
         });
-        if self.mixed {
-            every_kind_is_served(&rig);
-        }
+        every_kind_is_served(&rig);
         let left = stop(&rig, contestants, &mut self.chance(5));
         let (faults, history) = (rig.faults(), lock(&rig.history));
         let findings = trial(Trial::new(&history, &faults, ready)).findings();
@@ -166,8 +148,8 @@ impl Run {
 /// Waits until every kind of request has been served several times since the last fault (L7). So even a run on a busy
 /// machine has seen them all.
 fn every_kind_is_served(rig: &Rig) {
-    // Permits, and `lock` and `lock_all` both exclusive and shared.
-    const KINDS: usize = 5;
+    // The contenders' locks, permits, and `lock` and `lock_all` both exclusive and shared.
+    const KINDS: usize = 6;
     let since = now();
     loop {
         let served = lock(&rig.history).served(since);

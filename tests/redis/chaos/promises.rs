@@ -73,39 +73,17 @@ impl<'a> Trial<'a> {
         self.findings.violations.push(violation);
     }
 
-    /// S2 where two may hold at once: tokens differ, and whoever asks later has the higher one.
-    pub(crate) fn s2_of_overlapping_leases(mut self) -> Self {
-        for mut acquisitions in self.history.acquisitions() {
-            let by_acquisition = acquisitions.clone();
-            acquisitions.sort_by_key(|request| request.asked);
-            let mut earlier = by_acquisition.iter().peekable();
-            let mut highest: Option<&Request> = None;
-            for next in acquisitions {
-                while let Some(before) = earlier.next_if(|other| other.acquired < Some(next.asked))
-                {
-                    if highest.is_none_or(|other| other.token < before.token) {
-                        highest = Some(before);
-                    }
-                }
-                if let Some(before) = highest.filter(|before| before.token >= next.token) {
-                    self.broken("S2: the token did not rise", before, &next);
-                }
-            }
-            let mut by_token = by_acquisition;
-            by_token.sort_by_key(|request| request.token);
-            for pair in by_token.windows(2) {
-                if pair[0].token == pair[1].token {
-                    self.broken("S2: two leases with one token", pair[0], pair[1]);
-                }
-            }
-        }
-        self
+    /// The acquisitions of the contenders' resources. Mixers do not report waits and losses.
+    fn contended(&self) -> Vec<Vec<&'a Request>> {
+        let mut all = self.history.acquisitions();
+        all.retain(|acquisitions| acquisitions[0].call.is_empty());
+        all
     }
 
     /// Whoever holds no more was told so before the next one had the lock, unless its process stood
     /// still just then.
     pub(crate) fn s3(mut self) -> Self {
-        for acquisitions in self.history.acquisitions() {
+        for acquisitions in self.contended() {
             for pair in acquisitions.windows(2) {
                 let (before, next) = (pair[0], pair[1]);
                 let life = &self.history.lives[before.life];
@@ -186,7 +164,7 @@ impl<'a> Trial<'a> {
     /// A free resource that somebody waits for is soon acquired: as soon as what the faults took away
     /// has expired.
     pub(crate) fn l1(mut self) -> Self {
-        for acquisitions in self.history.acquisitions() {
+        for acquisitions in self.contended() {
             let mut free_since = self.ready;
             for next in acquisitions {
                 let (acquired, until) = next.held().expect("held");

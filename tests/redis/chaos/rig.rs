@@ -28,8 +28,6 @@ pub(crate) struct Rig {
     /// By process and node.
     pub(crate) links: Vec<Vec<Link>>,
     pub(crate) history: Arc<Mutex<History>>,
-    /// Whether the processes ask for all kinds of lease.
-    mixed: bool,
     faults: Mutex<Vec<Fault>>,
     /// The nodes that a fault has hold of.
     taken: Mutex<BTreeSet<usize>>,
@@ -39,7 +37,7 @@ pub(crate) struct Rig {
 }
 
 impl Rig {
-    pub(crate) fn start(mixed: bool) -> Self {
+    pub(crate) fn start() -> Self {
         let args = debug_allowed();
         let start = |_| thread::spawn(|| Server::start_with(args));
         let starting: Vec<_> = (0..NODES).map(start).collect();
@@ -56,7 +54,6 @@ impl Rig {
             links: links.collect(),
             servers,
             history: Arc::default(),
-            mixed,
             faults: Mutex::default(),
             taken: Mutex::default(),
             given_back: Condvar::new(),
@@ -157,8 +154,7 @@ impl Contestant {
         let name = name(life);
         let settings = format!("name={name},lease={lease},grace={grace},timeout={timeout}");
         let mut worker = Worker::start_at(&urls, &settings);
-        let order = if rig.mixed { "mix" } else { "contend" };
-        worker.order(&format!("{order} {seed}"));
+        worker.order(&format!("contend {seed}"));
         let (reports, log) = (worker.take_reports(), history.clone());
         let reader = thread::spawn(move || {
             for words in reports {

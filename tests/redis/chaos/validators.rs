@@ -30,7 +30,7 @@ fn history(lines: &[&str]) -> History {
 
 type Validator = fn(Trial<'_>) -> Trial<'_>;
 
-const S2_OVERLAPPING: Validator = |trial| trial.s2_of_overlapping_leases();
+const S2_OVERLAPPING: Validator = |trial| trial.s7_of_overlapping_leases();
 const S3: Validator = |trial| trial.s3();
 const S6: Validator = |trial| trial.s6();
 const S7: Validator = |trial| trial.s7();

@@ -91,10 +91,7 @@ async fn work(order: &str, mut orders: tokio::sync::mpsc::UnboundedReceiver<Vec<
             ["contend", seed] => {
                 let seed = seed.parse().expect("a seed");
                 chaos::contend(&redlock, seed, &mut toil);
-            }
-            // The same with every kind of lease.
-            ["mix", seed] => {
-                chaos::mix(&redlock, seed.parse().expect("a seed"), &mut toil).await;
+                chaos::mix(&redlock, !seed, &mut toil);
             }
             // Adds to shared sets as `lost_updates` has it.
             ["add", store, lease] => {
