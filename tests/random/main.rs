@@ -28,7 +28,17 @@ mod scenarios;
 mod settings;
 mod world;
 
-use std::{collections::BTreeMap, env, str::FromStr};
+use std::{
+    collections::BTreeMap,
+    env,
+    iter::repeat_with,
+    str::FromStr,
+    sync::{
+        atomic::{AtomicU64, Ordering},
+        mpsc,
+    },
+    thread,
+};
 
 /// How many seeds a plain `cargo test` runs.
 const SEEDS: u64 = 150;
@@ -56,9 +66,20 @@ fn promises_hold_whatever_is_called() {
     let all = env::var("ALL").is_ok();
     let mut kinds: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
-    for seed in first..first + seeds {
-        for _ in 0..number("TIMES").unwrap_or(1u32) {
-            let outcome = run::run(seed, &terms);
+    let times = number("TIMES").unwrap_or(1);
+    let (next, (sender, outcomes)) = (AtomicU64::new(0), mpsc::channel());
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            let (next, terms, sender) = (&next, &terms, sender.clone());
+            scope.spawn(move || {
+                let runs = repeat_with(|| first + next.fetch_add(1, Ordering::Relaxed) / times);
+                for seed in runs.take_while(|seed| *seed < first + seeds) {
+                    sender.send((seed, run::run(seed, terms))).unwrap();
+                }
+            });
+        }
+        drop(sender);
+        for (seed, outcome) in outcomes {
             for (what, times) in outcome.counts {
                 *counts.entry(what).or_default() += times;
             }
@@ -70,7 +91,7 @@ fn promises_hold_whatever_is_called() {
                 }
             }
         }
-    }
+    });
     eprintln!("{seeds} seeds: {counts:?}");
     for (kind, seeds) in &kinds {
         let some: Vec<_> = seeds.iter().take(12).collect();

@@ -256,7 +256,7 @@ impl Settings {
         };
         let span = if sound { room * 6 } else { 0 };
         let poll =
-            if slow && chance.once_in(12) { Duration::ZERO } else { log_millis(chance, 5, 1000) };
+            if slow && chance.once_in(24) { Duration::ZERO } else { log_millis(chance, 10, 1000) };
         Self {
             retry_count: 1 + u32::try_from(chance.below(4)).unwrap(),
             retry_delay: log_millis(chance, 1, 1000),

@@ -622,6 +622,9 @@ impl World {
                 (least.saturating_sub(slack), "of its validity")
             }
         };
+        // The nodes need not keep a lease beyond its `max_hold`.
+        let most = about.max_hold.map(|most| most.saturating_sub(about.born.elapsed() + slack));
+        let least = most.map_or(least, |most| least.min(most));
         if least.is_zero() {
             return;
         }
