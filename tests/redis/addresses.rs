@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{BuildError, FifoRedlock, LockError, NodeError, WrongServer};
+use redlock_fifo::{BuildError, FifoRedlock, LockError, WrongServer};
 use tokio::{runtime::Builder, time::sleep};
 
 use test_support::Server;
@@ -109,11 +109,11 @@ async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_serve
     // The handshake may be lucky.
     let (listener, _guard) = Listener::listen();
     let later = scattering(Call::is_request).await;
-    let redlock = connect(&later).await.unwrap();
-    let Err(LockError::NoQuorum(failed)) = redlock.lock("r", Duration::from_secs(30)).await else {
+    let redlock = unhurried().retry_count(1).node(later.url()).connect().await.unwrap();
+    let Err(LockError::NoQuorum(failed)) = redlock.try_lock("r", PATIENCE).await else {
         panic!("it gives no vote");
     };
-    assert_eq!(*failed.failures()[0].error(), NodeError::WrongServer(problem));
+    assert!(failed.to_string().contains("several servers"), "{failed}");
     let lost = awaited(&listener, "node lost").await;
     assert!(lost.get("cause").contains("several servers"), "{lost:?}");
 }

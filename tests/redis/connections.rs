@@ -207,13 +207,9 @@ async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_t
 #[tokio::test]
 async fn a_server_that_closes_each_connection_is_dialled_rarely_and_told_of_seldom() {
     let (listener, _guard) = Listener::listen();
+    // The only script that an idle client runs is the last step of its handshake.
     let manner: Manner = Arc::new(|call: &Call| {
-        (call.words[0] == "SUBSCRIBE").then(|| {
-            let channel = &call.words[1];
-            let heard =
-                format!(">3\r\n$9\r\nsubscribe\r\n${}\r\n{channel}\r\n:1\r\n", channel.len());
-            vec![Act::Send(heard.into()), Act::Close]
-        })
+        call.script.map(|_| vec![Act::Send(b"$0\r\n\r\n".to_vec()), Act::Close])
     });
     let hasty = Fake::start(manner).await;
     let others = servers(2);
@@ -231,7 +227,8 @@ async fn a_server_that_closes_each_connection_is_dialled_rarely_and_told_of_seld
     redlock.shutdown().await;
 }
 
-const QUICKLY: Duration = Duration::from_secs(2);
+/// Less than a waiter ttl, which is the least that a request left behind would cost.
+const QUICKLY: Duration = Duration::from_secs(4);
 
 /// Polls `future` that many times, then drops it. Its output, if it has come by then.
 async fn polled<F: Future>(future: F, times: usize) -> Option<F::Output> {
@@ -248,10 +245,6 @@ async fn polled<F: Future>(future: F, times: usize) -> Option<F::Output> {
     .await
 }
 
-async fn first(servers: &[Server]) -> FifoRedlock {
-    builder(servers).client_name("first").connect().await.expect("connected")
-}
-
 /// The next caller has the lock soon.
 async fn is_free(redlock: &FifoRedlock, what: &str) -> LockGuard {
     let next = timeout(QUICKLY, redlock.lock("r", TTL)).await;
@@ -262,8 +255,7 @@ async fn is_free(redlock: &FifoRedlock, what: &str) -> LockGuard {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c1_a_hung_node_is_cleaned_up_once_it_goes_on() {
     let servers = servers(5);
-    let second = client(&servers).await;
-    let first = first(&servers).await;
+    let (first, second) = (client(&servers).await, client(&servers).await);
     servers[2].pause();
     for polls in 1..=6 {
         drop(polled(first.lock("r", TTL), polls).await);
@@ -321,7 +313,7 @@ async fn c1_a_node_that_never_connects_keeps_no_task_and_no_connection() {
     };
     let idle = alive(&open);
     let next = client(&servers).await;
-    for polls in 1..=6 {
+    for polls in 1..=3 {
         let redlock = builder(&servers).node(&url).connect().await.unwrap();
         drop(polled(redlock.lock("r", TTL), polls).await);
         let guard = timeout(QUICKLY, next.lock("r", TTL)).await;

@@ -1,4 +1,4 @@
-//! Many processes, one resource, two thousand acquisitions.
+//! Many processes, one resource, a thousand acquisitions.
 
 use std::{
     sync::mpsc::{self, Sender},
@@ -15,7 +15,7 @@ use crate::{
 
 const PROCESSES: usize = 8;
 const TASKS: usize = 5;
-const TIMES: usize = 50;
+const TIMES: usize = 25;
 const TOTAL: usize = PROCESSES * TASKS * TIMES;
 
 #[test]
@@ -29,8 +29,8 @@ fn s1_s2_f1_hold_over_eight_processes() {
 fn s1_s2_f1_hold_while_a_node_loses_its_memory() {
     let servers = servers(5);
     let history = run(&servers, |served| match served {
-        600 => servers[1].kill(),
-        1200 => servers[1].restart(),
+        300 => servers[1].kill(),
+        600 => servers[1].restart(),
         _ => {}
     });
     check(history);

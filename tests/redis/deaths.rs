@@ -65,26 +65,16 @@ async fn line(
 async fn l1_c3_a_process_that_was_stopped_reads_the_answers_that_have_come() {
     let servers = servers(3);
     let mut worker = Worker::start(&servers);
-    worker.order("load r 4 1500");
-    let reports = worker.take_reports();
-    let stops = |worker: &Worker| {
-        worker.pause();
-        thread::sleep(Duration::from_millis(600));
-        worker.resume();
-        let end = now() + Duration::from_millis(200);
-        while let Ok(report) = reports.recv_timeout(end.saturating_sub(now())) {
-            if report[0] == "done" {
-                return false;
-            }
+    worker.order("load r 4 300");
+    for served in 1..=1200 {
+        worker.expect("served");
+        if served % 200 == 100 {
+            worker.pause();
+            thread::sleep(Duration::from_millis(600));
+            worker.resume();
         }
-        true
-    };
-    let mut stopped = 0;
-    while stops(&worker) {
-        stopped += 1;
-        assert!(stopped < 100, "it reports nothing any more: it has failed");
     }
-    assert!(stopped > 2, "{stopped}");
+    worker.expect("done");
 }
 
 /// When a worker got its lock.
@@ -188,7 +178,8 @@ async fn s4_holder_ids_of_all_processes_differ() {
 async fn f3_each_of_many_locks_that_are_released_at_once_has_a_next_holder() {
     let server = Server::start();
     // Nobody looks by himself.
-    let builder = builder(std::slice::from_ref(&server)).fifo_retry_delay(PATIENCE);
+    let builder =
+        builder(std::slice::from_ref(&server)).fifo_retry_delay(PATIENCE).node_timeout(PATIENCE);
     let redlock = builder.connect().await.expect("a node");
     let names: Vec<String> = (0..128).map(|place| format!("r{place}")).collect();
     let guards = join_all(names.iter().map(|name| redlock.lock(name, PATIENCE))).await;

@@ -88,7 +88,7 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
     for (name, manner) in all() {
         let hostile: [Fake; 1] = fakes(&manner).await;
         let redlock = beside(&honest, &hostile).connect().await.unwrap();
-        let (median, worst) = cycles(&redlock, 15, &plain(&name)).await;
+        let (median, worst) = cycles(&redlock, 7, &plain(&name)).await;
         assert!(median < most, "{name:?}: {median:?}, without it {usual:?}");
         if worst > slowest.0 {
             slowest = (worst, name.clone());

@@ -18,11 +18,16 @@ use crate::{
 const TTL: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-async fn s1_a_damaged_key_names_its_resource_and_makes_no_second_holder() {
+async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() {
     let (listener, _guard) = Listener::listen();
     let servers = servers(3);
-    let redlock =
-        builder(&servers).node_timeout(PATIENCE).key_prefix("app:").connect().await.unwrap();
+    let redlock = builder(&servers)
+        .node_timeout(PATIENCE)
+        .retry_count(1)
+        .key_prefix("app:")
+        .connect()
+        .await
+        .unwrap();
     let mut damages = Vec::new();
     for part in ["queue", "waiters", "seq"] {
         damages.extend(["SET junk", "HSET a b", "RPUSH a", "SADD a"].map(|how| (part, how)));
@@ -38,8 +43,13 @@ async fn s1_a_damaged_key_names_its_resource_and_makes_no_second_holder() {
             server.command(&["SET", &format!("app:{name}"), "a holder", "EX", "600"]);
             server.command(&words);
         }
-        let error = redlock.enqueue(&name, TTL).await.unwrap_err().to_string();
-        assert!(error.contains(&format!("`{name}`")), "{words:?}: {error}");
+        match redlock.try_lock(&name, TTL).await {
+            // A counter that is no whole number is overwritten.
+            Ok(tried) => assert!(tried.is_none(), "S1: {words:?}"),
+            Err(error) => {
+                assert!(error.to_string().contains(&format!("`{name}`")), "{words:?}: {error}")
+            }
+        }
         if let Err(error) = redlock.inspect(&name).await {
             assert!(
                 error.to_string().contains(&format!("`{name}`")),
@@ -53,11 +63,11 @@ async fn s1_a_damaged_key_names_its_resource_and_makes_no_second_holder() {
 
 /// Lua rounds this counter up to 2^63, which the server may send as a negative number.
 #[tokio::test]
-async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
+async fn a_counter_at_the_very_end_of_its_range_is_an_error_that_names_the_resource() {
     let servers = servers(1);
     let redlock = client(&servers).await;
     servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
-    let error = redlock.lock("r", TTL).await.expect_err("damaged");
+    let error = redlock.try_lock("r", TTL).await.expect_err("damaged");
     assert!(error.to_string().contains("`r`"), "{error}");
 }
 
@@ -101,11 +111,11 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
         server.text(&["HSET", "hash", "f", "1"]);
         server.text(&["SET", "{high}:redlock-fifo:seq", "9007199254740992"]);
     }
-    let redlock = builder(&servers).connect().await.unwrap();
+    let redlock = builder(&servers).retry_count(1).connect().await.unwrap();
     let long = Duration::from_secs(600);
     for turn in 0..20 {
         for name in ["hash", "high"] {
-            let refused = redlock.lock(name, long).await;
+            let refused = redlock.try_lock(name, long).await;
             assert!(matches!(refused, Err(LockError::NoQuorum(_))), "{refused:?}");
         }
         let guard = redlock.lock(format!("good {turn}"), TTL).await;

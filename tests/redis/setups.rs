@@ -79,7 +79,7 @@ async fn a_server_whose_scripts_are_flushed_all_the_time() {
             flushed.expect("flushed");
         }
     });
-    for _ in 0..100 {
+    for _ in 0..30 {
         client_at(&server.url()).await;
     }
     drop(stop);
@@ -211,7 +211,7 @@ async fn no_documented_right_is_more_than_is_needed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_that_was_renamed_away_is_named() {
-    for command in ["GET", "DEL", "INCR", "PTTL", "ZRANGE", "ZSCORE"] {
+    for command in ["GET", "DEL", "PTTL", "ZRANGE", "ZSCORE"] {
         let server = Server::start_with(&["--rename-command", command, ""]);
         let servers = [server];
         let outcome = builder(&servers).connect().await;

@@ -169,7 +169,7 @@ async fn a_clock_far_from_the_others_is_warned_of_with_both_nodes_named() {
         assert!(node != other && (forward || node != name(1)));
         let ahead = if forward { ahead } else { -ahead };
         assert!((18_500..20_500).contains(&ahead), "{ahead}");
-        assert_eq!(limit, 14_000);
+        assert_eq!(limit, 15_000);
     }
 }
 
@@ -179,10 +179,10 @@ async fn clocks_may_differ_as_far_as_the_grace_covers() {
     assert_eq!(said(of(&nodes)).await, []);
     // Nothing is ever lost without a grace.
     assert_eq!(said(of(&nodes).restart_grace(Duration::ZERO)).await, []);
-    let short = of(&nodes).restart_grace(Duration::from_secs(24));
+    let short = of(&nodes).restart_grace(Duration::from_secs(20));
     let warned = said(short).await;
     assert!(!warned.is_empty());
-    assert!(warned.iter().all(|said| said.3 == 11_000), "{warned:?}");
+    assert!(warned.iter().all(|said| said.3 == 10_000), "{warned:?}");
 }
 
 #[tokio::test]

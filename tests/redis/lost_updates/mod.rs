@@ -57,7 +57,7 @@ impl Setting {
                 lease: original.lease / 4,
                 every: original.every / 4,
                 pause: original.pause / 4,
-                time: Duration::from_secs(10),
+                time: Duration::from_secs(12),
             },
         }
     }
