@@ -23,8 +23,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use test_support::Server;
-
 use crate::{
     clients::{PATIENCE, builder, client, residue, servers, until},
     events::Listener,

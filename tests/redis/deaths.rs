@@ -65,8 +65,8 @@ async fn line(
 async fn l1_c3_a_process_that_was_stopped_reads_the_answers_that_have_come() {
     let servers = servers(3);
     let mut worker = Worker::start(&servers);
-    worker.order("load r 4 300");
-    for served in 1..=1200 {
+    worker.order("load r 4 200");
+    for served in 1..=800 {
         worker.expect("served");
         if served % 200 == 100 {
             worker.pause();

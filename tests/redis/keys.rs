@@ -63,11 +63,11 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
 
 /// Lua rounds this counter up to 2^63, which the server may send as a negative number.
 #[tokio::test]
-async fn a_counter_at_the_very_end_of_its_range_is_an_error_that_names_the_resource() {
+async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
     let servers = servers(1);
     let redlock = client(&servers).await;
     servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
-    let error = redlock.try_lock("r", TTL).await.expect_err("damaged");
+    let error = redlock.lock("r", TTL).await.expect_err("damaged");
     assert!(error.to_string().contains("`r`"), "{error}");
 }
 
@@ -111,18 +111,18 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
         server.text(&["HSET", "hash", "f", "1"]);
         server.text(&["SET", "{high}:redlock-fifo:seq", "9007199254740992"]);
     }
-    let redlock = builder(&servers).retry_count(1).connect().await.unwrap();
+    let redlock = builder(&servers).connect().await.unwrap();
     let long = Duration::from_secs(600);
     for turn in 0..20 {
         for name in ["hash", "high"] {
-            let refused = redlock.try_lock(name, long).await;
+            let refused = redlock.lock(name, long).await;
             assert!(matches!(refused, Err(LockError::NoQuorum(_))), "{refused:?}");
         }
         let guard = redlock.lock(format!("good {turn}"), TTL).await;
         guard.unwrap().release().await.unwrap();
     }
-    let shutdown = timeout(PATIENCE, redlock.shutdown()).await;
-    shutdown.expect("refusals are no reason to wait for 600 s");
+    let shutdown = timeout(TTL / 2, redlock.shutdown()).await;
+    shutdown.expect("refusals are no reason to wait for a span");
 }
 
 /// Of one batch, one key is somebody else's: the script ends there, and what it did before is done.

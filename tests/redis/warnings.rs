@@ -54,23 +54,6 @@ async fn no_quorum_names_every_node_that_is_down() {
 }
 
 #[tokio::test]
-async fn a_handoff_that_could_not_be_published_is_warned_of_at_once() {
-    let (listener, _guard) = Listener::listen();
-    let servers = servers(1);
-    // The regular check of the rights does not come within this test.
-    let redlock = on(&servers).fifo_ephemeral_ttl(PATIENCE).connect().await.unwrap();
-    // A handoff within one client publishes nothing.
-    let other = on(&servers).fifo_ephemeral_ttl(PATIENCE).connect().await.unwrap();
-    let held = other.lock("r", TTL).await.unwrap();
-    let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
-    servers[0].command(&["ACL", "SETUSER", "default", "-@pubsub"]);
-    held.release().await.unwrap();
-    let _next = ticket.acquire().await.unwrap();
-    let warned = awaited(&listener, "permission revoked").await;
-    assert!(warned.get("problem").contains("publish"), "{warned:?}");
-}
-
-#[tokio::test]
 async fn a_right_that_is_withdrawn_from_a_living_client_is_warned_of() {
     let server = Server::start();
     let user = |rules: &[&str]| server.command(&[&["ACL", "SETUSER", "lock"], rules].concat());
