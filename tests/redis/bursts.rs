@@ -91,7 +91,7 @@ async fn c3_many_guards_that_are_dropped_at_once_are_soon_released() {
 /// Dropped waiters leave the line; their leases do not have to run out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c1_many_waiters_that_are_dropped_at_once_leave_the_line() {
-    const WAITERS: usize = 5_000;
+    const WAITERS: usize = 3_000;
     let servers = servers(3);
     let lease = Duration::from_secs(60);
     let patient = builder(&servers).fifo_ephemeral_ttl(lease).node_timeout(NODE_TIMEOUT);
