@@ -40,7 +40,7 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     };
     let (outcome, taken_away) = tokio::join!(job, operator);
     taken_away?;
-    assert_eq!(outcome, Err(LockError::LeaseLost(LeaseLost::QuorumLost)));
+    assert_eq!(outcome, Err(LockError::LeaseLost(LeaseLost::Revoked)));
     assert!((1..1_000).contains(&rows));
     println!("the lease was lost, and the job stopped after {rows} of 1000 rows");
     Ok(())
