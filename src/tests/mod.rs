@@ -2,7 +2,7 @@
 
 mod model;
 mod scripts;
-// mod simulation;
+mod simulation;
 
 /// The value of a lock key while readers have its votes.
 const SHARED: &str = "redlock-fifo:shared";

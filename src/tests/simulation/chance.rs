@@ -53,14 +53,12 @@ thread_local! {
     /// The call that is being polled. It is written into the uuids drawn meanwhile, so that whoever reads a
     /// holder id on a node knows whose it is.
     pub(super) static CALL: Cell<u16> = const { Cell::new(0) };
-    /// Whether each uuid belongs to the next call, as one future asks for several locks.
-    pub(super) static SEVERAL: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The uuids of this thread follow from `seed` from now on.
 pub(super) fn seed_uuids(seed: u64) {
     UUIDS.set(seed ^ 0x5851_f42d_4c95_7f2d);
-    crate::runtime::rng::SOURCE.set(Some(draw));
+    crate::runtime::SOURCE.set(Some(draw));
 }
 
 fn draw() -> Uuid {
@@ -69,12 +67,11 @@ fn draw() -> Uuid {
     bytes[..8].copy_from_slice(&chance.next().to_be_bytes());
     bytes[8..].copy_from_slice(&chance.next().to_be_bytes());
     bytes[4..6].copy_from_slice(&CALL.get().to_be_bytes());
-    CALL.set(CALL.get() + u16::from(SEVERAL.get()));
     UUIDS.set(chance.0);
     uuid::Builder::from_random_bytes(bytes).into_uuid()
 }
 
-/// The call that a holder id belongs to.
+/// The call that a holder id was drawn for. All requests of a `lock_all` name its first call.
 pub(super) fn call_of(id: &str) -> Option<u16> {
     u16::from_str_radix(id.get(9..13)?, 16).ok()
 }

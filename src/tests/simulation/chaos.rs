@@ -14,9 +14,10 @@ use super::{
     life::Part,
     run::CLOCKS_APART,
     server::Condition,
+    way::Weather,
     world::{Sim, World},
 };
-use crate::node::memory::store::Store;
+use crate::memory::store::Store;
 
 /// How many states of each node are kept.
 const SNAPSHOTS: usize = 24;
@@ -106,87 +107,37 @@ fn befall(world: &mut World, chance: &mut Chance, lasts: Ms, sound_from: &mut [M
     let node = chance.below(world.servers.len() as u64) as usize;
     let client = chance.below(world.ways.len() as u64) as usize;
     let on = format!("client {client}, node {node}, {lasts} ms");
+    let mut now = world.ways[client][node].weather;
     match chance.below(23) {
-        0 => weather(
-            world,
-            DELAY,
-            client,
-            node,
-            lasts,
-            on,
-            |weather, chance| {
-                weather.delay = (0, chance.pick(&[20, 100, 400, 1500]));
-            },
-            chance,
-        ),
-        1 => weather(
-            world,
-            LOSS,
-            client,
-            node,
-            lasts,
-            on,
-            |weather, chance| {
-                weather.loses_requests = chance.pick(&[0, 30, 80]);
-                weather.loses_answers = chance.pick(&[10, 30, 80]);
-            },
-            chance,
-        ),
-        2 => weather(
-            world,
-            PARTITION,
-            client,
-            node,
-            lasts,
-            on,
-            |weather, _| {
-                weather.cut_there = true;
-                weather.cut_back = true;
-            },
-            chance,
-        ),
-        3 => weather(
-            world,
-            ONE_WAY,
-            client,
-            node,
-            lasts,
-            on,
-            |weather, chance| {
-                weather.cut_there = chance.is(50);
-                weather.cut_back = !weather.cut_there;
-            },
-            chance,
-        ),
-        4 | 5 => weather(
-            world,
-            PUSHES,
-            client,
-            node,
-            lasts,
-            on,
-            |weather, chance| {
-                weather.loses_pushes = chance.pick(&[0, 0, 50, 100]);
-                weather.doubles_pushes = chance.pick(&[0, 50]);
-                weather.late_pushes = chance.pick(&[0, 50, 500, 3000]);
-            },
-            chance,
-        ),
+        0 => {
+            now.delay = (0, chance.pick(&[20, 100, 400, 1500]));
+            weather(world, DELAY, (client, node), now, lasts);
+        }
+        1 => {
+            now.loses_requests = chance.pick(&[0, 30, 80]);
+            now.loses_answers = chance.pick(&[10, 30, 80]);
+            weather(world, LOSS, (client, node), now, lasts);
+        }
+        2 => weather(world, PARTITION, (client, node), cut(now), lasts),
+        3 => {
+            now.cut_there = chance.is(50);
+            now.cut_back = !now.cut_there;
+            weather(world, ONE_WAY, (client, node), now, lasts);
+        }
+        4 | 5 => {
+            now.loses_pushes = chance.pick(&[0, 0, 50, 100]);
+            now.doubles_pushes = chance.pick(&[0, 50]);
+            now.late_pushes = chance.pick(&[0, 50, 500, 3000]);
+            weather(world, PUSHES, (client, node), now, lasts);
+        }
         6 => {
-            world.fault(ISLAND, on.clone());
             for node in 0..world.servers.len() {
                 weather(
                     world,
-                    PARTITION,
-                    client,
-                    node,
+                    ISLAND,
+                    (client, node),
+                    cut(world.ways[client][node].weather),
                     lasts,
-                    on.clone(),
-                    |weather, _| {
-                        weather.cut_there = true;
-                        weather.cut_back = true;
-                    },
-                    chance,
                 );
             }
         }
@@ -236,19 +187,19 @@ fn living(world: &World) -> usize {
     world.lives.iter().filter(|life| !life.is_dead()).count()
 }
 
-#[allow(clippy::too_many_arguments)]
+fn cut(weather: Weather) -> Weather {
+    Weather { cut_there: true, cut_back: true, ..weather }
+}
+
 fn weather(
     world: &mut World,
     fault: &'static str,
-    client: usize,
-    node: usize,
+    (client, node): (usize, usize),
+    bad: Weather,
     lasts: Ms,
-    on: String,
-    change: impl FnOnce(&mut super::way::Weather, &mut Chance),
-    chance: &mut Chance,
 ) {
-    world.fault(fault, on);
-    world.set_weather(client, node, |weather| change(weather, chance));
+    world.fault(fault, format!("client {client}, node {node}, {lasts} ms"));
+    world.set_weather(client, node, |weather| *weather = bad);
     world.after(lasts, move |world| {
         let fair = world.ways[client][node].fair;
         world.set_weather(client, node, |weather| *weather = fair);
@@ -423,7 +374,7 @@ fn exceed(world: &mut World, chance: &mut Chance, fault: &'static str) {
                     && server.command(now, &set) == redis::Value::Okay
                 {
                     world.fault(fault, format!("node {node}"));
-                    world.look(node, None, 0, Some(0));
+                    world.look(node, 0, &[0]);
                 }
             }
         }

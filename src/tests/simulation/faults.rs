@@ -33,7 +33,6 @@ pub(super) const BACK: &str = "a node's clock is stepped back";
 pub(super) const RATE: &str = "clocks drift apart by more than clock_drift_factor";
 pub(super) const FLUSH: &str = "FLUSHALL on a live node";
 pub(super) const COLD: &str = "all nodes lose their memory at once";
-pub(super) const LONG_TTL: &str = "a ttl above restart_grace";
 pub(super) const FOREIGN: &str = "another Redlock client takes the key";
 pub(super) const ONE_MORE: &str = "some clients have one node more than others";
 pub(super) const OTHER_LISTS: &str =
@@ -53,7 +52,7 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: RESET,
         voids: &[],
-        why: "it is safe for the request to run, never run, or run after newer requests",
+        why: "the command may run or not, and the request sends that node nothing more until the command's deadline has passed",
     },
     Fault {
         name: PARTITION,
@@ -73,12 +72,12 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: PUSHES,
         voids: &[],
-        why: "the state on the nodes is what counts, and the expiry in a push reveals whether it is stale",
+        why: "the state on the nodes is what counts, and the stamp in a push reveals whether it is stale",
     },
     Fault {
         name: HUNG,
         voids: &[],
-        why: "when the node wakes, it rejects the delayed commands, except those that only remove something",
+        why: "when the node wakes, it rejects the commands whose deadline has passed",
     },
     Fault {
         name: CRASH,
@@ -98,7 +97,7 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: OLD,
         voids: &[],
-        why: "the restart grace covers a snapshot of any age, and the client does not trust the old counters",
+        why: "the restart grace covers a snapshot of any age, and a vote raises an old counter to the node's clock",
     },
     Fault {
         name: MEDDLED,
@@ -132,7 +131,7 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: BACK,
         voids: &["S1", "S4", "S5", "F3", "C3", "L2"],
-        why: "a late request may appear to be on time, even after its release. Leases, places and graces last longer by the size of the step. To a client that connects later, the node seems to have started later, perhaps together with a node that has just restarted. If the step exceeds `restart_grace / 2 - 1 s`, a data loss also voids S2. A step of more than two minutes voids S2 for each lock that was idle for less than the step, because its counter may have expired. While the clock is behind the server's start time, each new client waits for `restart_grace`",
+        why: "a late request may appear to be on time, even after its release. Leases, places and graces last longer by the size of the step. To a client that connects later, the node seems to have started later, perhaps together with a node that has just restarted. If the step exceeds `restart_grace / 2 - 1 s`, a data loss also voids S2. A step of more than a minute voids S2 for each lock that was idle for less than the step, because its counter may have expired",
     },
     Fault {
         name: RATE,
@@ -147,12 +146,7 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: COLD,
         voids: &["S1", "S2", "S3", "S5", "F1", "F4", "L5", "L6", "whole lease"],
-        why: "no node remembers the lease; set `cold_start_grace` if this can happen. A second loss soon afterwards, or a restart within five seconds, can also void S2 in sequence. That requires the clocks to differ by more than half the time between the two events",
-    },
-    Fault {
-        name: LONG_TTL,
-        voids: &["S1", "S2", "whole lease"],
-        why: "a restarted node votes again while a lease that it forgot is still valid",
+        why: "no node remembers the lease, and a client that connects afterwards sees a new deployment; set `cold_start_grace` if this can happen. A second loss soon afterwards, or a restart within five seconds, can also void S2 in sequence. That requires the clocks to differ by more than half the time between the two events",
     },
     Fault {
         name: FOREIGN,

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use super::chance::call_of;
+
 /// Milliseconds of virtual time.
 pub(super) type Ms = u64;
 
@@ -37,7 +39,7 @@ pub(super) struct Settings {
     pub(super) drift: u64,
     /// The longest that a message takes on a healthy way.
     pub(super) delay: Ms,
-    /// How many waiters may be in line.
+    /// `fifo_queue_length`.
     pub(super) room: u64,
     /// How many of a hundred nodes cannot push to it.
     pub(super) polled: u64,
@@ -71,21 +73,35 @@ impl Settings {
         10 * self.round_trip() + 2
     }
 
+    /// For how long a vote of `ttl` is trusted at a time, and how long the place of such a request lasts.
+    pub(super) fn span(&self, ttl: Ms) -> Ms {
+        ttl.min(self.grace)
+    }
+
+    pub(super) fn place(&self, ttl: Ms) -> Ms {
+        self.ephemeral.min(self.span(ttl))
+    }
+
     /// What can be trusted of a lease of `ttl`.
     pub(super) fn trusted(&self, ttl: Ms) -> Ms {
-        ttl.saturating_sub(ttl * self.drift / 1000 + 2)
+        self.span(ttl).saturating_sub(self.span(ttl) * self.drift / 1000 + 2)
+    }
+
+    /// When the client surely counts a node that started at `started`. Servers report their uptime in whole seconds.
+    pub(super) fn counts_from(&self, started: Ms) -> Ms {
+        if started == 0 { 0 } else { started + self.grace * (1000 + self.drift) / 1000 + 2000 }
     }
 
     /// Whether healthy nodes answer in time for leases of `ttl`: thrice within what can be trusted of it, and
     /// within `node_timeout`.
     pub(super) fn answers_in_time(&self, ttl: Ms) -> bool {
         // With what timers, and times in whole milliseconds, are coarser than that.
-        self.round_trip() + 8 < self.node_timeout.min(ttl / 3).min(self.trusted(ttl) / 3)
+        self.round_trip() + 8 < self.node_timeout.min(self.trusted(ttl) / 3)
     }
 
     /// Whether the place of a request for `ttl` is kept for three round trips, less what cannot be trusted of that.
     pub(super) fn waits_in_time(&self, ttl: Ms) -> bool {
-        self.answers_in_time(self.ephemeral.min(ttl))
+        self.answers_in_time(self.place(ttl))
     }
 
     /// Of each setting the larger.
@@ -133,8 +149,10 @@ pub(super) struct Call {
     pub(super) changed: Ms,
     /// Nobody polls what it waits for.
     pub(super) idle: bool,
-    /// It shares the lock with other readers.
+    /// It is a reader, or asks for permits.
     pub(super) shared: bool,
+    /// How many permits it asks for, and of how many.
+    pub(super) permits: Option<(u32, u32)>,
     /// It is one of several locks that are asked for at once.
     pub(super) several: bool,
 }
@@ -162,6 +180,7 @@ impl Call {
             changed: 0,
             idle: false,
             shared: false,
+            permits: None,
             several: false,
         }
     }
@@ -220,12 +239,6 @@ pub(super) enum What {
     Confirmed(u16),
     /// The guard was seen to be valid no more.
     Over(u16),
-    /// A permit is out, beside valid permits of these slots.
-    Permit {
-        slot: u32,
-        token: u64,
-        beside: Vec<u32>,
-    },
     // The nodes' side.
     /// `node` gives its vote, being up since then.
     Votes {
@@ -245,72 +258,12 @@ pub(super) enum What {
         node: usize,
         why: Out,
     },
-    /// A newcomer got the vote of `node` past a live waiter.
-    Barged {
-        call: u16,
-        node: usize,
-        past: u16,
-    },
-    /// A request of `call` took something from `whom`.
-    Harmed {
-        call: u16,
-        node: usize,
-        whom: u16,
-        how: &'static str,
-    },
-    /// A request did something after its deadline.
-    LateDid {
-        call: u16,
-        node: usize,
-        late: Ms,
-    },
-    /// A guard is valid, but so few nodes have its key or lost it by a restart.
-    Unbacked {
-        call: u16,
-        has: usize,
-        lost: usize,
-    },
-    /// A node gave a vote that outlives the ttl of its request.
-    LongVote {
-        call: u16,
-        node: usize,
-        left: Ms,
-        ttl: Ms,
-    },
-    /// The lease of a guard was lost, although so many nodes had voted for it and answered in time all along.
-    LostBeside {
-        call: u16,
-        healthy: usize,
-        span: Ms,
-    },
-    /// A guard is out, and a node that is well has not got its key for as long as it should.
-    Part {
-        call: u16,
-        node: usize,
-        left: Ms,
-        least: Ms,
-    },
-    /// `lost()` was polled all the time, and has not told of the end in time.
-    Untold(u16),
-    /// A request went out over a connection over which its release had gone out.
-    AfterRelease {
-        call: u16,
-        node: usize,
-    },
-    /// A call was told that there is no quorum, although so many nodes could be reached all along.
-    NoQuorumBeside {
-        call: u16,
-        healthy: usize,
-    },
     // The world's side.
     Fault(&'static str, String),
     /// A node's clock was stepped forward.
     ClockMoved(usize),
-    /// A client that a node could tell of votes listens there no more, or again.
-    Listens {
-        client: usize,
-        node: usize,
-    },
+    /// The scenario of this name begins.
+    Plays(String),
     /// A scenario drops everything between a client and a node, or stops doing so.
     Cut {
         client: usize,
@@ -320,23 +273,8 @@ pub(super) enum What {
     Paused(usize),
     Resumed(usize),
     Crashed(usize),
-    /// `shutdown` returned, and these calls had something left on nodes.
-    ShutDown {
-        client: usize,
-        left: Vec<u16>,
-    },
-    /// Calls that still stand somewhere when all has ended, tasks that still run.
-    Residue(Vec<(usize, u16)>, usize),
-    /// A call that had every chance was not served.
-    Starved(u16),
-    /// What a scenario measured, and the most that it may be.
-    Scenario {
-        promise: &'static str,
-        calls: Vec<u16>,
-        took: Ms,
-        bound: Ms,
-        what: String,
-    },
+    /// A promise was seen to be broken, by these calls and in this way.
+    Broken(&'static str, Vec<u16>, String),
 }
 
 /// Why something is gone from a node.
@@ -347,6 +285,8 @@ pub(super) enum Out {
     /// It ran out: a vote, or the lease of a waiter; how long ago, as that is noted when the node is asked next, and
     /// how long the way between client and node had been healthy, and the client alive.
     Expired { vote: bool, ago: Ms, healthy: Ms },
+    /// Its turn came while its client had no subscription (R4).
+    Unheard,
     /// The node forgot it.
     Forgot,
 }
@@ -370,21 +310,8 @@ impl What {
             | Self::Over(call)
             | Self::Votes { call, .. }
             | Self::Lines { call, .. }
-            | Self::Out { call, .. }
-            | Self::LateDid { call, .. }
-            | Self::Unbacked { call, .. }
-            | Self::LongVote { call, .. }
-            | Self::LostBeside { call, .. }
-            | Self::Part { call, .. }
-            | Self::Untold(call)
-            | Self::AfterRelease { call, .. }
-            | Self::NoQuorumBeside { call, .. }
-            | Self::Starved(call) => vec![*call],
-            Self::Barged { call, past, .. } => vec![*call, *past],
-            Self::Harmed { call, whom, .. } => vec![*call, *whom],
-            Self::ShutDown { left, .. } => left.clone(),
-            Self::Scenario { calls, .. } => calls.clone(),
-            Self::Residue(left, _) => left.iter().map(|(_, call)| *call).collect(),
+            | Self::Out { call, .. } => vec![*call],
+            Self::Broken(_, calls, _) => calls.clone(),
             _ => Vec::new(),
         }
     }
@@ -403,6 +330,13 @@ pub(super) struct Violation {
 impl History {
     pub(super) fn call(&self, call: u16) -> &Call {
         &self.calls[usize::from(call)]
+    }
+
+    /// The call that the request `id` for `resource` belongs to.
+    pub(super) fn owner(&self, id: &str, resource: usize) -> Option<u16> {
+        let first = call_of(id)?;
+        let mut calls = self.calls.iter().skip(first.into());
+        Some(first + calls.position(|call| call.resource == resource)? as u16)
     }
 
     /// How many of two calls are shared.
@@ -455,8 +389,9 @@ impl History {
             let about = what.calls();
             let concerns = about.iter().any(|call| calls.contains(call))
                 || full
+                || matches!(what, What::Plays(_))
                 || matches!(what, What::Fault(_, on) if on.ends_with("in this run"))
-                || about.is_empty() && *when >= from && !matches!(what, What::ShutDown { .. });
+                || about.is_empty() && *when >= from;
             if concerns && *when <= *at {
                 let _ = writeln!(told, "  {when:>6} ms {what:?}");
             }

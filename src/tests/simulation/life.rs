@@ -16,6 +16,8 @@ use std::{
 
 use futures::future::BoxFuture;
 
+use super::world::Sim;
+
 /// One client's life.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Life(Arc<Mutex<State>>);
@@ -109,11 +111,13 @@ impl State {
 thread_local! {
     /// Whose task is being polled.
     static CURRENT: RefCell<Option<Life>> = const { RefCell::new(None) };
+    /// The world that is shown each step of a client's own task.
+    pub(super) static WATCHER: RefCell<Option<Sim>> = const { RefCell::new(None) };
 }
 
 /// What is spawned on this thread from now on belongs to whoever spawned it.
 pub(super) fn follow_spawns() {
-    crate::runtime::task::WRAP.set(Some(|task| match CURRENT.with_borrow(Option::clone) {
+    crate::runtime::WRAP.set(Some(|task| match CURRENT.with_borrow(Option::clone) {
         Some(life) => life.gate(Part::Own, task),
         None => task,
     }));
@@ -163,6 +167,10 @@ impl Future for Gate {
             CURRENT.set(None);
             resume_unwind(panic)
         });
+        // Only this task handles answers and pushes, so only it makes a vote count.
+        if self.part == Part::Own {
+            WATCHER.with_borrow(|sim| sim.as_ref().map(Sim::look_at_counts));
+        }
         if done.is_ready() {
             self.life.state().wakers.remove(&self.place);
             self.task = None;

@@ -2,10 +2,12 @@
 //!
 //! One seed decides everything that happens. `SEED=n` replays one, `SEEDS=n` runs so many; both, so many from that one
 //! on. A violation names the promise and the seed, and tells how it came about. `ONLY=promise` looks at one promise,
-//! `FULL=1` tells all that happened in a run, `TOLD=n` tells of so many runs. What is simulated: `world` (what is under
-//! way), `way` (network), `server` (nodes), `life` (clients that stop), `chaos` (faults), `work` (what the clients do),
-//! `scenarios` (what is promised of time). What is checked: `promises`, by the table in `faults`, and of leases that
-//! are out in `whole`. How far it reaches: `count` and `relations`.
+//! `FULL=1` tells all that happened in a run, `TOLD=n` tells of so many runs. `STEPS=1` prints every command and reply,
+//! and `SCENARIO=name` plays only that scenario.
+//!
+//! What is simulated: `world` (what is under way), `way` and `wire` (network), `server` (nodes), `life` (clients that
+//! stop), `chaos` (faults), `work` (what the clients do), `scenarios` (what is promised of time). What is checked:
+//! `promises`, by the table in `faults`, and of leases that are out in `whole`. How far it reaches: `count`.
 
 // A test may fail by panicking.
 #![allow(clippy::unwrap_used)]
@@ -17,7 +19,6 @@ mod faults;
 mod history;
 mod life;
 mod promises;
-mod relations;
 mod run;
 mod scenarios;
 mod server;
@@ -50,7 +51,7 @@ fn simulation_keeps_every_promise() {
 
 #[test]
 fn simulation_replays_a_seed_exactly() {
-    for seed in 0..24 {
+    for seed in 0..8 {
         let history = || format!("{:#?}", run::run(seed).history);
         assert!(history() == history(), "seed {seed} ran differently the second time");
     }

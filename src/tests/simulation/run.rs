@@ -7,11 +7,11 @@ use tokio::time::{sleep, timeout};
 use super::{
     chance::{self, Chance},
     chaos,
-    count::{self, Counts, Listener},
-    faults::{self, LONG_TTL, ONE_MORE, OTHER_LISTS, RATE},
+    count::{self, Counts},
+    faults::{self, ONE_MORE, OTHER_LISTS, RATE},
     history::{History, Ms, Settings, What},
     life::{self, Life, Part},
-    relations, scenarios,
+    scenarios,
     server::Server,
     way::{Way, Weather},
     wire::Wire,
@@ -19,10 +19,9 @@ use super::{
     world::Sim,
 };
 use crate::{
-    FifoRedlock,
-    builder::FifoRedlockBuilder,
+    FifoRedlock, FifoRedlockBuilder,
     node::{Context, Node},
-    runtime::clock::Clock,
+    runtime::Clock,
 };
 
 /// When the clients start: the nodes are long past their grace.
@@ -66,9 +65,7 @@ pub(super) fn run(seed: u64) -> Outcome {
     };
     let beyond = lists.filter(|lists| *lists == OTHER_LISTS).or(beyond);
     let readers = Chance::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
-    let mut history = tracing::subscriber::with_default(Listener, || {
-        runtime.block_on(play(chance, beyond, lists, readers))
-    });
+    let mut history = runtime.block_on(play(chance, beyond, lists, readers));
     history.close();
     Outcome { history, counts: count::take(), beyond }
 }
@@ -95,7 +92,7 @@ async fn play(
     lists: Option<&'static str>,
     readers: u64,
 ) -> History {
-    let nodes = chance.pick(&[3, 3, 3, 5]);
+    let nodes = if chance.is(6) { 1 } else { chance.pick(&[3, 3, 3, 5]) };
     let nodes = match lists {
         Some(ONE_MORE) => chance.pick(&[3, 4, 5]),
         Some(_) => 4,
@@ -114,8 +111,8 @@ async fn play(
         quorum: (nodes - usize::from(lists.is_some())) / 2 + 1,
         ephemeral,
         node_timeout: chance.pick(&[60, 120, 250]),
-        poll: chance.pick(&[20, 60, 150]),
-        grace: chance.pick(&[500, 1500, 3000, 6000, 12_000, 12_000]),
+        poll: chance.pick(&[40, 100, 200]),
+        grace: chance.pick(&[1100, 1500, 3000, 6000, 12_000, 12_000]),
         drift: 10,
         delay: chance.pick(&[1, 2, 2, 5, 5, 10]),
         room: chance.pick(&[1, 2, 64, 64, 64]),
@@ -146,6 +143,7 @@ async fn play(
         readers,
     };
     let sim = &stage.sim;
+    life::WATCHER.set(Some(sim.clone()));
     let agenda = tokio::spawn(sim.clone().run());
     let memory = tokio::spawn(chaos::remember(sim.clone()));
     sleep(Duration::from_millis(START)).await;
@@ -165,17 +163,12 @@ async fn play(
     let attic = Attic::default();
     let end = sim.now() + chance.between(3000, 9000);
     let resources = chance.between(1, 2);
-    let ttls: &'static [Ms] = match beyond {
-        Some(LONG_TTL) => &[2000, 12_000, 20_000],
-        _ => &[60, 150, 400, 1000, 2500, 5000, 10_000],
-    };
-    // A ttl above the grace is a fault of its own.
-    let grace = stage.settings.grace;
-    let ttls: Vec<Ms> = match beyond {
-        Some(LONG_TTL) => ttls.to_vec(),
-        _ => ttls.iter().copied().filter(|ttl| *ttl <= grace).collect(),
-    };
-    sim.with(|world| relations::count(&world.history.own, &ttls));
+    // Some are above the grace.
+    let ttls = [100, 150, 400, 1000, 2500, 5000, 10_000];
+    let ttls: Vec<Ms> = ttls.into_iter().filter(|ttl| *ttl <= 4 * stage.settings.grace).collect();
+    // A quiet run flushes a node while all locks are whole, and does not know that of permits.
+    let permits = if quiet { 0 } else { chance.pick(&[0, 0, 0, 20, 100]) };
+    let limits = chance.pick::<&[u32]>(&[&[1], &[2], &[2], &[3], &[5], &[1, 2], &[2, 3, 4]]);
     if lists == Some(ONE_MORE) {
         sim.with(|world| world.fault(ONE_MORE, "in this run".into()));
     }
@@ -190,8 +183,8 @@ async fn play(
                 chance: chance.fork(),
                 resources,
                 readers,
-                // A quiet run flushes a node while all locks are whole, and does not know that of permits.
-                permits: readers > 0 && !quiet,
+                permits,
+                limits,
                 ttls: ttls.clone(),
                 attic: attic.clone(),
                 end,
@@ -205,8 +198,8 @@ async fn play(
         workers.push(tokio::spawn(party.life.gate(Part::Callers, Box::pin(shuts))));
     }
     let beyond = beyond.inspect(|fault| sim.with(|world| world.fault(fault, "in this run".into())));
-    // A list of two nodes can spare none.
-    let spares = lists.is_none() || nodes > 3;
+    // A list of one or two nodes can spare none.
+    let spares = nodes - usize::from(lists.is_some()) > 2;
     if quiet && spares {
         chaos::meddle(sim.clone(), chance.fork(), end).await;
     } else {
@@ -224,8 +217,8 @@ async fn play(
         stage.tell_starved();
     }
     workers.iter().for_each(|worker| worker.abort());
-    // Those have every client on all nodes.
-    if beyond.is_none() && lists.is_none() {
+    // Those have every client on all nodes, and need a minority.
+    if beyond.is_none() && lists.is_none() && spares {
         scenarios::run(&stage, &mut chance, &mut parties).await;
     }
 
@@ -235,7 +228,8 @@ async fn play(
         // That it comes back was looked at before.
         let _ = timeout(Duration::from_secs(60), party.redlock.shutdown()).await;
     }
-    drop(parties);
+    life::WATCHER.take();
+    drop((parties, sim.with(|world| std::mem::take(&mut world.clients))));
     let longest = sim.with(|world| {
         let calls = world.history.calls.iter();
         let longest = calls.map(|call| call.longest).max().unwrap_or(0);
@@ -263,7 +257,7 @@ impl Stage {
         let mut settings = Settings {
             ephemeral: chance.pick(&[base.ephemeral, base.ephemeral, 300, 3000, 8000]),
             node_timeout: chance.pick(&[base.node_timeout, 60, 120, 250, 500]).max(2 * trip),
-            poll: chance.pick(&[base.poll, base.poll, base.poll, 5, 300, 5000]),
+            poll: chance.pick(&[base.poll, base.poll, base.poll, base.poll, 10, 300, 5000]),
             drift: chance.pick(&[10, 10, 10, 50, 300, 500]),
             room: chance.pick(&[base.room, base.room, 64]),
             retry: chance.pick(&[base.retry, base.retry, 0, 200]),
@@ -271,7 +265,7 @@ impl Stage {
             ..base.clone()
         };
         if chance.is(4) {
-            settings.ephemeral = chance.between(trip.max(20), 5 * trip + 20);
+            settings.ephemeral = chance.between(100, 5 * trip + 100);
         }
         if chance.is(2) {
             settings.node_timeout = chance.between(10, 2 * trip.max(6));
@@ -331,6 +325,7 @@ impl Stage {
         };
         let connect = || builder.on_nodes(self.clock, settings.listed(), open);
         let redlock = life::within(&life, connect);
+        self.sim.with(|world| world.clients.push(redlock.clone()));
         Party { redlock, life }
     }
 
@@ -367,18 +362,12 @@ impl Stage {
                 let client = world.history.call(call).client;
                 let (ttl, own) = (world.history.call(call).ttl, world.history.settings_of(call));
                 let could = own.answers_in_time(ttl) && own.waits_in_time(ttl);
-                // Whoever finds no room waits for those in line, who may never have what they wait for.
-                let resource = world.history.call(call).resource;
-                let room = own.room;
-                let hopeless = |other: &&u16| {
-                    let it = world.history.call(**other);
-                    let own = world.history.settings_of(**other);
-                    let could = own.answers_in_time(it.ttl) && own.waits_in_time(it.ttl);
-                    it.resource == resource && !could
-                };
-                let could = could && (waiting.iter().filter(hopeless).count() as u64) < room;
                 if could && !world.lives[client].is_dead() {
-                    world.note(What::Starved(call));
+                    world.broken(
+                        "L1",
+                        &[call],
+                        "it still waits minutes after all has healed".into(),
+                    );
                 }
             }
         });
@@ -395,14 +384,9 @@ impl Stage {
                 let _ = Cut::new(party.redlock.shutdown(), 1, 0).await;
             }
             if timeout(Duration::from_secs(60), party.redlock.shutdown()).await.is_err() {
-                let what = What::Scenario {
-                    promise: "C3",
-                    calls: Vec::new(),
-                    took: 60_000,
-                    bound: 30_000,
-                    what: format!("shutdown of client {client}"),
-                };
-                self.sim.note(what);
+                self.sim.with(|world| {
+                    world.broken("C3", &[], format!("the shutdown of client {client} has no end"))
+                });
             }
             self.sim.look_at_guards();
             self.sim.with(|world| {
@@ -426,8 +410,13 @@ impl Stage {
                     let waited_for = *reached || nodes - *on < *quorum;
                     it.client == client && !held.contains(call) && waited_for
                 });
-                let left = left.into_keys().collect();
-                world.note(What::ShutDown { client, left });
+                for call in left.into_keys() {
+                    world.broken(
+                        "C3",
+                        &[call],
+                        format!("client {client} has shut down, and left this"),
+                    );
+                }
             });
         }
     }
@@ -439,14 +428,10 @@ impl Stage {
         let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         self.sim.with(|world| {
             let now = world.now();
-            let mut left = Vec::new();
-            for (node, server) in world.servers.iter_mut().enumerate() {
-                left.extend(server.standing(now).into_iter().map(|call| (node, call)));
-                if !server.used(now).is_empty() {
-                    left.push((node, 0));
-                }
+            let left: Vec<u16> = world.servers.iter().flat_map(|it| it.standing(now)).collect();
+            if !left.is_empty() || tasks > 1 || world.servers.iter().any(|it| it.is_used(now)) {
+                world.broken("C1", &left, format!("keys, or some of {tasks} tasks, are left"));
             }
-            world.note(What::Residue(left, tasks.saturating_sub(1)));
         });
     }
 }
@@ -467,10 +452,10 @@ async fn shuts_down(redlock: FifoRedlock, mut chance: Chance, within: Ms) {
 pub(super) fn is_checked(promise: &str, outcome: &Outcome) -> bool {
     // The promises of the other kinds of lock are void where those are that they rest on.
     let rests_on: &[&str] = match promise {
-        "S6" => &["S1"],
+        "S6" | "one count" => &["S1"],
         "S7" => &["S2"],
         "S8" => &["S1", "S2"],
-        "F5" => &["F1"],
+        "F5" | "F7" => &["F1"],
         _ => &[promise],
     };
     rests_on.iter().all(|promise| faults::holds(promise, outcome.beyond))

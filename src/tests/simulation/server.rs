@@ -2,48 +2,62 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, LazyLock},
 };
 
-use redis::Value;
+use redis::{Arg, Value};
 
 use super::{
-    chance::call_of,
     chaos::Memory,
-    count::count,
-    history::{Ms, Out, What},
+    count::{count, count_reply},
+    history::{History, Ms, Out, What},
     world::World,
 };
 use crate::{
-    message::{CallParams, Command, Enqueue, Enqueued, Extend, Incarnation, Release, Reply},
-    node::{
-        EventSender,
-        encode::Invocation,
-        memory::{locks_in_use, lua, store::Store},
-        reply,
-    },
-    resource::Resource,
-    runtime::clock::MEMORY_EPOCH_MILLIS,
+    memory::{lua, store::Store},
+    node::wire::{self, Invocation, Script},
+    proto::resource::Resource,
     tests::SHARED,
-    time::Time,
 };
 
-/// What is asked of a node.
-#[derive(Clone, Debug)]
-pub(super) enum Ask {
-    Batch(Vec<Command>, CallParams),
-    Query(Invocation),
+/// The nodes' clocks at the start of a run, in milliseconds.
+const EPOCH: i64 = 1_800_000_000_000;
+
+static STEPS: LazyLock<bool> = LazyLock::new(|| std::env::var("STEPS").is_ok());
+
+/// What the validators need to know of one command in a call.
+struct Asked<'a> {
+    key: &'a str,
+    name: &'a str,
+    id: &'a str,
+    /// Whether the request has no number yet.
+    is_first: bool,
 }
 
-impl Ask {
-    /// How many requests it carries.
-    pub(super) fn size(&self) -> u64 {
-        match self {
-            Self::Batch(batch, _) => batch.len() as u64,
-            Self::Query(_) => 1,
-        }
+/// The commands of a call, as `scripts/batch.lua` reads them. The other scripts have none.
+fn commands(invocation: &Invocation) -> Vec<Asked<'_>> {
+    if invocation.script != Script::Batch {
+        return Vec::new();
     }
+    let words = invocation.cmd.args_iter().skip(2).map(|word| match word {
+        Arg::Simple(word) => std::str::from_utf8(word).unwrap(),
+        _ => unreachable!("no script takes a cursor"),
+    });
+    let words: Vec<&str> = words.collect();
+    let (keys, args) = words[1..].split_at(words[0].parse().unwrap());
+    let each = keys.chunks(4).zip(args[1..].chunks(8));
+    each.map(|(keys, args)| Asked {
+        key: keys[0],
+        name: args[0],
+        id: args[1],
+        is_first: args[2].is_empty(),
+    })
+    .collect()
+}
+
+/// How many commands a call carries.
+pub(super) fn size(invocation: &Invocation) -> u64 {
+    commands(invocation).len().max(1) as u64
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +73,6 @@ pub(super) struct Listener {
     pub(super) channel: Arc<str>,
     pub(super) client: usize,
     pub(super) epoch: u64,
-    pub(super) events: EventSender,
 }
 
 pub(super) struct Server {
@@ -89,8 +102,8 @@ pub(super) struct Server {
     lost: BTreeMap<(usize, u16), u64>,
     /// What stood in the memory that it last started with.
     pub(super) restored: BTreeSet<u16>,
-    /// The calls that were released for good.
-    released: BTreeSet<u16>,
+    /// For each request, the number of the last message that ran.
+    last_run: BTreeMap<Box<str>, u64>,
     /// When something was done to its keys or its clock while it ran.
     pub(super) meddled: Option<Ms>,
 }
@@ -123,7 +136,7 @@ impl Server {
             seen: BTreeMap::new(),
             lost: BTreeMap::new(),
             restored: BTreeSet::new(),
-            released: BTreeSet::new(),
+            last_run: BTreeMap::new(),
             meddled: None,
         };
         server.started_at = server.millis(0) / 1000;
@@ -134,7 +147,7 @@ impl Server {
     pub(super) fn micros(&self, now: Ms) -> u64 {
         let passed = now as i64 * 1000;
         let drifted = passed / 1_000_000 * self.rate + passed % 1_000_000 * self.rate / 1_000_000;
-        (MEMORY_EPOCH_MILLIS as i64 * 1000 + passed + drifted + self.ahead) as u64
+        (EPOCH * 1000 + passed + drifted + self.ahead) as u64
     }
 
     pub(super) fn millis(&self, now: Ms) -> u64 {
@@ -192,7 +205,7 @@ impl Server {
     }
 
     /// The calls that stand here in any way.
-    pub(super) fn standing(&mut self, now: Ms) -> Vec<u16> {
+    pub(super) fn standing(&self, now: Ms) -> Vec<u16> {
         let millis = self.millis(now);
         let mut calls = BTreeSet::new();
         for (resource, seen) in &self.seen {
@@ -203,10 +216,10 @@ impl Server {
         calls.into_iter().collect()
     }
 
-    /// The calls that wait here and whose waiter ttl has not ended.
-    fn live_waiters(&self, resource: usize, now: u64) -> impl Iterator<Item = u16> {
+    /// The calls that wait here and whose place has not ended.
+    fn live_waiters(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
         let line = self.seen.get(&resource).into_iter().flat_map(|seen| &seen.line);
-        line.filter(move |(_, (_, end))| *end > now).map(|(call, _)| *call)
+        line.filter(move |(_, (_, end))| *end > self.millis(now)).map(|(call, _)| *call)
     }
 
     /// Runs a command that the node's own scripts do not send.
@@ -214,178 +227,145 @@ impl Server {
         self.store.command(self.millis(now) as i64, words).unwrap()
     }
 
-    /// The resources that are locked or waited for.
-    pub(super) fn used(&self, now: Ms) -> Vec<String> {
-        locks_in_use(&self.store, self.millis(now) as i64)
-    }
-
-    /// The node as a client knows it: uptime counts whole seconds, and one is taken off.
-    fn incarnation(&self, now: Ms) -> Incarnation {
-        Incarnation {
-            epoch: 1,
-            run: self.run,
-            up_since: Time::ORIGIN.plus(Duration::from_millis(self.started + 1000)),
-            earliest_start: Time::ORIGIN,
-            clock_offset: self.micros(now) as i64 - now as i64 * 1000,
-            clock_uncertainty: Duration::ZERO,
-            pushes: true,
-        }
+    /// Whether it has a lock key or a line. Counters and the totals of semaphores block nobody.
+    pub(super) fn is_used(&self, now: Ms) -> bool {
+        let mut keys = self.store.keys(self.millis(now) as i64);
+        keys.any(|key| !key.contains(':') || key.ends_with(":queue"))
     }
 
     /// What stands on the node for a resource. This reads the keys, so that no bug in a script can hide itself.
-    fn see(&self, key: &str, resource: usize, now: Ms) -> Seen {
-        let (keys, millis) = (Resource::new("", key).unwrap(), self.millis(now) as i64);
-        let ([lock, queue, waiters, _], store) = (keys.keys(), &self.store);
-        let (holder, waiters) =
+    fn see(&self, history: &History, resource: usize, now: Ms) -> Seen {
+        let (name, millis) = (format!("r{resource}"), self.millis(now) as i64);
+        let is_semaphore = resource >= SEMAPHORES;
+        let keys =
+            if is_semaphore { Resource::semaphore("", &name) } else { Resource::lock("", &name) };
+        let (keys, store) = (keys.unwrap(), &self.store);
+        let [lock, queue, waiters, _] = keys.keys();
+        let (owner, waiters) =
             (store.get(millis, lock).unwrap(), store.members(millis, waiters).unwrap());
-        let key_ends = millis + store.ttl(millis, lock);
-        let readers = waiters.iter().filter(|(score, _)| holder == Some(SHARED) && -score > millis);
-        let readers: Vec<_> = readers.map(|(score, id)| (&**id, -score)).collect();
-        if readers.len() > 1 {
-            count("readers side by side");
-        }
+        let is_shared = is_semaphore || owner == Some(SHARED);
+        let shared = waiters.iter().filter(|(score, _)| is_shared && -score > millis);
+        let owner = owner.filter(|_| !is_shared).map(|id| (id, millis + store.ttl(millis, lock)));
         let mut seen = Seen::default();
-        for (id, until) in holder.map(|id| (id, key_ends)).into_iter().chain(readers) {
-            if let Some(call) = call_of(id) {
+        for (id, until) in shared.rev().map(|(score, id)| (&**id, -score)).chain(owner) {
+            if let Some(call) = history.owner(id, resource) {
                 let since = self.voted_since(resource, call).unwrap_or(now);
                 seen.votes.insert(call, (until as u64, since));
             }
         }
+        if seen.votes.len() > 1 {
+            count("shared votes side by side");
+        }
         let ends: BTreeMap<&str, i64> = waiters.iter().map(|(end, id)| (&**id, *end)).collect();
         for (number, id) in store.members(millis, queue).unwrap() {
             let end = ends.get(&**id).map_or(0, |end| (*end).max(0));
-            seen.line.extend(call_of(id).map(|call| (call, (*number as u64, end as u64))));
+            seen.line.extend(
+                history.owner(id, resource).map(|call| (call, (*number as u64, end as u64))),
+            );
         }
         seen
     }
 }
 
-/// The place of a resource: they are called `r0`, `r1`, …
-pub(super) fn place_of(resource: &Resource) -> usize {
-    resource.name()[1..].parse().unwrap_or(usize::MAX)
+/// The resources from this one on are semaphores.
+pub(super) const SEMAPHORES: usize = 100_000;
+
+/// The place of a resource, from its name or its first key: they are called `r0`, `r1`, …
+pub(super) fn place_of(name: &str) -> usize {
+    name[1..].split(':').next().unwrap().parse().unwrap()
 }
 
 impl World {
-    /// Has a node carry out what it was asked, and returns the reply. `deadline` is in the node's clock.
-    ///
-    /// Each command of a batch gets a call of its own, so that what follows for others can be put down to it.
-    pub(super) fn carry_out(&mut self, node: usize, ask: &Ask, deadline: u64) -> Value {
-        let now = self.now();
-        let (batch, params) = match ask {
-            Ask::Batch(batch, params) => (batch, params),
-            Ask::Query(query) => {
-                let server = &mut self.servers[node];
-                let micros = server.micros(now);
-                return lua::run(query, &mut server.store, micros, |_| 0).0;
-            }
-        };
-        let mut reply = vec![Value::Int(self.servers[node].millis(now) as i64)];
-        for command in batch {
-            let Some(answer) = self.watch(node, command, params, deadline) else {
-                count("late request refused");
-                return Value::Array(reply);
-            };
-            reply.push(answer);
-        }
-        if matches!(batch[..], [Command::Enqueue(_), _, ..]) {
-            count("batch of several");
-        }
-        Value::Array(reply)
-    }
-
-    /// Runs one command, and notes what it has done. `None` if the script finds it late.
-    fn watch(
-        &mut self,
-        node: usize,
-        command: &Command,
-        params: &CallParams,
-        deadline: u64,
-    ) -> Option<Value> {
-        let (Command::Enqueue(Enqueue { id, .. })
-        | Command::Extend(Extend { id, .. })
-        | Command::Release(Release { id, .. })) = command;
-        let (who, resource) = (call_of(id.text()).unwrap_or(0), place_of(command.resource()));
-        let (server, now) = (&self.servers[node], self.now());
-        // Readers may be admitted together.
-        let excludes = |other: &u16| *other != who && self.history.readers([who, *other]) < 2;
-        let past = server.live_waiters(resource, server.millis(now)).find(excludes);
-        let stands = |seen: &Seen| seen.line.contains_key(&who) || seen.votes.contains_key(&who);
-        let (in_line, had_key) =
-            (server.seen.get(&resource).is_some_and(stands), server.has_key(resource, who, now));
-
-        let answer = self.apply(node, command, who, params, deadline)?;
-        match (command, reply::replies(std::slice::from_ref(&answer)).remove(0)) {
-            (Command::Enqueue(one), Ok(Reply::Enqueued(standing))) => {
-                if let (None, false, Some(past), Enqueued::Voted { .. }) =
-                    (one.number, in_line, past, standing)
-                {
-                    self.note(What::Barged { call: who, node, past });
-                }
-                self.count_standing(one, &standing);
-            }
-            (Command::Extend(one), Ok(Reply::Extended(extended))) => {
-                self.count_extended(one, had_key, extended)
-            }
-            (Command::Release(one), Ok(Reply::Released(_))) => {
-                if one.is_final && !self.servers[node].released.insert(who) {
-                    count("release repeated");
-                }
-            }
-            _ => panic!("the script answered {command:?} with {answer:?}"),
-        }
-        Some(answer)
-    }
-
-    fn apply(
-        &mut self,
-        node: usize,
-        command: &Command,
-        who: u16,
-        params: &CallParams,
-        deadline: u64,
-    ) -> Option<Value> {
+    /// Has a node run the message `number`, notes what that has done, and returns the reply.
+    pub(super) fn carry_out(&mut self, node: usize, number: u64, invocation: &Invocation) -> Value {
         let now = self.now();
         let server = &mut self.servers[node];
-        let batch = std::slice::from_ref(command);
-        let invocation = Invocation::batch(batch, params, &server.incarnation(now), deadline);
         let (micros, listeners) = (server.micros(now), &server.listeners);
         let subscribers =
             |channel: &str| listeners.iter().filter(|it| *it.channel == *channel).count();
-        let (answer, messages) = lua::run(&invocation, &mut server.store, micros, subscribers);
-        let answer = reply::envelope(answer).expect("a reply of the right shape").1.pop()?;
+        let (reply, messages) = lua::run(invocation, &mut server.store, micros, subscribers);
         let mut told = Vec::new();
         for message in messages {
-            let event = reply::push(&message.payload).expect("a message of the right shape");
+            let push = wire::push(&message.payload).expect("a message of the right shape");
             let hearing = listeners.iter().filter(|it| *it.channel == *message.channel);
-            told.extend(hearing.map(|it| (it.client, it.epoch, it.events.clone(), event.clone())));
+            told.extend(hearing.map(|it| (it.client, it.epoch, push)));
         }
-        let resource = command.resource();
-        // A semaphore is judged by its permits alone.
-        if !resource.name().contains(":redlock-fifo:") {
-            self.look(node, Some(resource.lock_key()), place_of(resource), Some(who));
+        for (client, epoch, push) in told {
+            self.push(client, node, epoch, push);
         }
-        for (client, epoch, events, event) in told {
-            self.push(client, node, epoch, &events, event);
+        let (_, answers) = wire::envelope(reply.clone()).expect("a reply of the right shape");
+        match answers.len() {
+            0 => count("late request refused"),
+            1 => {}
+            _ => count("batch of several"),
         }
-        Some(answer)
+        let (asked, replies) = (commands(invocation), wire::replies(&answers));
+        // By resource: the calls that have asked, and whether each is a newcomer.
+        let mut callers: BTreeMap<usize, BTreeMap<u16, bool>> = BTreeMap::new();
+        for (Asked { key, name, id, is_first }, reply) in asked.into_iter().zip(replies) {
+            let resource = place_of(key);
+            let call = self.history.owner(id, resource).unwrap_or(0);
+            if *STEPS {
+                println!(
+                    "{now:>6} ms node {node}, call {call} ({}): {name} -> {reply:?}",
+                    &id[..4]
+                );
+            }
+            count_reply(name, &reply.expect("a command that does not fail"));
+            if self.servers[node].last_run.insert(id.into(), number) > Some(number) {
+                self.broken(
+                    "S4",
+                    &[call],
+                    format!("a command ran on node {node} after a later one (R1)"),
+                );
+            }
+            callers.entry(resource).or_default().insert(call, is_first && name != "release");
+        }
+        for (resource, callers) in callers {
+            self.watch(node, resource, &callers);
+        }
+        reply
     }
 
-    /// Notes what has changed on a node for a resource, and whose doing it was; nobody's if it forgot.
-    pub(super) fn look(
-        &mut self,
-        node: usize,
-        key: Option<&str>,
-        resource: usize,
-        by: Option<u16>,
-    ) {
-        let now = self.now();
+    /// Notes what `callers` have done to a resource, and whether a newcomer got a vote past a live waiter.
+    fn watch(&mut self, node: usize, resource: usize, callers: &BTreeMap<u16, bool>) {
+        let (server, now) = (&self.servers[node], self.now());
+        let before: Vec<u16> = server.live_waiters(resource, now).collect();
+        let is_new = |call: &u16| {
+            callers[call] && !before.contains(call) && !server.has_key(resource, *call, now)
+        };
+        let newcomers: Vec<u16> = callers.keys().copied().filter(is_new).collect();
+        self.look(node, resource, &callers.keys().copied().collect::<Vec<_>>());
+        for call in newcomers {
+            let server = &self.servers[node];
+            let waited = |other: &u16| before.contains(other) && !callers.contains_key(other);
+            let past = server.live_waiters(resource, now).find(waited);
+            if let Some(past) = past.filter(|_| server.has_key(resource, call, now)) {
+                self.broken(
+                    "F4",
+                    &[call, past],
+                    format!("node {node} voted for the newcomer {call} past {past}"),
+                );
+            }
+        }
+    }
+
+    /// Notes what has changed on a node for a resource. `callers` have done it; nobody, if the node forgot.
+    pub(super) fn look(&mut self, node: usize, resource: usize, callers: &[u16]) {
+        let (now, by) = (self.now(), callers.first().copied());
         let server = &mut self.servers[node];
-        let key = key.map_or_else(|| format!("r{resource}"), str::to_owned);
-        let (millis, new) = (server.millis(now), server.see(&key, resource, now));
+        let (millis, new) = (server.millis(now), server.see(&self.history, resource, now));
         let old = server.seen.insert(resource, new.clone()).unwrap_or_default();
         let up_since = server.started;
         let mut notes = Vec::new();
         let stands = |call: u16| new.votes.contains_key(&call) || new.line.contains_key(&call);
+        let harmed = |by, whom, how: &str| {
+            What::Broken(
+                "S4",
+                vec![by, whom],
+                format!("call {by} harmed {whom} on node {node}: {how}"),
+            )
+        };
         let mut gone = |server: &mut Server, call: u16, until: u64, vote: bool| {
             let why = match by {
                 None => {
@@ -394,13 +374,24 @@ impl World {
                     }
                     Some(Out::Forgot)
                 }
-                Some(by) if by == call => Some(Out::Own),
+                _ if callers.contains(&call) => Some(Out::Own),
                 _ if until <= millis => {
                     Some(Out::Expired { vote, ago: millis - until, healthy: 0 })
                 }
+                // An odd stamp says that the client listens.
+                _ if !vote
+                    && until % 2 == 1
+                    && !server
+                        .listeners
+                        .iter()
+                        .any(|it| it.client == self.history.call(call).client) =>
+                {
+                    count("waiter removed for not listening");
+                    Some(Out::Unheard)
+                }
                 Some(by) => {
                     let how = if vote { "took its vote" } else { "threw it out of the line" };
-                    notes.push(What::Harmed { call: by, node, whom: call, how });
+                    notes.push(harmed(by, call, how));
                     None
                 }
             };
@@ -425,7 +416,8 @@ impl World {
             let grown = by.is_some() && before.is_none_or(|before| before < until);
             // Rounded up on the way, and by the node.
             if grown && left > ttl + 2 && call != 0 {
-                notes.push(What::LongVote { call, node, left, ttl });
+                let what = format!("node {node} gave a vote of {left} ms, for a ttl of {ttl}");
+                notes.push(What::Broken("L2", vec![call], what));
             }
             let same = before.filter(|until| *until > millis);
             if same.is_none() {
@@ -436,9 +428,9 @@ impl World {
             {
                 match by {
                     None => server.loses(resource, call, ended),
-                    Some(by) if by != call => {
+                    Some(by) if !callers.contains(&call) => {
                         let how = "shortened its lease";
-                        notes.push(What::Harmed { call: by, node, whom: call, how });
+                        notes.push(harmed(by, call, how));
                     }
                     Some(_) => {}
                 }
@@ -467,7 +459,7 @@ impl World {
     pub(super) fn look_at_all(&mut self, node: usize) {
         let resources: Vec<usize> = self.servers[node].seen.keys().copied().collect();
         for resource in resources {
-            self.look(node, None, resource, None);
+            self.look(node, resource, &[]);
         }
     }
 }

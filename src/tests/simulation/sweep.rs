@@ -13,13 +13,11 @@ use std::{
 };
 
 use super::{
-    count::{Counts, LOGGED, NETWORK, SEEN},
+    count::{Counts, EXPECTED},
     faults::FAULTS,
     history::{Note, Violation, What},
-    promises::VALIDATORS,
-    relations::RELATIONS,
+    promises::violations,
     run::{self, Outcome, is_checked},
-    work::{ALSO_MADE, MADE},
 };
 
 /// So many seeds are enough for every fault and every branch to occur.
@@ -116,17 +114,14 @@ impl Tally {
         self.calls += outcome.history.calls.len() as u64 - 1;
         // Names the promise that is looked at alone.
         let only = std::env::var("ONLY").ok();
-        for (promise, validate) in VALIDATORS {
-            let other = only.as_ref().is_some_and(|only| only != promise);
-            if other || !is_checked(promise, &outcome) {
-                continue;
-            }
-            let found = validate(&outcome.history);
-            if let Some(first) = found.iter().min_by_key(|violation| violation.at) {
-                self.broken.entry(promise).or_default().insert(seed);
-                let told = tell(seed, &outcome, first, found.len());
-                self.bad.entry(seed).or_default().push(told);
-            }
+        let mut found: Vec<_> = violations(&outcome.history).collect();
+        found.retain(|it| {
+            is_checked(it.promise, &outcome) && only.as_ref().is_none_or(|only| only == it.promise)
+        });
+        found.sort_by_key(|it| (it.promise, it.at));
+        for same in found.chunk_by(|one, other| one.promise == other.promise) {
+            self.broken.entry(same[0].promise).or_default().insert(seed);
+            self.bad.entry(seed).or_default().push(tell(seed, &outcome, &same[0], same.len()));
         }
     }
 
@@ -137,12 +132,8 @@ impl Tally {
         }
         self.tell_violations();
         let faults = FAULTS.iter().map(|fault| fault.name);
-        let expected = faults.chain(NETWORK.iter().chain(SEEN).chain(LOGGED).copied());
-        // One is not kept, but dropped or awaited.
-        let also = ALSO_MADE.iter().flat_map(|[made, _, _, beside]| [made, beside]);
-        let made = MADE.iter().flatten().chain(also).chain(RELATIONS).copied();
-        let never: Vec<_> =
-            expected.chain(made).filter(|what| !self.counts.contains_key(what)).collect();
+        let expected = faults.chain(EXPECTED.iter().copied());
+        let never: Vec<_> = expected.filter(|what| !self.counts.contains_key(what)).collect();
         println!("never occurred: {never:?}");
         assert!(self.bad.is_empty(), "broken in {} seeds\n{}", self.bad.len(), self.which());
         if self.runs >= ENOUGH {

@@ -4,27 +4,32 @@
 //! way on it is lost, or is carried out still, or much later: that is how requests are reordered between
 //! connections. A push takes a way of its own, as it does in the driver.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use redis::Value;
 use tokio::sync::oneshot;
 
 use super::{
-    chance::call_of,
     count::count,
     history::{Ms, What},
-    server::{Ask, Condition, Listener},
+    server::{Condition, Listener, size},
     world::World,
 };
 use crate::{
-    message::{Command, Incarnation},
-    node::{Context, EventSender, NodeClock, NodeEvent, READ_EVERY, health::Health},
-    time::Time,
+    error::NodeError,
+    node::{Context, SharedClock, wire::Invocation},
+    proto::{
+        message::Push,
+        nodes::{self, NodeClock, Run, Status},
+        time::Time,
+    },
 };
+
+/// How often an idle connection reads its node's clock.
+const HEARTBEAT: Ms = 5000;
+
+/// After this many timeouts in a row, a connection is replaced.
+const MAX_TIMEOUTS: u32 = 3;
 
 /// For so long an earlier connection may still bring answers.
 const LINGERS: Ms = 2000;
@@ -60,6 +65,8 @@ pub(super) struct Way {
     pub(super) fair: Weather,
     link: Option<Link>,
     epochs: u64,
+    /// When the last attempt to connect began, once it has ended.
+    attempt: Option<Time>,
     /// When what was sent last arrives, there and back.
     last: (Ms, Ms),
     /// What is waited for over earlier connections, by their epochs.
@@ -73,16 +80,11 @@ pub(super) struct Way {
 
 struct Link {
     epoch: u64,
-    /// Whether the client knows of it.
-    seen: bool,
-    run: u64,
-    up_since: Time,
-    earliest_start: Time,
-    clock: Arc<NodeClock>,
-    health: Health,
+    run: Run,
+    clock: Arc<SharedClock>,
+    /// When the node last answered, and how many calls have timed out since.
+    heard: (Time, u32),
     waiting: BTreeMap<u64, oneshot::Sender<Value>>,
-    /// The calls whose release went out here, for good.
-    released: BTreeSet<u16>,
 }
 
 /// A request under way.
@@ -92,35 +94,10 @@ struct Message {
     epoch: u64,
     run: u64,
     number: u64,
-    ask: Ask,
-    /// In the node's clock.
-    deadline: Option<u64>,
-    /// The same, as it was meant.
-    meant: Option<Ms>,
+    invocation: Invocation,
+    /// When its client gives it up.
+    deadline: Ms,
     stray: bool,
-}
-
-impl Link {
-    /// The calls for which `ask` may take something although their release went out before, over the same
-    /// connection, which keeps its order.
-    fn after_release(&mut self, ask: &Ask) -> Vec<u16> {
-        let Ask::Batch(batch, _) = ask else {
-            return Vec::new();
-        };
-        let mut calls = Vec::new();
-        for command in batch {
-            match command {
-                Command::Release(one) if one.is_final => {
-                    self.released.extend(call_of(one.id.text()))
-                }
-                Command::Enqueue(one) => calls.extend(call_of(one.id.text())),
-                Command::Extend(one) if one.repair => calls.extend(call_of(one.id.text())),
-                Command::Release(_) | Command::Extend(_) => {}
-            }
-        }
-        // The requests of semaphores all count as call 0.
-        calls.into_iter().filter(|call| *call != 0 && self.released.contains(call)).collect()
-    }
 }
 
 impl Weather {
@@ -148,6 +125,7 @@ impl Way {
             fair,
             link: None,
             epochs: 0,
+            attempt: None,
             last: (0, 0),
             lingering: BTreeMap::new(),
             held_up: Vec::new(),
@@ -156,28 +134,15 @@ impl Way {
         }
     }
 
-    /// The connection as the client finds it when it decides what to send.
-    pub(super) fn look(&self) -> Option<Incarnation> {
-        self.link.as_ref().filter(|link| link.seen)?;
-        self.incarnation()
-    }
-
-    pub(super) fn incarnation(&self) -> Option<Incarnation> {
-        let link = self.link.as_ref()?;
-        let (clock_offset, clock_uncertainty) = link.clock.known();
-        Some(Incarnation {
-            epoch: link.epoch,
-            run: link.run,
-            up_since: link.up_since,
-            earliest_start: link.earliest_start,
-            clock_offset,
-            clock_uncertainty,
+    pub(super) fn status(&self) -> Status {
+        let link = self.link.as_ref().ok_or_else(|| NodeError::Down("not connected".into()));
+        let link = link.map(|it| nodes::Link {
+            epoch: it.epoch,
+            run: it.run,
+            clock: it.clock.get(),
             pushes: self.listens,
-        })
-    }
-
-    pub(super) fn clock(&self) -> Option<Arc<NodeClock>> {
-        self.link.as_ref().map(|link| link.clock.clone())
+        });
+        Status { link, attempt: self.attempt }
     }
 }
 
@@ -234,56 +199,42 @@ impl World {
         self.review(client, node);
     }
 
-    /// Sends a request over the connection of the moment.
+    /// Sends a request over the connection `epoch`, if that still stands.
     pub(super) fn send(
         &mut self,
-        client: usize,
-        node: usize,
-        ask: Ask,
-        deadline: Option<Time>,
-    ) -> Option<(u64, oneshot::Receiver<Value>)> {
-        let (now, at) = (self.now(), self.clock.now());
-        if self.lives[client].is_dead() {
-            return None;
-        }
-        self.requests += 1;
-        let number = self.requests;
-        let (sender, receiver) = oneshot::channel();
+        (client, node, epoch): (usize, usize, u64),
+        invocation: Invocation,
+        deadline: Time,
+    ) -> Option<(Arc<SharedClock>, oneshot::Receiver<Value>)> {
+        let now = self.now();
         let way = &mut self.ways[client][node];
-        let margin = way.context.config.node_timeout;
-        let link = way.link.as_mut()?;
+        let link = way.link.as_mut().filter(|link| link.epoch == epoch)?;
+        self.requests += 1;
+        let (number, (sender, receiver)) = (self.requests, oneshot::channel());
         link.waiting.insert(number, sender);
-        let after = link.after_release(&ask);
+        let deadline = deadline.since(Time::ORIGIN).as_millis() as Ms;
         let message = Message {
             client,
             node,
-            epoch: link.epoch,
-            run: link.run,
+            epoch,
+            run: link.run.id,
             number,
-            ask,
-            deadline: deadline.map(|deadline| link.clock.deadline(deadline, margin, at)),
-            meant: deadline.map(|deadline| deadline.since(Time::default()).as_millis() as Ms),
+            invocation,
+            deadline,
             stray: false,
         };
-        let weather = way.weather;
-        let epoch = link.epoch;
-        for call in after {
-            self.note(What::AfterRelease { call, node });
-        }
+        let (weather, clock) = (way.weather, link.clock.clone());
         if self.chance.is(weather.loses_requests) {
             count("request lost");
-            return Some((epoch, receiver));
+        } else if weather.detains {
+            way.detained.push(message);
+        } else {
+            let arrives =
+                way.last.0.max(now + self.chance.between(weather.delay.0, weather.delay.1));
+            way.last.0 = arrives;
+            self.at(arrives, move |world| world.arrive(message));
         }
-        if weather.detains {
-            self.ways[client][node].detained.push(message);
-            return Some((epoch, receiver));
-        }
-        let arrives = now + self.chance.between(weather.delay.0, weather.delay.1);
-        let last = &mut self.ways[client][node].last.0;
-        *last = arrives.max(*last);
-        let arrives = *last;
-        self.at(arrives, move |world| world.arrive(message));
-        Some((epoch, receiver))
+        Some((clock, receiver))
     }
 
     /// Delivers the detained requests in order, even those whose connection has ended, and detains no more.
@@ -367,7 +318,7 @@ impl World {
     fn queue(&mut self, message: Message) {
         let micros = self.now() * 1000;
         let server = &mut self.servers[message.node];
-        let done = server.busy_until.max(micros) + message.ask.size() * server.cost;
+        let done = server.busy_until.max(micros) + size(&message.invocation) * server.cost;
         server.busy_until = done;
         self.at(done.div_ceil(1000), move |world| {
             let server = &mut world.servers[message.node];
@@ -383,13 +334,12 @@ impl World {
     }
 
     fn execute(&mut self, message: Message) {
-        let Message { client, node, epoch, number, ask, deadline, meant, .. } = message;
+        let Message { client, node, epoch, number, invocation, deadline, .. } = message;
         let now = self.now();
         let before = self.history.notes.len();
-        let reply = self.carry_out(node, &ask, deadline.unwrap_or(0));
-        let bound = meant.map(|meant| meant + self.history.own[client].node_timeout);
-        if bound.is_some_and(|bound| now > bound) {
-            self.note_late(node, before, now - meant.unwrap_or(now));
+        let reply = self.carry_out(node, number, &invocation);
+        if now > deadline + self.history.own[client].node_timeout {
+            self.note_late(node, before, now - deadline);
         }
         let way = &self.ways[client][node];
         let weather = way.weather;
@@ -413,7 +363,11 @@ impl World {
         };
         let did = self.history.notes[before..].iter().find_map(|note| made(&note.what));
         if let Some(call) = did {
-            self.note(What::LateDid { call, node, late });
+            self.broken(
+                "S4",
+                &[call],
+                format!("node {node} gave something {late} ms after the deadline"),
+            );
         }
     }
 
@@ -441,21 +395,14 @@ impl World {
                 .after(wait, move |world| world.answer(client, node, epoch, number, outcome));
         }
         if let Some(sender) = link.waiting.remove(&number) {
-            link.health.heard(now);
+            link.heard = (now, 0);
             // Whoever asked may be gone.
             let _ = sender.send(outcome);
         }
     }
 
     /// Tells a client of a vote.
-    pub(super) fn push(
-        &mut self,
-        client: usize,
-        node: usize,
-        epoch: u64,
-        events: &EventSender,
-        event: NodeEvent,
-    ) {
+    pub(super) fn push(&mut self, client: usize, node: usize, epoch: u64, push: Push) {
         let weather = self.ways[client][node].weather;
         if self.chance.is(weather.loses_pushes) {
             return count("push lost");
@@ -470,37 +417,25 @@ impl World {
             if wait > weather.delay.1 {
                 count("push late");
             }
-            let (events, event) = (events.clone(), event.clone());
             self.after(wait, move |world| {
                 let way = &world.ways[client][node];
                 let current = way.link.as_ref().is_some_and(|link| link.epoch == epoch);
                 if current && !way.weather.cut_back {
-                    events.tell(event);
+                    way.context.inbox.push((way.context.index, epoch, push));
                 }
             });
         }
     }
 
-    /// A call that began at `began` was not answered in time.
-    pub(super) fn unanswered(
-        &mut self,
-        client: usize,
-        node: usize,
-        epoch: u64,
-        number: u64,
-        began: Time,
-    ) {
-        let way = &mut self.ways[client][node];
-        let Some(link) = way.link.as_mut().filter(|link| link.epoch == epoch) else {
+    /// A call that began at `began` was not answered in time. Only `node_timeout` judges a connection.
+    pub(super) fn unanswered(&mut self, (client, node, epoch): (usize, usize, u64), began: Time) {
+        let waited = self.clock.now().since(began).as_millis() as Ms;
+        let link = self.ways[client][node].link.as_mut();
+        let Some(link) = link.filter(|link| link.epoch == epoch && link.heard.0 <= began) else {
             return;
         };
-        link.waiting.remove(&number);
-        if link.health.last() > began {
-            return count("unanswered by a server that answers others");
-        }
-        let waited = self.clock.now().since(began);
-        link.health.unanswered(began, waited, way.context.config.node_timeout);
-        if link.health.cause().is_some() {
+        link.heard.1 += 1;
+        if link.heard.1 >= MAX_TIMEOUTS && waited >= self.history.own[client].node_timeout {
             count("connection replaced after timeouts");
             self.reset(client, node);
         }
@@ -513,6 +448,7 @@ impl World {
         let Some(link) = way.link.take() else {
             return;
         };
+        way.context.inbox.changed();
         if self.chance.is(40) {
             // Some of what was asked over it may still be answered.
             let epoch = link.epoch;
@@ -554,6 +490,9 @@ impl World {
                 || lost
                 || !runs
             {
+                let way = &mut world.ways[client][node];
+                way.attempt = Some(sent);
+                way.context.inbox.changed();
                 let wait = world.chance.between(20, 300);
                 return world.after(wait, move |world| world.dial(client, node));
             }
@@ -570,79 +509,54 @@ impl World {
         way.epochs += 1;
         let epoch = way.epochs;
         // What the server, or a proxy before it, allows may have changed.
-        let changed = epoch > 1 && self.chance.is(5);
-        way.listens ^= changed;
+        way.listens ^= epoch > 1 && self.chance.is(5);
         let server = &mut self.servers[node];
-        let listener = Listener {
-            channel: way.context.channel.clone(),
-            client,
-            epoch,
-            events: way.context.events.clone(),
-        };
+        let listener = Listener { channel: way.context.channel.clone(), client, epoch };
         server.listeners.extend(way.listens.then_some(listener));
-        let found = (epoch, server.run, server.millis(now), server.uptime(now));
-        if changed {
-            count("a new connection listens no more, or again");
-            self.note(What::Listens { client, node });
-        }
-        found
+        (epoch, server.run, server.millis(now), server.uptime(now))
     }
 
     fn connected(&mut self, client: usize, node: usize, sent: Time, found: (u64, u64, u64, u64)) {
-        let (epoch, run, millis, uptime) = found;
+        let (epoch, id, millis, uptime) = found;
         let received = self.clock.now();
-        // It may have been made between a look at it and the call that follows.
-        let seen = epoch == 1 || self.chance.is(50);
         let way = &mut self.ways[client][node];
         if way.link.is_some() || self.lives[client].is_dead() {
             return;
         }
-        way.link = Some(Link {
-            epoch,
-            seen,
-            run,
-            up_since: received.minus(Duration::from_secs(uptime.saturating_sub(1))),
+        let run = Run {
+            id,
             earliest_start: sent.minus(Duration::from_secs(uptime + 1)),
-            clock: Arc::new(NodeClock::read(millis, sent, received)),
-            health: Health::default(),
-            waiting: BTreeMap::new(),
-            released: BTreeSet::new(),
-        });
-        if epoch > 1 {
-            count("connected again");
-            self.after(Ms::from(!seen), move |world| world.is_seen(client, node, epoch));
-        }
+            latest_start: received.minus(Duration::from_secs(uptime.saturating_sub(1))),
+        };
+        let reading = NodeClock { micros: millis * 1000, at: received };
+        let clock = Arc::new(SharedClock::new(reading, &way.context.config));
+        way.link = Some(Link { epoch, run, clock, heard: (received, 0), waiting: BTreeMap::new() });
+        way.attempt = Some(sent);
+        way.context.inbox.changed();
         self.read_clock_later(client, node, epoch);
         self.review(client, node);
     }
 
-    fn is_seen(&mut self, client: usize, node: usize, epoch: u64) {
-        let way = &mut self.ways[client][node];
-        if let Some(link) = way.link.as_mut().filter(|link| link.epoch == epoch) {
-            link.seen = true;
-            way.context.events.tell(NodeEvent::Up);
-        }
-    }
-
-    /// Where no answer tells of a node's clock for long, its connection asks for that.
+    /// The heartbeat of a connection, which reads the node's clock.
     fn read_clock_later(&mut self, client: usize, node: usize, epoch: u64) {
-        let Some(clock) = self.ways[client][node].clock() else {
-            return;
-        };
-        let read = clock.last_read();
-        self.after(READ_EVERY.as_millis() as Ms, move |world| {
-            let way = &world.ways[client][node];
-            if way.link.as_ref().is_none_or(|link| link.epoch != epoch) {
+        self.after(HEARTBEAT, move |world| {
+            let (way, server) = (&world.ways[client][node], &world.servers[node]);
+            let Some(link) = way.link.as_ref().filter(|link| link.epoch == epoch) else {
                 return;
-            }
-            let there = way.weather.cut_there || way.weather.cut_back;
-            let running = world.servers[node].condition == Condition::Running;
-            if clock.last_read() == read && running && !there && !world.lives[client].is_paused() {
-                let received = world.clock.now();
-                let millis = world.servers[node].millis(world.now());
+            };
+            let is_cut = way.weather.cut_there || way.weather.cut_back;
+            if server.condition == Condition::Running && !is_cut && !world.lives[client].is_paused()
+            {
+                if server.run != link.run.id {
+                    return world.reset(client, node);
+                }
                 // Half the way there and back.
-                let delay = Duration::from_millis(way.weather.delay.1);
-                clock.learn(millis, received.minus(delay), received.plus(delay));
+                let (now, delay) = (world.clock.now(), Duration::from_millis(way.weather.delay.1));
+                link.clock.learn(
+                    server.millis(world.now() - way.weather.delay.1),
+                    now.minus(2 * delay),
+                    now,
+                );
             }
             world.read_clock_later(client, node, epoch);
         });

@@ -2,10 +2,7 @@
 //!
 //! A node is well for a client while everything that is sent arrives in time; see `World::healthy_for`.
 
-use super::{
-    history::{Ms, What},
-    world::World,
-};
+use super::{history::Ms, world::World};
 
 /// A node that has been well for so long has heard of everything that was to be taken back on it.
 const SETTLED: Ms = 5000;
@@ -20,28 +17,24 @@ impl World {
         if call.limited || call.renews.is_none() || !settings.answers_in_time(call.ttl) {
             return;
         }
-        // Servers tell their start in whole seconds. With a grace that may be over by then, the vote that one forgets in
-        // the first round trips of a lease does not count on (L5).
-        let restarted = self.servers.iter().any(|server| server.started + settings.few() >= had);
-        if restarted && settings.trusted(settings.grace) < 2000 {
-            return;
-        }
         // What was wrong before that may have cost the lease, and what was wrong in between as well.
         let longest = call.longest + settings.ephemeral + 2 * settings.node_timeout;
         let span = (now - call.asked).min(longest);
         let since = had.max(now.saturating_sub(call.longest));
         let well = |node: &usize| {
             let voted = self.servers[*node].voted_since(call.resource, number);
-            // A young server is on probation (S1). It reports its uptime in whole seconds.
-            let probation = settings.grace.min(2000) * (1000 + settings.drift) / 1000 + 2000;
-            let started = self.servers[*node].started;
-            (started == 0 || started + probation + settings.few() <= now)
+            // A vote that began in a node's grace does not count (R6).
+            settings.counts_from(self.servers[*node].started) <= since
                 && self.healthy_for(call.client, *node) >= span
                 && voted.is_some_and(|voted| voted <= since)
         };
         let healthy = (0..self.servers.len()).filter(well).count();
         if healthy >= settings.quorum {
-            self.note(What::LostBeside { call: number, healthy, span });
+            self.broken(
+                "L6",
+                &[number],
+                format!("the lease was lost, but {healthy} of its nodes were well for {span} ms"),
+            );
         }
     }
 
@@ -89,7 +82,11 @@ impl World {
             let taken = taken || self.rivals(node, number).chain(own).any(restored);
             let left = server.key_left(call.resource, number, now).unwrap_or(0);
             if left < least && !meddled && !taken && self.is_settled(node, call.resource, number) {
-                self.note(What::Part { call: number, node, left, least });
+                self.broken(
+                    "whole lease",
+                    &[number],
+                    format!("node {node} is well and has the lease for {left} ms of {least}"),
+                );
             }
         }
     }
@@ -175,16 +172,17 @@ impl World {
             return;
         }
         let could = |node: &usize| {
-            // Uptime is counted in whole seconds.
-            let started = self.servers[*node].started;
-            let grace = settings.grace + settings.grace * settings.drift / 1000;
-            let counts = started == 0 || started + grace + 2000 <= asked;
+            let counts = settings.counts_from(self.servers[*node].started) <= asked;
             // It may have been connected in the very millisecond after.
             counts && self.healthy_for(call.client, *node) > now - asked
         };
         let healthy = (0..self.servers.len()).filter(could).count();
         if healthy >= settings.quorum {
-            self.note(What::NoQuorumBeside { call: number, healthy });
+            self.broken(
+                "verdicts",
+                &[number],
+                format!("no quorum, but {healthy} nodes could be reached all the time"),
+            );
         }
     }
 }

@@ -13,32 +13,18 @@ use futures::{FutureExt, StreamExt};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{
-    chance::{CALL, Chance, SEVERAL},
+    chance::{CALL, Chance},
     count::count,
     faults::{DROP, FORGET},
     history::{Call, Kind, Ms, What},
     life::{Life, Part},
+    server::SEMAPHORES,
     world::Sim,
 };
 use crate::{ArgumentError, ExtendError, FifoRedlock, LockError, LockGuard, LockRequest, Ticket};
 
-/// What is counted of a public call.
-macro_rules! made_of {
-    ($name:literal) => {
-        [
-            concat!($name, ": made"),
-            concat!($name, ": cancelled"),
-            concat!($name, ": kept unpolled"),
-            concat!($name, ": beside another call"),
-        ]
-    };
-}
-
 /// What was forgotten: it stays until the run is over, and nobody polls or drops it.
 pub(super) type Attic = Arc<Mutex<Vec<Box<dyn Any + Send>>>>;
-
-/// The largest number of permits that a client gives the semaphore.
-pub(super) const PERMITS: u32 = 2;
 
 /// One task of a client.
 pub(super) struct Worker {
@@ -47,9 +33,11 @@ pub(super) struct Worker {
     pub(super) redlock: FifoRedlock,
     pub(super) chance: Chance,
     pub(super) resources: u64,
-    /// How many of a hundred requests are shared, and whether it asks for permits.
+    /// How many of a hundred requests are shared.
     pub(super) readers: u64,
-    pub(super) permits: bool,
+    /// How many of a hundred requests are for permits, and the limits that it gives the semaphore.
+    pub(super) permits: u64,
+    pub(super) limits: &'static [u32],
     pub(super) life: Life,
     pub(super) ttls: Vec<Ms>,
     pub(super) attic: Attic,
@@ -70,9 +58,9 @@ impl Worker {
     async fn turn(&mut self) {
         let ttl = self.chance.pick(&self.ttls);
         match self.chance.below(20) {
+            _ if self.chance.is(self.permits) => self.permit(ttl).await,
             0..=2 => self.try_lock(ttl).await,
             3 => self.lock_all(ttl).await,
-            4 | 5 | 14 if self.permits => self.permit(ttl).await,
             4..=11 => self.lock(ttl).await,
             12 => self.with_lock(ttl).await,
             13 => self.inspect().await,
@@ -92,31 +80,47 @@ impl Worker {
         self.readers > 0 && self.chance.is(self.readers)
     }
 
-    /// Asks for a permit in one of three ways, and holds it for a while.
+    /// Asks for some permits in one of three ways, and holds them like a lock.
     async fn permit(&mut self, ttl: Ms) {
-        let semaphore = self.redlock.semaphore("s", self.chance.pick(&[1, PERMITS, PERMITS]));
-        let request = semaphore.acquire(Duration::from_millis(ttl));
-        let request = request.wait_timeout(self.chance.millis(3000));
-        let how = self.chance.below(3);
+        let limit = self.chance.pick(self.limits);
+        let weight =
+            if self.chance.is(70) { 1 } else { self.chance.between(1, limit.into()) as u32 };
+        let kind = self.chance.pick(&[Kind::TryLock, Kind::Enqueue, Kind::Lock, Kind::Lock]);
+        let call = Call::new(self.client, SEMAPHORES, kind, ttl);
+        let call = self.sim.with(|world| {
+            world.call(Call { shared: true, permits: Some((weight, limit)), ..call })
+        });
+        let semaphore = self.redlock.semaphore(format!("r{SEMAPHORES}"), limit);
+        let mut request = semaphore.acquire_many(weight, Duration::from_millis(ttl));
+        request = if self.chance.is(50) {
+            request.wait_timeout(self.chance.millis(3000))
+        } else {
+            request.wait_forever()
+        };
+        let sim = self.sim.clone();
         let asked = async move {
-            match how {
-                0 => request.try_once().await.ok()?,
-                1 => request.enqueue().await.ok()?.acquire().await.ok(),
-                _ => request.await.ok(),
+            match kind {
+                Kind::TryLock => request.try_once().await,
+                Kind::Lock => request.await.map(Some),
+                Kind::Enqueue => {
+                    let mut ticket = request.enqueue().await?;
+                    sim.note(What::Recorded(call));
+                    sim.note(What::Polled(call));
+                    ticket.acquire().await.map(Some)
+                }
             }
         };
-        let polls = if self.chance.is(20) { self.chance.between(1, 8) } else { u64::MAX };
-        if let Some(Some(permit)) = made(&self.sim, PERMIT, 0, polls, asked).await {
-            let permit = Arc::new(permit);
-            self.sim.follow_permit(&permit);
-            let holds = self.chance.millis(1000);
-            sleep(holds).await;
+        match self.asks(call, asked).await {
+            Some(Ok(Some(permit))) => self.hold(call, permit.guard, None).await,
+            Some(Ok(None)) => self.sim.note(What::NotHad(call)),
+            Some(Err(error)) => self.fails(call, &error),
+            None => {}
         }
     }
 
     async fn try_lock(&mut self, ttl: Ms) {
         let (call, lock) = self.call(Kind::TryLock, ttl);
-        match self.asks(TRY_LOCK, call, lock.try_once()).await {
+        match self.asks(call, lock.try_once()).await {
             Some(Ok(Some(guard))) => self.hold(call, guard, None).await,
             Some(Ok(None)) => self.sim.note(What::NotHad(call)),
             Some(Err(error)) => self.fails(call, &error),
@@ -140,7 +144,7 @@ impl Worker {
             lock = lock.max_hold(Duration::from_millis(longest));
             self.sim.changes(call, |it| it.limited = true);
         }
-        match self.asks(LOCK, call, lock).await {
+        match self.asks(call, lock).await {
             Some(Ok(guard)) => self.hold(call, guard, longest).await,
             Some(Err(error)) => self.fails(call, &error),
             None => {}
@@ -163,7 +167,7 @@ impl Worker {
         if self.chance.is(25) {
             lock = lock.wait_timeout(self.chance.millis(3000));
         }
-        match self.asks_for(LOCK_ALL, &calls, Several(lock)).await {
+        match self.asks_for(&calls, lock).await {
             Some(Ok(guard)) => {
                 let guards: Vec<_> = guard.into_guards().into_iter().map(Arc::new).collect();
                 // The others are held as long as the first.
@@ -182,7 +186,7 @@ impl Worker {
 
     async fn enqueue(&mut self, ttl: Ms) {
         let (call, lock) = self.call(Kind::Enqueue, ttl);
-        let mut ticket = match self.asks(ENQUEUE, call, lock.enqueue()).await {
+        let mut ticket = match self.asks(call, lock.enqueue()).await {
             Some(Ok(ticket)) => ticket,
             Some(Err(error)) => return self.fails(call, &error),
             None => return,
@@ -211,7 +215,7 @@ impl Worker {
                     let patience = self.chance.between(0, 1500);
                     self.sim.note(What::Polled(call));
                     let polls = self.chance.below(6);
-                    let cut = made(&self.sim, ACQUIRE, call, polls, ticket.acquire());
+                    let cut = Cut::new(ticket.acquire(), polls, call);
                     let outcome = tokio::time::timeout(Duration::from_millis(patience), cut).await;
                     if let Ok(Some(outcome)) = outcome {
                         return self.acquired(call, outcome).await;
@@ -232,7 +236,6 @@ impl Worker {
                         drop(acquire);
                         return self.acquired(call, outcome).await;
                     }
-                    count(MADE[ACQUIRE][2]);
                     self.sim.note(What::Unpolled(call));
                     let pause = self.chance.millis(3000);
                     sleep(pause).await;
@@ -240,11 +243,11 @@ impl Worker {
                 10 => {
                     let _ = ticket.position();
                     let mut positions = ticket.positions();
-                    let _ = made(&self.sim, POSITIONS, call, 2, positions.next()).await;
+                    let _ = Cut::new(positions.next(), 2, call).await;
                 }
                 _ => {
                     self.sim.note(What::Polled(call));
-                    let outcome = made(&self.sim, ACQUIRE, call, u64::MAX, ticket.acquire()).await;
+                    let outcome = Cut::new(ticket.acquire(), u64::MAX, call).await;
                     if let Some(outcome) = outcome {
                         return self.acquired(call, outcome).await;
                     }
@@ -273,7 +276,7 @@ impl Worker {
         };
         self.sim.note(What::Asks(call));
         let polls = self.chance.pick(&[1, 2, 3, u64::MAX, u64::MAX]);
-        let outcome = made(&self.sim, WITH_LOCK, call, polls, asked).await;
+        let outcome = Cut::new(asked, polls, call).await;
         match outcome {
             // The guard is over by now, whatever came of it.
             Some(Ok(())) | None => self.sim.note(What::Given(call)),
@@ -285,13 +288,13 @@ impl Worker {
         let resource = format!("r{}", self.chance.below(self.resources));
         let polls = self.chance.pick(&[1, u64::MAX]);
         let redlock = self.redlock.clone();
-        let _ = made(&self.sim, INSPECT, 0, polls, redlock.inspect(&resource)).await;
+        let _ = Cut::new(redlock.inspect(&resource), polls, 0).await;
     }
 
     async fn leave(&mut self, call: u16, ticket: Ticket) {
         self.sim.note(What::Given(call));
         let polls = self.chance.pick(&[0, 1, 2, u64::MAX]);
-        match made(&self.sim, LEAVE, call, polls, ticket.leave()).await {
+        match Cut::new(ticket.leave(), polls, call).await {
             Some(Ok(())) => self.sim.note(What::Confirmed(call)),
             Some(Err(_)) => {}
             None => count(DROP),
@@ -311,11 +314,10 @@ impl Worker {
     /// Polls a request, perhaps only for a while, and perhaps never again, or later, or elsewhere.
     async fn asks<T: Send + 'static>(
         &mut self,
-        api: usize,
         call: u16,
         asked: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
-        self.asks_for(api, &[call], asked).await
+        self.asks_for(&[call], asked).await
     }
 
     fn note_all(&self, calls: &[u16], what: impl Fn(u16) -> What) {
@@ -325,7 +327,6 @@ impl Worker {
     /// The same for a future that stands for several calls.
     async fn asks_for<T: Send + 'static>(
         &mut self,
-        api: usize,
         calls: &[u16],
         asked: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
@@ -335,7 +336,7 @@ impl Worker {
         let mut asked = asked.boxed();
         self.note_all(calls, What::Asks);
         let outcome = {
-            let cut = begun(&self.sim, api, call, polls, &mut asked);
+            let cut = Cut::new(&mut asked, polls, call);
             tokio::time::timeout(Duration::from_millis(patience), cut).await
         };
         if let Ok(Some(outcome)) = outcome {
@@ -343,13 +344,11 @@ impl Worker {
         }
         match self.chance.below(8) {
             0 => {
-                count(MADE[api][2]);
                 self.forget_all(calls, asked);
                 None
             }
             1 | 2 => {
                 // Kept for a while, and polled again.
-                count(MADE[api][2]);
                 self.note_all(calls, What::Unpolled);
                 let most = self.chance.pick(&[50, 1000, 5000]);
                 let pause = self.chance.millis(most);
@@ -359,7 +358,6 @@ impl Worker {
             }
             3 => {
                 // Goes on in a task elsewhere.
-                count("future moved to another task");
                 let (answer, answered) = oneshot::channel();
                 let task = async move {
                     if let Some(outcome) = Cut::new(asked, u64::MAX, call).await {
@@ -371,7 +369,6 @@ impl Worker {
                 answered.await.ok()
             }
             _ => {
-                count(MADE[api][1]);
                 count(DROP);
                 self.note_all(calls, What::Given);
                 drop(asked);
@@ -386,6 +383,10 @@ impl Worker {
             LockError::NoQuorum(_) => {
                 self.sim.with(|world| world.check_no_quorum(call));
                 "no quorum".to_owned()
+            }
+            LockError::QueueFull { .. } => {
+                count("line full");
+                "line full".to_owned()
             }
             other => other.to_string(),
         };
@@ -424,13 +425,13 @@ impl Worker {
             0 => drop(guard),
             1 => {
                 let polls = self.chance.below(3);
-                let released = made(&self.sim, RELEASE, call, polls, guard.release()).await;
+                let released = Cut::new(guard.release(), polls, call).await;
                 if released.is_none() {
                     count(DROP);
                 }
             }
             _ => {
-                let released = made(&self.sim, RELEASE, call, u64::MAX, guard.release()).await;
+                let released = Cut::new(guard.release(), u64::MAX, call).await;
                 if released.is_some_and(|released| released.is_ok()) {
                     self.sim.note(What::Confirmed(call));
                 }
@@ -442,7 +443,7 @@ impl Worker {
     fn watch(&self, call: u16, guard: &LockGuard) {
         let (lost, sim) = (guard.lost(), self.sim.clone());
         sim.with(|world| world.watched.insert(call, false));
-        let task = made(&self.sim, LOST, call, u64::MAX, lost).map(move |_| {
+        let task = Cut::new(lost, u64::MAX, call).map(move |_| {
             sim.with(|world| world.watched.insert(call, true));
         });
         tokio::spawn(self.life.gate(Part::Watchers, Box::pin(task)));
@@ -456,7 +457,7 @@ impl Worker {
             0 | 1 => {
                 let polls = self.chance.pick(&[1, 2, u64::MAX]);
                 self.extends(call, ttl);
-                let extended = made(&self.sim, EXTEND, call, polls, guard.extend(span)).await;
+                let extended = Cut::new(guard.extend(span), polls, call).await;
                 match extended {
                     Some(Ok(())) => self.sim.changes(call, |it| it.extended(ttl)),
                     Some(Err(_)) => {}
@@ -465,7 +466,7 @@ impl Worker {
             }
             2 => {
                 let polls = self.chance.pick(&[1, 2, u64::MAX, u64::MAX]);
-                let _ = made(&self.sim, IS_VALID, call, polls, guard.is_valid()).await;
+                let _ = Cut::new(guard.is_valid(), polls, call).await;
             }
             3 => {
                 guard.stop_auto_extend();
@@ -494,7 +495,7 @@ impl Worker {
                 // Asks all the time.
                 let most = self.chance.pick(&[0, 2, 10, 50]);
                 while self.sim.now() < until && guard.is_held() {
-                    let _ = made(&self.sim, IS_VALID, call, u64::MAX, guard.is_valid()).await;
+                    let _ = Cut::new(guard.is_valid(), u64::MAX, call).await;
                     let step = self.chance.millis(most);
                     sleep(step.max(Duration::from_millis(1))).await;
                 }
@@ -510,15 +511,13 @@ impl Worker {
                     return;
                 }
                 let guard = guard.clone();
-                let (api, mut future): (usize, Pin<Box<dyn Future<Output = ()> + Send>>) =
-                    if self.chance.is(50) {
-                        self.extends(call, ttl);
-                        (EXTEND, Box::pin(async move { drop(guard.extend(span).await) }))
-                    } else {
-                        (IS_VALID, Box::pin(async move { drop(guard.is_valid().await) }))
-                    };
-                if begun(&self.sim, api, call, polls, &mut future).await.is_none() {
-                    count(MADE[api][2]);
+                let mut future: Pin<Box<dyn Future<Output = ()> + Send>> = if self.chance.is(50) {
+                    self.extends(call, ttl);
+                    Box::pin(async move { drop(guard.extend(span).await) })
+                } else {
+                    Box::pin(async move { drop(guard.is_valid().await) })
+                };
+                if Cut::new(&mut future, polls, call).await.is_none() {
                     kept.push(future);
                 }
             }
@@ -537,120 +536,6 @@ impl Worker {
 
 /// Futures on a guard that nobody polls for the moment.
 type Kept = Vec<Pin<Box<dyn Future<Output = ()> + Send>>>;
-
-/// Of each public call how often it was made, given up, kept without being polled, and made beside another one
-/// of the same client.
-pub(super) const MADE: &[[&str; 4]] = &[
-    made_of!("lock"),
-    made_of!("try_lock"),
-    made_of!("enqueue"),
-    made_of!("acquire"),
-    made_of!("extend"),
-    made_of!("is_valid"),
-    made_of!("lock_all"),
-];
-
-/// The same of those that nobody keeps.
-pub(super) const ALSO_MADE: &[[&str; 4]] = &[
-    made_of!("with_lock"),
-    made_of!("leave"),
-    made_of!("release"),
-    made_of!("positions"),
-    made_of!("inspect"),
-    made_of!("lost"),
-    made_of!("permit"),
-];
-
-const LOCK: usize = 0;
-const TRY_LOCK: usize = 1;
-const ENQUEUE: usize = 2;
-const ACQUIRE: usize = 3;
-const EXTEND: usize = 4;
-const IS_VALID: usize = 5;
-const LOCK_ALL: usize = 6;
-const WITH_LOCK: usize = 7;
-const LEAVE: usize = 8;
-const RELEASE: usize = 9;
-const POSITIONS: usize = 10;
-const INSPECT: usize = 11;
-const LOST: usize = 12;
-const PERMIT: usize = 13;
-
-/// Carries out a public call, polling it so many times at most.
-fn made<F: Future>(
-    sim: &Sim,
-    api: usize,
-    call: u16,
-    polls: u64,
-    future: F,
-) -> impl Future<Output = Option<F::Output>> + use<F> {
-    let names = MADE.iter().chain(ALSO_MADE).nth(api);
-    let begun = begun(sim, api, call, polls, future);
-    begun.inspect(move |outcome| {
-        if let (None, Some(names)) = (outcome, names) {
-            count(names[1]);
-        }
-    })
-}
-
-/// The same, of a future that is not over when it is not polled any more.
-fn begun<F: Future>(
-    sim: &Sim,
-    api: usize,
-    call: u16,
-    polls: u64,
-    future: F,
-) -> impl Future<Output = Option<F::Output>> + use<F> {
-    let names = MADE.iter().chain(ALSO_MADE).nth(api);
-    let client = sim.with(|world| world.history.call(call).client);
-    let sim = sim.clone();
-    async move {
-        let _under_way = InFlight::new(sim, client, names);
-        Cut::new(future, polls, call).await
-    }
-}
-
-/// A call of a client that is under way.
-struct InFlight(Sim, usize);
-
-impl InFlight {
-    fn new(sim: Sim, client: usize, names: Option<&[&'static str; 4]>) -> Self {
-        let others = sim.with(|world| {
-            let others = world.in_flight.entry(client).or_default();
-            *others += 1;
-            *others - 1
-        });
-        if let Some(names) = names {
-            count(names[0]);
-            if others > 0 {
-                count(names[3]);
-            }
-        }
-        Self(sim, client)
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.with(|world| {
-            *world.in_flight.entry(self.1).or_default() -= 1;
-        });
-    }
-}
-
-/// Asks for several locks: each request that it makes belongs to the next call.
-pub(super) struct Several<F>(pub(super) F);
-
-impl<F: Future + Unpin> Future for Several<F> {
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        SEVERAL.set(true);
-        let outcome = Pin::new(&mut self.0).poll(cx);
-        SEVERAL.set(false);
-        outcome
-    }
-}
 
 /// Polls a future so many times at most, on behalf of a call.
 pub(super) struct Cut<F> {

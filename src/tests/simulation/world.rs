@@ -15,13 +15,13 @@ use super::{
     count::count,
     history::{Call, History, Kind, Ms, Note, Settings, What},
     life::Life,
-    server::Server,
+    server::{Server, place_of},
     way::Way,
 };
 use crate::{
-    guard::{LockGuard, Permit},
-    runtime::clock::Clock,
-    time::Time,
+    FifoRedlock, LockGuard,
+    proto::{id, time::Time},
+    runtime::Clock,
 };
 
 /// A handle on the world.
@@ -59,13 +59,13 @@ pub(super) struct World {
     /// When each client came.
     pub(super) entered: Vec<Ms>,
     pub(super) guards: Vec<Out>,
-    permits: Vec<Weak<Permit>>,
+    /// The clients whose requests are looked at, and how many more looks to leave out.
+    pub(super) clients: Vec<FifoRedlock>,
+    skips: usize,
     agenda: BTreeMap<(Ms, u64), Action>,
     entries: u64,
     rang: bool,
     pub(super) requests: u64,
-    /// How many public calls of each client are under way.
-    pub(super) in_flight: BTreeMap<usize, u32>,
     /// The calls whose `lost()` is awaited all the time, and whether it has told.
     pub(super) watched: BTreeMap<u16, bool>,
     /// What came for clients that stand still, and is read when they go on.
@@ -91,12 +91,12 @@ impl Sim {
                 lives: Vec::new(),
                 entered: Vec::new(),
                 guards: Vec::new(),
-                permits: Vec::new(),
+                clients: Vec::new(),
+                skips: 0,
                 agenda: BTreeMap::new(),
                 entries: 0,
                 rang: false,
                 requests: 0,
-                in_flight: BTreeMap::new(),
                 watched: BTreeMap::new(),
                 unread: BTreeMap::new(),
             }),
@@ -239,12 +239,56 @@ impl Sim {
         });
     }
 
-    /// Notes a permit that has just been handed out, and which others are valid.
-    pub(super) fn follow_permit(&self, permit: &Arc<Permit>) {
-        let others: Vec<_> = self.world().permits.iter().filter_map(Weak::upgrade).collect();
-        let beside = others.iter().filter(|it| it.is_held()).map(|it| it.slot()).collect();
-        self.note(What::Permit { slot: permit.slot(), token: permit.fencing_token(), beside });
-        self.world().permits.push(Arc::downgrade(permit));
+    /// Notes any two requests that exclude each other and count the same node (R6). Where there are hundreds of
+    /// requests, it looks only now and then.
+    pub(super) fn look_at_counts(&self) {
+        let mut world = self.world();
+        if world.skips > 0 {
+            world.skips -= 1;
+            return;
+        }
+        let (world, mut counted, mut requests) = (&mut *world, Vec::new(), 0);
+        for (client, redlock) in world.clients.iter().enumerate() {
+            if world.lives[client].is_dead() {
+                continue;
+            }
+            let lacks = world.history.own[client].lacks;
+            redlock.client.table.for_each(|request, cx| {
+                let (resource, kind) = (place_of(request.resource().name()), request.id().kind());
+                let nodes = (0..world.servers.len()).filter(|node| Some(*node) != lacks);
+                let nodes = nodes.enumerate().filter(|(index, _)| request.counts(*index, cx.now));
+                if !request.resource().is_semaphore() {
+                    let id = request.id().text();
+                    counted.extend(
+                        nodes.map(|(_, node)| {
+                            (resource, node, kind == id::Kind::Shared, id.clone())
+                        }),
+                    );
+                }
+                requests += 1;
+            });
+        }
+        world.skips = requests / 32;
+        // A writer sorts before the readers of its node.
+        counted.sort_unstable();
+        for pair in counted.windows(2) {
+            let (&(resource, node, reads, ref one), other) = (&pair[0], &pair[1]);
+            // A node whose keys were deleted gives its vote twice, and has no grace for that.
+            let recent = |meddled: Ms| world.now() < meddled + 2 * world.history.settings.grace;
+            if (resource, node) == (other.0, other.1)
+                && !reads
+                && !world.servers[node].meddled.is_some_and(recent)
+            {
+                let calls =
+                    [one, &other.3].map(|id| world.history.owner(id, resource).unwrap_or(0));
+                world.broken(
+                    "one count",
+                    &calls,
+                    format!("calls {calls:?} both count node {node}"),
+                );
+                world.skips = 100;
+            }
+        }
     }
 
     /// The renewal of a guard was changed, or what it asks for.
@@ -276,6 +320,10 @@ impl World {
             _ => {}
         }
         self.history.notes.push(Note { at, what });
+    }
+
+    pub(super) fn broken(&mut self, promise: &'static str, calls: &[u16], what: String) {
+        self.note(What::Broken(promise, calls.to_vec(), what));
     }
 
     pub(super) fn fault(&mut self, fault: &'static str, on: String) {
@@ -327,11 +375,12 @@ impl World {
             let life = &world.lives[client];
             let runs = !life.is_dead() && !life.is_paused();
             if runs && world.watched.get(&call) == Some(&false) {
-                world.note(What::Untold(call));
+                world.broken("S3", &[call], "`lost()` did not tell of the end in time".into());
             }
         });
     }
 
+    /// S3: while a guard is valid, a quorum of the nodes has its key, but for those that lost it by a restart (S5).
     fn check_backing(&mut self, call: u16) {
         let resource = self.history.call(call).resource;
         let now = self.now();
@@ -339,8 +388,17 @@ impl World {
         let lost = |server: &&Server| !has(server) && server.lost_key(resource, call, now);
         let lost = self.servers.iter().filter(lost).count();
         let has = self.servers.iter().filter(has).count();
-        if has + lost < self.history.settings_of(call).quorum {
-            self.note(What::Unbacked { call, has, lost });
+        // The validity may rest, in its last moments, on a node whose clock was moved while the lease stood.
+        let asked = self.history.call(call).asked;
+        let moved = |note: &Note| matches!(note.what, What::ClockMoved(_)) && note.at >= asked;
+        if has + lost < self.history.settings_of(call).quorum
+            && !self.history.notes.iter().any(moved)
+        {
+            self.broken(
+                "S3",
+                &[call],
+                format!("the guard is valid, but {has} nodes have its key, and {lost} forgot it"),
+            );
         }
     }
 }

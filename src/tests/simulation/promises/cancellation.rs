@@ -1,28 +1,13 @@
-//! C1 to C4: what is dropped, released or forgotten.
+//! C2 to C4: what is dropped, released or forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{broken, liveness::scenarios};
+use super::broken;
 use crate::tests::simulation::history::{History, Ms, Note, Out, Settings, Violation, What};
-
-/// C1: a dropped future leaves nothing behind. At once in scenarios; in the end always.
-pub(super) fn c1(history: &History) -> Vec<Violation> {
-    let residue = |Note { at, what }: &Note| match what {
-        What::Residue(left, tasks) if !left.is_empty() || *tasks > 0 => {
-            let calls: Vec<u16> = left.iter().map(|(_, call)| *call).collect();
-            let what = format!("at the end (node, call) {left:?} and {tasks} tasks are left");
-            Some(broken("C1", *at, &calls, what))
-        }
-        _ => None,
-    };
-    let mut found = scenarios(history, "C1");
-    found.extend(history.notes.iter().filter_map(residue));
-    found
-}
 
 /// C2: a ticket keeps its number as long as it lives, however often `acquire` is dropped.
 pub(super) fn c2(history: &History) -> Vec<Violation> {
-    let mut found = scenarios(history, "C2");
+    let mut found = Vec::new();
     for (call, _) in history.numbered() {
         let mut recorded = false;
         let mut agreed = None;
@@ -30,23 +15,13 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
         let mut votes: BTreeSet<usize> = BTreeSet::new();
         // A node may come back with a memory from before.
         let mut seen: BTreeSet<(usize, u64)> = BTreeSet::new();
-        // How often it has left each node since its first vote.
-        let mut left: Option<BTreeMap<usize, u32>> = None;
         for note in history.of(call) {
-            if let (What::Out { node, .. }, Some(left)) = (&note.what, &mut left) {
-                *left.entry(*node).or_default() += 1;
-            }
-            // It may be wasting its third turn, and then goes to the back (L1).
-            if left.iter().flat_map(BTreeMap::values).any(|times| *times >= 2) {
-                break;
-            }
             match note.what {
                 What::Recorded(_) => recorded = true,
                 What::Votes { node, .. } => {
                     // What it proposed before is no ticket.
                     numbers.remove(&node);
                     votes.insert(node);
-                    left.get_or_insert_default();
                 }
                 What::Had(..) | What::Given(_) | What::Failed(..) => break,
                 // A first round that is tried again gets another number if its place is gone.
@@ -86,10 +61,9 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
     found
 }
 
-/// C3: a guard that is dropped is released; `release` returns when a quorum has confirmed, `shutdown` when
-/// everything that was dropped is gone.
+/// C3: a guard that is dropped is released; `release` returns when a quorum has confirmed.
 pub(super) fn c3(history: &History) -> Vec<Violation> {
-    let mut found = scenarios(history, "C3");
+    let mut found = Vec::new();
     let mut keys: BTreeMap<u16, BTreeSet<usize>> = BTreeMap::new();
     for Note { at, what } in &history.notes {
         match what {
@@ -111,16 +85,6 @@ pub(super) fn c3(history: &History) -> Vec<Violation> {
                     found.push(broken("C3", *at, &[*call], what));
                 }
             }
-            What::AfterRelease { call, node } => {
-                let what = format!(
-                    "a request of call {call} went to node {node} over the connection of its release, after it"
-                );
-                found.push(broken("C3", *at, &[*call], what));
-            }
-            What::ShutDown { client, left } if !left.is_empty() => {
-                let what = format!("client {client} has shut down, and has left {left:?}");
-                found.push(broken("C3", *at, left, what));
-            }
             _ => {}
         }
     }
@@ -132,30 +96,24 @@ pub(super) fn c3(history: &History) -> Vec<Violation> {
 /// A request that nobody polls has the votes of a quorum for no longer than that, as long as its client reaches
 /// the nodes.
 pub(super) fn c4(history: &History) -> Vec<Violation> {
-    let mut found = scenarios(history, "C4");
+    let mut found = Vec::new();
     for (call, _) in history.numbered() {
         let settings = history.settings_of(call);
-        // One that hears of no node in time does not know what it has.
-        if !settings.waits_in_time(history.call(call).first) {
+        // One that hears of no node in time does not know what it has. A `lock_all` holds guards while it waits (R12).
+        if history.call(call).several || !settings.waits_in_time(history.call(call).first) {
             continue;
         }
         let Settings { ephemeral, poll, node_timeout, delay, .. } = settings;
         let bound = ephemeral + poll + 2 * node_timeout + 6 * delay;
         let mut has: BTreeMap<usize, Ms> = BTreeMap::new();
-        // One that also waits for other locks has its votes for as long as it is polled.
-        let several = history.call(call).several;
-        let mut polled = if several { Ms::MAX } else { 0 };
+        let mut polled = 0;
         for note in history.of(call) {
             match note.what {
-                What::Polled(_) if several => polled = Ms::MAX,
-                What::Unpolled(_) | What::Forgotten(_) if several => polled = note.at,
                 // Who polls and does not get it, as it has to be extended first, may come back.
                 What::Polled(_) => polled = note.at,
                 // To its client it counts when it is past its grace.
                 What::Votes { node, up_since, .. } => {
-                    let grace = settings.grace + settings.grace * settings.drift / 1000;
-                    let counts = if up_since == 0 { 0 } else { up_since + grace + 2000 };
-                    has.entry(node).or_insert(note.at.max(counts));
+                    has.entry(node).or_insert(note.at.max(settings.counts_from(up_since)));
                 }
                 // It has given the vote back.
                 What::Lines { node, .. } => drop(has.remove(&node)),

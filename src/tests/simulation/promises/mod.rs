@@ -1,57 +1,39 @@
-//! A validator per promise. Each reads the history and names what is wrong with it.
+//! The validators that read a whole history. What is broken at one moment is noted where it is seen: on a node
+//! (`server`), of a guard or a vote (`world`, `whole`), in a scenario, or at the end of a run.
 
 mod cancellation;
-mod f1;
-mod f2;
-mod f4;
-mod liveness;
-mod s1;
-mod s2;
-mod s3;
-mod s4;
-mod s5;
-mod s8;
-mod whole;
+mod fairness;
+mod safety;
+mod verdicts;
 
-use super::history::{History, Ms, Violation};
+use super::history::{History, Ms, Note, Violation, What};
 
-type Validator = fn(&History) -> Vec<Violation>;
-
-/// The promises and what shows that they are kept.
-pub(super) const VALIDATORS: &[(&str, Validator)] = &[
-    ("S1", s1::validate),
-    ("S2", s2::validate),
-    (s2::IN_SEQUENCE, s2::in_sequence),
-    ("S3", s3::validate),
-    ("S4", s4::validate),
-    ("S5", s5::validate),
-    ("S6", s1::s6),
-    ("S7", s2::s7),
-    ("S8", s8::validate),
-    ("F1", f1::validate),
-    ("F2", f2::validate),
-    ("F3", liveness::f3),
-    ("F4", f4::validate),
-    ("F5", f1::f5),
-    ("F6", |history| liveness::scenarios(history, "F6")),
-    ("F7", |history| liveness::scenarios(history, "F7")),
-    ("L1", liveness::l1),
-    ("L2", liveness::l2),
-    ("L3", liveness::l3),
-    ("L4", liveness::l4),
-    ("L5", liveness::l5),
-    ("L6", liveness::l6),
-    ("L7", liveness::l7),
-    ("L8", |history| liveness::scenarios(history, "L8")),
-    ("whole lease", whole::validate),
-    ("nobody stuck", liveness::nobody_stuck),
-    ("verdicts", liveness::verdicts),
-    ("C1", cancellation::c1),
-    ("C2", cancellation::c2),
-    ("C3", cancellation::c3),
-    ("C4", cancellation::c4),
-    ("C5", |history| liveness::scenarios(history, "C5")),
+const VALIDATORS: &[fn(&History) -> Vec<Violation>] = &[
+    safety::s1,
+    safety::s2,
+    safety::in_sequence,
+    safety::s5,
+    safety::s6,
+    safety::s7,
+    safety::s8,
+    fairness::f1,
+    fairness::f2,
+    fairness::f5,
+    fairness::f7,
+    verdicts::verdicts,
+    cancellation::c2,
+    cancellation::c3,
+    cancellation::c4,
 ];
+
+/// All that is wrong with a history, whatever its faults void.
+pub(super) fn violations(history: &History) -> impl Iterator<Item = Violation> {
+    let noted = history.notes.iter().filter_map(|Note { at, what }| match what {
+        What::Broken(promise, calls, what) => Some(broken(promise, *at, calls, what.clone())),
+        _ => None,
+    });
+    noted.chain(VALIDATORS.iter().flat_map(|validate| validate(history)))
+}
 
 fn broken(promise: &'static str, at: Ms, calls: &[u16], what: String) -> Violation {
     Violation { promise, at, what, calls: calls.to_vec() }

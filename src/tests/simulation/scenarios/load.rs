@@ -1,23 +1,20 @@
-//! Scenarios with very many requests at once, on nodes that carry them out one after the other.
+//! Very many requests at once, on nodes that carry them out one after the other.
+//!
+//! Each scenario needs a long grace. A short one limits the span, and the nodes could not keep up with the renewals.
 
-use std::time::Duration;
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 
-use futures::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
-use tokio::time::{sleep, timeout};
+use super::*;
 
-use super::Scenario;
-use crate::tests::simulation::{
-    chaos::{self, Memory},
-    history::{Kind, Ms, Settings, What},
-    server::Server,
-    work::Cut,
-    world::World,
-};
+const LONG: Ms = 12_000;
 
 impl Scenario<'_> {
     /// L1, C3: a burst is slow, and never refused; and what is dropped at once is cleared as fast.
     pub(super) async fn burst(&mut self) {
-        let many = self.chance.between(500, 3000) as usize;
+        if self.span(LONG) < LONG {
+            return;
+        }
+        let many = self.chance.between(300, 1500) as usize;
         // In microseconds for each request.
         let cost = self.chance.pick(&[100, 300, 1000]);
         let settings = self.stage.settings().clone();
@@ -29,7 +26,7 @@ impl Scenario<'_> {
         let calls: Vec<u16> = (0..many)
             .map(|place| {
                 self.resource = base + place;
-                self.call(party, Kind::Lock, 20_000)
+                self.call(party, Kind::Lock, LONG)
             })
             .collect();
         self.cost(cost);
@@ -38,7 +35,7 @@ impl Scenario<'_> {
         let once = many as Ms * cost / 1000;
         let redlock = self.parties[party].redlock.clone();
         let ask = |(place, call): (usize, &u16)| {
-            let lock = redlock.lock(format!("r{}", base + place), Duration::from_secs(20));
+            let lock = redlock.lock(format!("r{}", base + place), Duration::from_millis(LONG));
             let lock = Cut::new(lock.wait_forever(), u64::MAX, *call);
             let call = *call;
             lock.map(move |outcome| (call, outcome))
@@ -57,7 +54,7 @@ impl Scenario<'_> {
                 }
             }
         };
-        let served = timeout(patience, super::within_life(&self.parties[party].life, all)).await;
+        let served = timeout(patience, within_life(&self.parties[party].life, all)).await;
         drop(locks);
         let what = format!("{many} locks of free names at once, {cost} us each; refused");
         self.tell("L1", Vec::new(), start, Some(start + refused), 0, &what);
@@ -82,6 +79,9 @@ impl Scenario<'_> {
     /// L6, F2: one client has many leases and places, and the way to the nodes becomes longer, but not too long. The
     /// leases may have different ttls. Once all nodes may hang, for less time than any lease can do without them.
     pub(super) async fn longer_way(&mut self) {
+        if self.span(LONG) < LONG {
+            return;
+        }
         let ttl = self.chance.pick(&[1000, 2000, 4000, 8000]);
         let longest = self.chance.pick(&[ttl, 10_000]);
         let answer = 500.min((ttl * 99 / 100 - 2) / 3);
@@ -94,7 +94,7 @@ impl Scenario<'_> {
             ..self.stage.settings().clone()
         };
         let (holder, party) = (self.enter(), self.enter_with(settings));
-        let (many, waiting) = (self.chance.between(50, 300), self.chance.below(40));
+        let (many, waiting) = (self.chance.between(30, 150), self.chance.below(40));
         let base = self.resource + 1000;
         let line = self.resource;
         let (first, guard) = self.lock(holder, 20_000).await;
@@ -122,7 +122,7 @@ impl Scenario<'_> {
                 }
             });
         }
-        sleep(Duration::from_millis(4 * longest + 8000 + after)).await;
+        sleep(Duration::from_millis(2 * longest + 4000 + after)).await;
         let lost = guards.iter().filter(|(_, guard)| !guard.is_held());
         let calls: Vec<u16> = lost.map(|(call, _)| *call).collect();
         let (now, count) = (self.now(), calls.len() as Ms);
@@ -155,6 +155,9 @@ impl Scenario<'_> {
 
     /// C1, F2: very many waiters come back to a node that has forgotten them, and are dropped at once.
     pub(super) async fn crowd(&mut self) {
+        if self.span(LONG) < LONG {
+            return;
+        }
         let many = self.chance.between(100, 400) as usize;
         let settings = self.stage.settings().clone();
         let settings = Settings { ephemeral: 4000, ..settings };
@@ -178,7 +181,7 @@ impl Scenario<'_> {
             Cut::new(asked, u64::MAX, *call)
         };
         let asked = join_all(calls.iter().map(ask));
-        let asked = super::within_life(&self.parties[party].life, asked).await;
+        let asked = within_life(&self.parties[party].life, asked).await;
         let refused = asked.iter().filter(|it| !matches!(it, Some(Ok(_)))).count() as Ms;
         let what = format!("{many} asked for a place at once, {cost} us each; refused");
         self.tell("L1", Vec::new(), start, Some(start + refused), 0, &what);

@@ -1,0 +1,313 @@
+//! A lease stays, and stays the only one, while nodes hang, restart and lose keys.
+
+use super::*;
+
+impl Scenario<'_> {
+    /// L6: a grant that is taken late is a lease for as long as it is held, also if it is extended at once.
+    pub(super) async fn late_taker(&mut self) {
+        let delay = self.chance.pick(&[1, 1, 5, 25]);
+        let settings = Settings {
+            ephemeral: self.chance.pick(&[500, 1500, 5000]),
+            drift: self.chance.pick(&[10, 10, 10, 500]),
+            ..self.patient(delay)
+        };
+        let (ephemeral, trip) = (settings.ephemeral, settings.round_trip());
+        let late = settings.node_timeout;
+        let holder = self.enter();
+        let party = self.enter_with(settings);
+        self.slow(party, |_| (delay, delay));
+        let ttl = self.chance.between(12 * trip + 100, 5000);
+        let before = if self.chance.is(60) { Some(self.lock(holder, 3000).await) } else { None };
+        let (call, mut ticket) = self.ticket(party, ttl).await;
+        self.note(What::Unpolled(call));
+        if let Some((first, guard)) = before {
+            self.releases(first, guard).await;
+        }
+        let turn = ephemeral.min(ttl);
+        let wait = match self.chance.below(4) {
+            0 => 0,
+            1 => self.chance.below(turn),
+            // The next renewal would be due by then, and there is still time for it.
+            2 => turn - self.chance.between(late.min(turn / 3), turn / 3),
+            _ => turn.saturating_sub(self.chance.below(4 * trip + 20)),
+        };
+        sleep(Duration::from_millis(wait)).await;
+        self.note(What::Polled(call));
+        let acquired = Cut::new(ticket.acquire(), u64::MAX, call);
+        let Ok(Some(Ok(guard))) = timeout(NEVER, acquired).await else {
+            return self.tell("L6", vec![call], 0, Some(1), 0, "a grant was not had in a minute");
+        };
+        let guard = std::sync::Arc::new(guard);
+        self.stage.sim.follow(call, &guard);
+        let mut longest = ttl;
+        let mut what = "its grant was taken late";
+        if self.chance.is(40) {
+            let other = self.chance.between(12 * trip + 100, 6000);
+            self.stage.sim.changes(call, |it| it.longest = it.longest.max(other));
+            let extends = guard.extend(Duration::from_millis(other));
+            if let Some(Ok(())) = Cut::new(extends, u64::MAX, call).await {
+                self.stage.sim.changes(call, |it| it.extended(other));
+            }
+            longest = longest.max(other);
+            what = "its grant was taken late, and extended at once";
+        }
+        sleep(Duration::from_millis(2 * longest)).await;
+        self.is_kept(call, &guard, what);
+        self.releases(call, guard).await;
+    }
+
+    /// S1, whole lease: several ask at once, or one after the other, some nodes being farther away than others;
+    /// a few round trips after each guard one node loses the key.
+    pub(super) async fn one_node_meddles(&mut self) {
+        const FAR: Ms = 20;
+        let at_once = self.chance.is(60);
+        let mut waiting = Vec::new();
+        for _ in 0..3 {
+            let party = self.enter_with(self.patient(FAR));
+            let mut chance = self.chance.fork();
+            self.slow(party, |_| {
+                let delay = chance.pick(&[1, 1, 3, FAR]);
+                (delay, delay)
+            });
+            let ttl = self.chance.pick(&[2000, 4000, 8000]);
+            waiting.push((ttl, self.waits(party, ttl)));
+            if !at_once {
+                sleep(Duration::from_millis(10 * FAR)).await;
+            }
+        }
+        // It stands on a bare quorum for no longer than this.
+        let few = Settings { delay: FAR, ..Settings::default() };
+        while !waiting.is_empty() {
+            let each = waiting.iter_mut().map(|(_, (_, served))| served);
+            let next = timeout(NEVER, futures::future::select_all(each)).await;
+            let Ok((Ok(guard), place, _)) = next else {
+                return;
+            };
+            let (ttl, (call, _)) = waiting.remove(place);
+            sleep(Duration::from_millis(2 * few.few())).await;
+            let node = self.chance.below(self.stage.settings().nodes as u64) as usize;
+            let resource = self.resource;
+            self.stage.sim.with(|world| chaos::delete(world, node, resource));
+            // As long as it takes until it is renewed.
+            sleep(Duration::from_millis(ttl / 3 + few.few())).await;
+            self.is_kept(call, &guard, "one node lost its key");
+            self.releases(call, guard).await;
+        }
+    }
+
+    /// L5: a held lease survives a restart of every node, one at a time, also with waiters in line.
+    pub(super) async fn rolling_restart(&mut self) {
+        let ttl = self.chance.pick(&[1500, 3000, 5000]);
+        let (holder, waiter) = (self.enter(), self.enter());
+        self.one_may_read(&[holder, waiter]);
+        let (call, guard) = self.lock(holder, ttl).await;
+        let (waiting, waits) = self.waits(waiter, ttl);
+        // The first restart may come no sooner than the next one: a node that the waiter reached first must
+        // have been repaired, too.
+        sleep(Duration::from_millis(ttl / 3 + self.stage.settings().slack())).await;
+        for node in 0..self.stage.settings().nodes {
+            let down = self.chance.below(ttl / 4);
+            let on = format!("node {node}, one after the other");
+            self.stage.sim.with(|world| chaos::crash(world, node, down, Memory::Empty, on));
+            let repaired = down + 1000.max(ttl / 3) + self.stage.settings().slack();
+            sleep(Duration::from_millis(repaired)).await;
+        }
+        let start = self.now();
+        let lost = if guard.is_held() { 0 } else { 1 };
+        let calls = vec![call, waiting];
+        self.tell("L5", calls, start, Some(start + lost), 0, "every node restarted");
+        drop(waits);
+        self.releases(call, guard).await;
+    }
+
+    /// L5: what was handed over survives the restart of a node at any time after a few round trips.
+    pub(super) async fn restart_after_handoff(&mut self) {
+        let (holder, waiter) = (self.enter(), self.enter());
+        let ttl = self.chance.pick(&[3000, 5000, 10_000]);
+        let (first, guard) = self.lock(holder, ttl).await;
+        let (call, waits) = self.waits(waiter, ttl);
+        let waited = self.chance.millis(2000);
+        sleep(waited).await;
+        self.let_go(first, guard);
+        let Ok(Ok(guard)) = timeout(NEVER, waits).await else {
+            return;
+        };
+        let few = self.stage.settings().few();
+        let wait = few + self.chance.below(2 * ttl);
+        sleep(Duration::from_millis(wait)).await;
+        let node = self.chance.below(self.stage.settings().nodes as u64) as usize;
+        self.restarts(node);
+        sleep(Duration::from_millis(2 * ttl)).await;
+        let now = self.now();
+        let lost = u64::from(!guard.is_held());
+        let what = "one node restarted after a handoff";
+        self.tell("L5", vec![first, call], now, Some(now + lost), 0, what);
+        self.releases(call, guard).await;
+    }
+
+    /// L5: while a minority is away, one more node restarts. Nobody counts its vote before the lease is over, so the
+    /// lease still stands on a quorum, and the node gets it again.
+    pub(super) async fn restart_beside_a_minority_that_is_away(&mut self) {
+        let settings = self.stage.settings();
+        let (nodes, quorum, grace) = (settings.nodes, settings.quorum, settings.grace);
+        let ttl = self.chance.pick(&[3000, 5000, 10_000, grace]);
+        // A server tells its uptime in whole seconds: of a grace that is shorter nothing may be left.
+        if nodes == quorum || grace < ttl.max(4000) {
+            return;
+        }
+        let party = self.enter();
+        (quorum..nodes).for_each(|node| self.hangs(node, 8 * ttl));
+        let (call, guard) = self.lock(party, ttl).await;
+        let held = self.chance.below(2 * ttl);
+        sleep(Duration::from_millis(held)).await;
+        let node = self.chance.below(quorum as u64) as usize;
+        self.restarts(node);
+        sleep(Duration::from_millis(2 * ttl)).await;
+        let now = self.now();
+        let lost = u64::from(!guard.is_held());
+        let what = "one node restarted while a minority was away";
+        self.tell("L5", vec![call], now, Some(now + lost), 0, what);
+        self.releases(call, guard).await;
+    }
+
+    /// Whole lease: an answer of a node's earlier run may come when its client is connected to the new one, which
+    /// has forgotten the lease. It says nothing about that.
+    pub(super) async fn restart_behind_an_answer(&mut self) {
+        let party = self.enter_with(self.patient(1));
+        self.slow(party, |_| (1, 1));
+        let ttl = 25_000;
+        let (call, guard) = self.lock(party, ttl).await;
+        if self.chance.is(50) {
+            guard.stop_auto_extend();
+            self.stage.sim.changes(call, Call::stopped);
+        }
+        sleep(Duration::from_millis(100)).await;
+        let node = self.chance.below(self.stage.settings().nodes as u64) as usize;
+        let late = self.chance.between(100, 400);
+        let weather = |world: &mut World, delay| {
+            world.set_weather(party, node, |weather| weather.delay = (delay, delay));
+        };
+        self.stage.sim.with(|world| weather(world, late));
+        let _ = Cut::new(guard.is_valid(), 1, call).await;
+        // It has arrived by then, and the answer is under way.
+        let in_flight = late + self.chance.below(late);
+        sleep(Duration::from_millis(in_flight)).await;
+        self.restarts(node);
+        self.stage.sim.with(|world| weather(world, 1));
+        self.is_given_again(node, call, ttl).await;
+        self.releases(call, guard).await;
+    }
+
+    /// L6, L1: a waiter that got one node's vote keeps it from nobody who comes first, however seldom it polls.
+    pub(super) async fn polls_seldom(&mut self) {
+        let seldom = Settings { poll: 3_600_000, ..self.patient(1) };
+        let (holder, party) = (self.enter_with(self.patient(1)), self.enter_with(seldom));
+        let ttl = self.chance.between(600, 1500);
+        let (call, guard) = self.lock(holder, ttl).await;
+        let (second, _waits) = self.waits(party, 4000);
+        let nodes = self.stage.settings().nodes as u64;
+        let minority = self.stage.settings().nodes - self.stage.settings().quorum;
+        let hung = self.chance.below(nodes) as usize;
+        for _ in 0..self.chance.between(3, 6) {
+            // For longer than what the lease has there.
+            let span = ttl + ttl / 4 + self.chance.below(40);
+            self.hangs(hung, span);
+            sleep(Duration::from_millis(span + 5 * ttl)).await;
+        }
+        for place in 1..=minority {
+            self.hangs((hung + place) % nodes as usize, 3 * ttl);
+        }
+        sleep(Duration::from_millis(3 * ttl)).await;
+        let now = self.now();
+        let lost = u64::from(!guard.is_held());
+        let what = "a waiter polls seldom, and nodes hang one after the other";
+        self.tell("L6", vec![call, second], now, Some(now + lost), 0, what);
+        self.releases(call, guard).await;
+        self.dies(party);
+    }
+
+    /// S1: a waiter gets some votes, and does not learn that those servers restart. The holder takes their votes again,
+    /// and then loses one more to the waiter. Both now count the same nodes, in different runs.
+    pub(super) async fn vote_given_twice(&mut self) {
+        let settings = self.stage.settings().clone();
+        let minority = settings.nodes - settings.quorum;
+        let long = settings.grace.clamp(600, 8000);
+        let (holder, waiter) =
+            (self.enter(), self.enter_with(Settings { ephemeral: long, ..settings }));
+        self.one_may_read(&[holder, waiter]);
+        let short = self.chance.between(300, 600);
+        let (first, guard) = self.lock(holder, short).await;
+        let (second, waits) = self.waits(waiter, long);
+        sleep(Duration::from_millis(self.round_trips(4))).await;
+        self.cut(holder, 0..minority, true);
+        sleep(Duration::from_millis(short + self.poll() + self.round_trips(4))).await;
+        self.cut(waiter, 0..minority, true);
+        self.cut(holder, 0..minority, false);
+        for node in 0..minority {
+            let on = format!("node {node}, unseen by the waiter");
+            self.stage.sim.with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
+        }
+        sleep(self.chance.millis(3500)).await;
+        self.cut(holder, minority..2 * minority, true);
+        sleep(Duration::from_millis(long)).await;
+        self.stage.sim.with(chaos::heal);
+        self.let_go(first, guard);
+        if let Ok(guard) = waits.await {
+            self.let_go(second, guard);
+        }
+    }
+
+    /// S1: a holder and a waiter gain and lose sight of single nodes, while servers restart and the waiter stalls.
+    pub(super) async fn shifting_views(&mut self) {
+        let settings = self.stage.settings().clone();
+        let (nodes, long) = (settings.nodes, settings.grace);
+        let parties = [self.enter(), self.enter_with(Settings { ephemeral: long, ..settings })];
+        self.one_may_read(&parties);
+        let ttl = self.chance.between(300, long);
+        let (first, guard) = self.lock(parties[0], ttl).await;
+        let (second, waits) = self.waits(parties[1], long);
+        for _ in 0..self.chance.between(3, 10) {
+            let (node, sees) =
+                (self.chance.below(nodes as u64) as usize, self.chance.pick(&parties));
+            for party in parties {
+                self.cut(party, node..node + 1, party != sees);
+            }
+            // One server keeps running, so that the others are never taken for a new deployment.
+            if node > 0 && self.chance.is(50) {
+                let on = format!("node {node}, seen by client {sees} only");
+                self.stage.sim.with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
+            }
+            if self.chance.is(15) {
+                let lasts = self.chance.below(long);
+                self.stage
+                    .sim
+                    .with(|world| chaos::pause(world, parties[1], lasts, "the waiter".to_owned()));
+            }
+            sleep(self.chance.millis(2 * ttl)).await;
+        }
+        self.stage.sim.with(chaos::heal);
+        self.let_go(first, guard);
+        if let Ok(guard) = waits.await {
+            self.let_go(second, guard);
+        }
+    }
+
+    /// A node that restarted has the lease again before it is due to be renewed.
+    async fn is_given_again(&self, node: usize, call: u16, ttl: Ms) {
+        sleep(Duration::from_millis(3000)).await;
+        let (now, resource) = (self.now(), self.resource);
+        let left = self.stage.sim.with(|world| {
+            let left = world.servers[node].key_left(resource, call, now);
+            left.unwrap_or(0)
+        });
+        let missing = u64::from(left < ttl / 2);
+        let what = "a node restarted behind an answer; leases that it was not given again";
+        self.tell("whole lease", vec![call], now, Some(now + missing), 0, what);
+    }
+
+    fn is_kept(&self, call: u16, guard: &LockGuard, what: &str) {
+        let now = self.now();
+        let lost = u64::from(!guard.is_held());
+        self.tell("L6", vec![call], now, Some(now + lost), 0, what);
+    }
+}

@@ -1,0 +1,511 @@
+//! The line moves, and in order: after split votes, and past waiters that cannot take their turn.
+
+use std::{cell::RefCell, collections::BTreeSet};
+
+use tokio::task::JoinSet;
+
+use super::*;
+
+impl Scenario<'_> {
+    /// Equal turns: any number of workers take the lock, or permits, again and again. Once all are in line, nobody gets
+    /// two turns while another gets none. Permits that are free together may be entered in any order.
+    pub(super) async fn looping(&mut self) {
+        let most = self.chance.pick(&[4, 4, 12, 12, 12, 100]);
+        let workers = self.chance.between(most * 2 / 3, most) as usize;
+        let limit = self.chance.pick(&[None, None, Some(1), Some(3)]);
+        let settings =
+            Settings { room: self.chance.pick(&[2, 64]), ..self.stage.settings().clone() };
+        let parties = self.parties.len()..self.parties.len() + self.chance.between(1, 3) as usize;
+        self.parties.extend(parties.clone().map(|_| self.stage.enter(settings.clone(), None)));
+        let (turns, works) = (RefCell::new(Vec::new()), self.chance.millis(self.round_trips(3)));
+        let (this, all) = (&*self, 4 * workers);
+        let work = async |worker: usize| {
+            while turns.borrow().len() < all {
+                let party = parties.start + worker % parties.len();
+                let (call, waits) = match limit {
+                    Some(limit) => this.waits_for_permits(party, 1, limit),
+                    None => this.waits(party, TTL),
+                };
+                let guard = waits.await.expect("a guard");
+                turns.borrow_mut().push((worker, call));
+                sleep(works).await;
+                this.let_go(call, guard);
+            }
+        };
+        let _ = timeout(2 * NEVER, join_all((0..workers).map(work))).await;
+        let (turns, mut counts, mut gap) = (turns.take(), vec![0; workers], 0);
+        for (worker, _) in turns.iter().take(all) {
+            counts[*worker] += 1;
+            gap = gap.max(counts[*worker] - counts.iter().min().unwrap());
+        }
+        let what =
+            format!("{workers} workers, {limit:?} permits, turns {counts:?}; the widest gap");
+        let calls = turns.iter().take(12).map(|(_, call)| *call).collect();
+        let bound = if limit > Some(1) { 2 } else { 1 };
+        self.tell("equal turns", calls, 0, (turns.len() >= all).then_some(gap), bound, &what);
+    }
+
+    /// L3: a split vote resolves in a few round trips.
+    pub(super) async fn split_vote(&mut self) {
+        self.minority_falls_sick();
+        let mut calls = Vec::new();
+        let mut waiting = Vec::new();
+        let start = self.now();
+        for _ in 0..self.chance.between(2, 5) {
+            let party = self.enter();
+            self.one_may_read(&[party]);
+            let (call, waits) = self.waits(party, 4000);
+            calls.push(call);
+            waiting.push(waits);
+        }
+        let mut served = None;
+        let mut one = Box::pin(futures::future::select_all(waiting));
+        if let Ok((first, ..)) = timeout(NEVER, &mut one).await {
+            served = first.ok().map(|_| self.now());
+        }
+        let bound = self.round_trips(8) + self.sick;
+        self.tell("L3", calls, start, served, bound, "several asked at once");
+    }
+
+    /// C2: votes are given back while connections break, so that a node may carry that out after the request got its
+    /// vote again. Everybody is served all the same.
+    pub(super) async fn split_beside_resets(&mut self) {
+        let asking = self.chance.between(4, 8);
+        let parties: Vec<usize> = (0..asking).map(|_| self.enter()).collect();
+        let mut waiting: Vec<_> = parties.iter().map(|party| self.waits(*party, 4000)).collect();
+        let nodes = self.stage.settings().nodes;
+        for _ in 0..12 {
+            let pause = self.chance.millis(self.round_trips(1));
+            sleep(pause).await;
+            let mut breaks = Vec::new();
+            for party in &parties {
+                for node in 0..nodes {
+                    if self.chance.is(50) {
+                        breaks.push((*party, node));
+                    }
+                }
+            }
+            self.stage.sim.with(|world| {
+                for (party, node) in breaks {
+                    world.reset(party, node);
+                }
+            });
+        }
+        while !waiting.is_empty() {
+            let (calls, waits): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+            let next = timeout(NEVER, futures::future::select_all(waits)).await;
+            let Ok((Ok(guard), first, rest)) = next else {
+                return;
+            };
+            let mut calls = calls;
+            // As `select_all` takes it out.
+            self.releases(calls.swap_remove(first), guard).await;
+            waiting = calls.into_iter().zip(rest).collect();
+        }
+    }
+
+    /// L3: a ticket comes back while a release is on its way, so that the nodes push their votes to different waiters.
+    pub(super) async fn split_by_pushes(&mut self) {
+        let seldom = Settings { poll: 5000, ephemeral: 3000, ..self.patient(1) };
+        let Settings { nodes, quorum, .. } = seldom;
+        let way = self.round_trips(1);
+        let holder = self.enter_with(self.patient(way));
+        let [earlier, later] = [seldom.clone(), seldom].map(|it| self.enter_with(it));
+        for party in [holder, earlier, later] {
+            self.cut(party, quorum..nodes, true);
+        }
+        let (call, mut ticket) = self.ticket(earlier, TTL).await;
+        self.note(What::Unpolled(call));
+        let (first, guard) = self.lock(holder, TTL).await;
+        let (second, _waits) = self.waits(later, TTL);
+        self.in_line().await;
+        self.slow(holder, |node| if node == 0 { (0, 0) } else { (way, way) });
+        let start = self.now();
+        let comes_back = async {
+            sleep(Duration::from_millis(1)).await;
+            self.note(What::Polled(call));
+            let guard = timeout(NEVER, Cut::new(ticket.acquire(), u64::MAX, call)).await;
+            self.stage.sim.gives_up(call, guard.ok().flatten().and_then(Result::ok));
+            self.now()
+        };
+        let ((), served) = join(self.releases(first, guard), comes_back).await;
+        let bound = 10 + self.round_trips(8);
+        self.tell("L3", vec![call, second], start, Some(served), bound, "pushes split the vote");
+    }
+
+    /// L3: whoever arrives meanwhile does not hold up a handoff.
+    pub(super) async fn newcomers(&mut self) {
+        // As long as they come, a handoff that followed them would not end.
+        const MANY: u64 = 100;
+        let far = self.chance.pick(&[25, 50]);
+        let (holder, next) = (self.enter(), self.enter_with(self.patient(far)));
+        let newcomer = self.enter();
+        let delays: Vec<Ms> =
+            (0..self.stage.settings().nodes).map(|_| self.chance.between(2, far)).collect();
+        self.slow(next, |node| (delays[node], delays[node]));
+        let (first, guard) = self.lock(holder, 4000).await;
+        let (second, waits) = self.waits(next, 4000);
+        sleep(Duration::from_millis(8 * far)).await;
+        let every = self.chance.between(4, 8);
+        let sim = self.stage.sim.clone();
+        let (redlock, name) = (self.parties[newcomer].redlock.clone(), self.name());
+        // Its calls are made beforehand, as the table of calls is the scenario's.
+        let calls: Vec<u16> = (0..MANY).map(|_| self.call(newcomer, Kind::Lock, 4000)).collect();
+        self.spawn(newcomer, async move {
+            for call in calls {
+                sleep(Duration::from_millis(every)).await;
+                sim.note(What::Asks(call));
+                let lock = redlock.lock(name.clone(), Duration::from_secs(4));
+                let sim = sim.clone();
+                tokio::spawn(async move {
+                    let lock = Cut::new(lock, u64::MAX, call);
+                    let outcome = timeout(Duration::from_millis(100), lock).await;
+                    sim.gives_up(call, outcome.ok().flatten().and_then(Result::ok));
+                });
+            }
+        });
+        sleep(Duration::from_millis(5 * every)).await;
+        let free = self.now();
+        self.releases(first, guard).await;
+        let served = self.served(waits).await;
+        let bound = 12 * far + self.poll() + self.round_trips(4);
+        let what = format!("a newcomer every {every} ms, nodes up to {far} ms away");
+        self.tell("L3", vec![first, second], free, served, bound, &what);
+        // Until the last of them is gone.
+        sleep(Duration::from_millis(MANY * every + 200)).await;
+    }
+
+    /// L4: a hung or dead minority costs no latency.
+    pub(super) async fn sick_minority(&mut self) {
+        self.minority_falls_sick();
+        let party = self.enter();
+        let start = self.now();
+        let (call, waits) = self.waits(party, 4000);
+        let served = self.served(waits).await;
+        // One to get the votes, and one to write the fencing token where the counters are not equal.
+        let bound = self.round_trips(2);
+        self.tell("L4", vec![call], start, served, bound, "a minority was sick");
+    }
+
+    /// L1: there is progress as soon as a quorum can be reached.
+    pub(super) async fn quorum_comes_back(&mut self) {
+        let (holder, waiter) = (self.enter(), self.enter());
+        let (first, guard) = self.lock(holder, 500).await;
+        let (second, waits) = self.waits(waiter, 500);
+        sleep(Duration::from_millis(50 + self.round_trips(2))).await;
+        let lasts = self.chance.between(200, 3000);
+        self.stage.sim.with(|world| {
+            for node in 0..world.servers.len() {
+                chaos::hang(world, node, lasts, format!("node {node}"));
+            }
+        });
+        let gone = self.chance.millis(lasts);
+        sleep(gone).await;
+        self.let_go(first, guard);
+        sleep(Duration::from_millis(lasts)).await;
+        let back = self.now();
+        let served = self.served(waits).await;
+        let settings = self.stage.settings();
+        // Connections are made again, the lease of the one before has run out or is released.
+        let bound = 1000 + settings.slack() + settings.ephemeral + 1200;
+        self.tell("L1", vec![first, second], back, served, bound, "a quorum was back");
+    }
+
+    /// L1: a waiter that reaches only a minority of the nodes has some of the votes. The others are served all the
+    /// same.
+    pub(super) async fn reaches_a_minority(&mut self) {
+        let (holder, party, next) = (self.enter(), self.enter(), self.enter());
+        let (first, guard) = self.lock(holder, 4000).await;
+        let (call, ticket) = self.ticket(party, 4000).await;
+        let (second, waits) = self.waits(next, 4000);
+        sleep(Duration::from_millis(100 + self.round_trips(4))).await;
+        let reached = self.cut_off(party);
+        let what = format!("a waiter in front reached {reached} nodes");
+        self.next_is_served(party, (call, ticket), (first, guard), (second, waits), (0, &what))
+            .await;
+    }
+
+    /// L1: the way of a waiter has become too long for its `node_timeout`, so it never hears of its votes.
+    pub(super) async fn answers_come_too_late(&mut self) {
+        let (holder, next) = (self.enter(), self.enter());
+        let timeout = self.chance.between(50, 250);
+        let way = timeout / 2 + self.chance.between(1, 40);
+        let settings =
+            Settings { delay: way, node_timeout: timeout, ..self.stage.settings().clone() };
+        let party = self.enter_with(settings);
+        let (first, guard) = self.lock(holder, 4000).await;
+        let (call, ticket) = self.ticket(party, 4000).await;
+        let (second, waits) = self.waits(next, 4000);
+        sleep(Duration::from_millis(100 + self.round_trips(4))).await;
+        self.slow(party, |_| (way, way));
+        let what =
+            format!("a waiter in front gave answers {timeout} ms, and they took {}", 2 * way);
+        self.next_is_served(party, (call, ticket), (first, guard), (second, waits), (way, &what))
+            .await;
+    }
+
+    /// L1: a client that reaches only a minority asks again and again for a free lock. Others get it all the same.
+    pub(super) async fn asks_a_minority(&mut self) {
+        let settings = Settings { attempts: 100, retry: 200, ..self.stage.settings().clone() };
+        let (party, next) = (self.enter_with(settings), self.enter());
+        let reached = self.cut_off(party);
+        sleep(Duration::from_millis(self.round_trips(4))).await;
+        let (first, _first) = self.waits(party, 8000);
+        let pause = self.chance.millis(500);
+        sleep(pause).await;
+        let (second, waits) = self.waits(next, 4000);
+        let asked = self.now();
+        let served = self.served(waits).await;
+        // The other stands aside after a whole place (R2).
+        let timeout = self.stage.settings().node_timeout;
+        let bound = self.stage.settings().place(8000)
+            + 3 * (timeout + 100)
+            + self.poll()
+            + self.round_trips(10);
+        let what = format!("another asked again and again, and reached {reached} nodes");
+        self.tell("L1", vec![first, second], asked, served, bound, &what);
+    }
+
+    /// Nobody stuck: whoever is in front may have settings with which it can hardly take its turn.
+    pub(super) async fn hasty_in_front(&mut self) {
+        let delay = self.chance.pick(&[10, 25]);
+        let base = self.patient(delay);
+        let trip = base.round_trip();
+        let (mut ephemeral, mut ttl) = (base.ephemeral, 3000);
+        if self.chance.is(70) {
+            ephemeral = self.chance.between(100, 5 * trip);
+        } else {
+            ttl = self.chance.between(100, 5 * trip);
+        }
+        let hasty = Settings { ephemeral, ..base.clone() };
+        let holder = self.enter();
+        let (front, behind) = (self.enter_with(hasty), self.enter_with(base));
+        for party in [front, behind] {
+            self.slow(party, |_| (delay, delay));
+        }
+        let (first, guard) = self.lock(holder, 3000).await;
+        let (second, comes) = self.waits(front, ttl);
+        sleep(Duration::from_millis(4 * trip)).await;
+        let (third, waits) = self.waits(behind, 3000);
+        sleep(Duration::from_millis(4 * trip)).await;
+        self.releases(first, guard).await;
+        let free = self.now();
+        let life = self.parties[front].life.clone();
+        // If that is served it goes at once.
+        let sim = self.stage.sim.clone();
+        let task = async move {
+            if let Ok(guard) = comes.await {
+                sim.look_at_guards();
+                sim.note(What::Releases(second));
+                drop(guard);
+            }
+        };
+        tokio::spawn(life.gate(Part::Callers, Box::pin(task)));
+        let served = self.served(waits).await;
+        let what = format!(
+            "in front was a waiter ttl of {ephemeral} ms and a ttl of {ttl} ms, the round trip being {trip} ms"
+        );
+        let calls = vec![first, second, third];
+        self.tell("nobody stuck", calls, free, served, 20_000, &what);
+        // It may never be served itself.
+        self.dies(front);
+    }
+
+    /// L7: callers that want some of the same locks never wait for each other.
+    pub(super) async fn several(&mut self) {
+        self.minority_falls_sick();
+        let clients = [self.enter(), self.enter()];
+        let callers = self.chance.between(2, 8);
+        let mut tasks = JoinSet::new();
+        for caller in 0..callers {
+            let redlock = self.parties[clients[caller as usize % 2]].redlock.clone();
+            let wanted = (0..self.chance.between(2, 4)).map(|_| self.chance.between(1, 4));
+            let wanted: BTreeSet<usize> =
+                wanted.map(|of| 100 * of as usize + self.resource).collect();
+            // In the order in which the requests are made.
+            let calls = wanted.iter().map(|resource| {
+                let call = Call::new(clients[caller as usize % 2], *resource, Kind::Lock, TTL);
+                self.stage.sim.with(|world| world.call(Call { several: true, ..call }))
+            });
+            let first = calls.collect::<Vec<_>>()[0];
+            let names = wanted.iter().map(|resource| format!("r{resource}"));
+            let all = redlock.lock_all(names, Duration::from_millis(TTL)).wait_forever();
+            let (starts, holds) = (self.chance.millis(10), self.chance.millis(5));
+            tasks.spawn(async move {
+                sleep(starts).await;
+                let all = Cut::new(all, u64::MAX, first).await;
+                let guard = all.expect("to its end").expect("nothing is in its way");
+                sleep(holds).await;
+                drop(guard);
+            });
+        }
+        let start = self.now();
+        let done = timeout(NEVER, async { while tasks.join_next().await.is_some() {} }).await;
+        let done = done.is_ok().then(|| self.now());
+        // One after the other, each with a handoff for each of its names.
+        let each = 4 * (self.poll() + self.round_trips(4) + self.sick) + 5;
+        let what = format!("{callers} callers want some of four locks each");
+        self.tell("L7", Vec::new(), start, done, 10 + callers * each, &what);
+    }
+
+    /// Verdicts: a client stands still for longer than a `node_timeout` once it has asked. The answers have come when
+    /// it goes on, and are only to be read.
+    pub(super) async fn stands_still(&mut self) {
+        let party = self.enter();
+        let (call, waits) = self.waits(party, TTL);
+        let asks = self.chance.below(self.stage.settings().round_trip());
+        sleep(Duration::from_millis(asks)).await;
+        let limit = self.stage.settings().node_timeout;
+        // One that goes on just as the deadline has passed looks like one that never stood still.
+        let lasts = self.chance.between(limit + 5, limit + 500);
+        let on = format!("client {party}, after it has asked");
+        self.stage.sim.with(|world| chaos::pause(world, party, lasts, on));
+        sleep(Duration::from_millis(lasts)).await;
+        let start = self.now();
+        let served = self.served(waits).await;
+        let bound = self.round_trips(4) + 20;
+        self.tell("verdicts", vec![call], start, served, bound, "its client stood still");
+    }
+
+    /// Verdicts: an attempt ends, however long the way is for its ttl.
+    pub(super) async fn hasty_attempt(&mut self) {
+        // An answer comes within a third of the ttl, but not within a third of what can be trusted of it.
+        let delay = self.chance.between(17, 40);
+        let hasty =
+            Settings { drift: 500, retry: self.chance.pick(&[0, 0, 50]), ..self.patient(delay) };
+        let trip = 2 * delay;
+        let party = self.enter_with(hasty);
+        // Those beyond the quorum are further away, so that the nodes are not asked in step.
+        let quorum = self.stage.settings().quorum;
+        let further = self.chance.between(1, delay);
+        self.slow(party, |node| {
+            let delay = if node < quorum { delay } else { delay + further };
+            (delay, delay)
+        });
+        let start = self.now();
+        let mut calls = Vec::new();
+        for _ in 0..6 {
+            let ttl = 3 * trip + self.chance.between(1, 6);
+            let call = self.call(party, Kind::TryLock, ttl);
+            let (redlock, name) = (self.parties[party].redlock.clone(), self.name());
+            self.note(What::Asks(call));
+            let tries = redlock.try_lock(&name, Duration::from_millis(ttl));
+            let tries = timeout(Duration::from_secs(30), Cut::new(tries, u64::MAX, call));
+            match within_life(&self.parties[party].life, tries).await {
+                Ok(Some(Ok(Some(guard)))) => {
+                    let guard = Arc::new(guard);
+                    self.stage.sim.follow(call, &guard);
+                    self.releases(call, guard).await;
+                }
+                Ok(_) => {}
+                Err(_) => calls.push(call),
+            }
+            self.note(What::Given(call));
+        }
+        let endless = calls.len() as Ms;
+        let what = format!("the round trip is {trip} ms; attempts that had no end");
+        self.tell("verdicts", calls, start, Some(start + endless), 0, &what);
+    }
+
+    /// From now on `party` reaches only a minority of the nodes, and nobody reaches some of the others. Returns how
+    /// many it reaches.
+    fn cut_off(&mut self, party: usize) -> usize {
+        let (nodes, quorum) = {
+            let settings = self.stage.settings();
+            (settings.nodes, settings.quorum)
+        };
+        let reached = self.chance.below(quorum as u64) as usize;
+        let down = self.chance.below((nodes - quorum) as u64 + 1) as usize;
+        let hangs = self.chance.is(50);
+        self.stage.sim.with(|world| {
+            for node in reached..nodes {
+                world.set_weather(party, node, |weather| {
+                    (weather.cut_there, weather.cut_back) = (true, true);
+                });
+                if !hangs {
+                    world.reset(party, node);
+                }
+            }
+            for node in nodes - down..nodes {
+                let on = format!("node {node}, for a scenario");
+                chaos::crash(world, node, 20_000, Memory::Empty, on);
+            }
+        });
+        reached
+    }
+
+    /// The lock is released, and the second in line has it as soon as if the first were dead, whose way is so long.
+    async fn next_is_served(
+        &mut self,
+        party: usize,
+        (call, mut ticket): (u16, Ticket),
+        (first, guard): (u16, Arc<LockGuard>),
+        (second, waits): Waiting,
+        (way, what): (Ms, &str),
+    ) {
+        let wait = self.chance.millis(3000);
+        sleep(wait).await;
+        let is_polled = self.chance.is(50);
+        if !is_polled {
+            self.note(What::Unpolled(call));
+        }
+        let sim = self.stage.sim.clone();
+        let (over, ends) = oneshot::channel::<()>();
+        self.spawn(party, async move {
+            if !is_polled {
+                let _ = ends.await;
+                return sim.gives_up(call, None);
+            }
+            let taken = Cut::new(ticket.acquire(), u64::MAX, call).await;
+            sim.gives_up(call, taken.and_then(Result::ok));
+        });
+        self.releases(first, guard).await;
+        let free = self.now();
+        let served = self.served(waits).await;
+        let settings = self.stage.settings();
+        let span = self.span(4000) * 101 / 100 + settings.node_timeout;
+        // Answers that come too late cost the connections as well. A new one stands after four round trips, and what
+        // was given over the old one is released over that.
+        let bound = span + self.poll() + self.round_trips(10) + 10 * way;
+        self.tell("L1", vec![call, second], free, served, bound, what);
+        drop(over);
+    }
+
+    /// C4, L1: a turn that is polled now and then, within the time that it lasts, is had.
+    pub(super) async fn polled_now_and_then(&mut self) {
+        let (holder, party, next) = (self.enter(), self.enter(), self.enter());
+        let ttl = self.chance.between(500, 4000);
+        let (first, guard) = self.lock(holder, 4000).await;
+        let (call, mut ticket) = self.ticket(party, ttl).await;
+        let (second, mut waits) = self.waits(next, 4000);
+        let pause = self.chance.millis(1000);
+        sleep(pause).await;
+        self.releases(first, guard).await;
+        let lease = self.stage.settings().place(ttl);
+        // The longer, the more a grant depends on being kept fresh.
+        let every = lease * self.chance.between(50, 90) / 100;
+        let from = self.now();
+        let mut had = None;
+        for _ in 0..12 {
+            sleep(Duration::from_millis(every)).await;
+            self.note(What::Polled(call));
+            if let Some(Ok(guard)) = Cut::new(ticket.acquire(), 1, call).await {
+                had = Some(guard);
+                break;
+            }
+            self.note(What::Unpolled(call));
+            if waits.try_recv().is_ok() {
+                break;
+            }
+        }
+        let at = had.is_some().then(|| self.now());
+        let what = "it was polled now and then";
+        self.tell("C4", vec![call, second], from, at, 4 * every, what);
+        if let Some(guard) = had {
+            let guard = Arc::new(guard);
+            self.stage.sim.follow(call, &guard);
+            self.releases(call, guard).await;
+        }
+        self.note(What::Given(call));
+    }
+}

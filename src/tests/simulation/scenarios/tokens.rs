@@ -1,0 +1,238 @@
+//! Tokens rise, although nodes forget, clocks differ and commands are stranded.
+
+use super::*;
+
+const WAITER_TTL: Ms = 1500;
+
+/// The one node that two quorums have in common.
+const SHARED: usize = 0;
+
+impl Scenario<'_> {
+    /// S2: the only node that has heard of a token and can be asked forgets it, and its clock is behind.
+    pub(super) async fn forgotten_token(&mut self) {
+        let settings = self.stage.settings().clone();
+        let mut nodes: Vec<usize> = (0..settings.nodes).collect();
+        // Steps, and what the clocks have drifted since.
+        let apart = self.stage.sim.with(|world| {
+            let now = world.now();
+            let clock = |node: &usize| world.servers[*node].micros(now);
+            nodes.sort_by_key(clock);
+            clock(&nodes[settings.nodes - 1]) - clock(&nodes[0])
+        });
+        if apart > 1000 * settings.clocks_apart() {
+            return;
+        }
+        let party = self.enter();
+        // Between the one that is behind and those that are ahead.
+        let (behind, others) = (nodes[0], nodes[1..=settings.nodes - settings.quorum].to_vec());
+        let ahead = nodes[1 + others.len()..].to_vec();
+        let pauses = [self.chance.below(600), self.chance.below(200)];
+        // Whatever has restarted before has not started together with what restarts now.
+        sleep(Duration::from_secs(6)).await;
+        self.restarts(others[0]);
+        sleep(Duration::from_millis(600 + pauses[0])).await;
+        for node in &others {
+            self.hangs(*node, 5000);
+        }
+        let (call, guard) = self.lock(party, 1000).await;
+        self.releases(call, guard).await;
+        // What they were asked comes too late by then.
+        sleep(Duration::from_millis(2 * settings.node_timeout)).await;
+        for node in &others {
+            self.stage.sim.with(|world| chaos::wake(world, *node));
+        }
+        sleep(Duration::from_millis(pauses[1])).await;
+        self.restarts(behind);
+        // Nothing is known of those any more, not even their clocks.
+        let cut = |scenario: &Self, cut: bool| {
+            scenario.stage.sim.with(|world| {
+                for node in &ahead {
+                    world.set_weather(party, *node, |weather| weather.cut_there = cut);
+                    world.reset(party, *node);
+                }
+            });
+        };
+        cut(self, true);
+        // Until it is connected again.
+        sleep(Duration::from_millis(400)).await;
+        let (call, guard) = self.lock(party, 1000).await;
+        self.releases(call, guard).await;
+        cut(self, false);
+    }
+
+    /// S2: a node comes back with a state of any age, while now this and now that node is away.
+    pub(super) async fn old_snapshot(&mut self) {
+        // Where a clock was far ahead, counters are, and a loss of memory may repeat them.
+        let moved = |note: &Note| matches!(note.what, What::ClockMoved(_));
+        if self.stage.sim.with(|world| world.history.notes.iter().any(moved)) {
+            return;
+        }
+        let party = self.enter();
+        let nodes = self.stage.settings().nodes as u64;
+        let (forgets, steps) = (self.chance.below(nodes) as usize, self.chance.between(4, 8));
+        let (saved_at, back_at) = (self.chance.below(steps / 2), steps / 2);
+        let mut saved = None;
+        for step in 0..steps {
+            if step == saved_at {
+                let store = self.stage.sim.with(|world| world.servers[forgets].store.clone());
+                saved = Some(store);
+            }
+            if let Some(store) = saved.take_if(|_| step == back_at) {
+                let on = format!("node {forgets}, as it was {} steps ago", step - saved_at);
+                self.stage.sim.with(|world| chaos::restart_with(world, forgets, store, on));
+                sleep(self.stage.past_grace()).await;
+            }
+            // Some minority is away, and not always the same.
+            let first = self.chance.below(nodes);
+            let minority = nodes - self.stage.settings().quorum as u64;
+            let away = (first..first + minority).map(|node| (node % nodes) as usize);
+            for node in away.clone().filter(|_| self.chance.is(90)) {
+                let on = format!("node {node}, for a step");
+                self.stage.sim.with(|world| chaos::hang(world, node, 60_000, on));
+            }
+            for _ in 0..self.chance.between(1, 5) {
+                let (call, guard) = self.lock(party, 500).await;
+                self.releases(call, guard).await;
+            }
+            self.stage.sim.with(|world| away.for_each(|node| chaos::wake(world, node)));
+            // Until it is connected again.
+            let pause = 600 + self.chance.below(300);
+            sleep(Duration::from_millis(pause)).await;
+        }
+    }
+
+    /// S2: one clock is ahead. Whom a client reaches changes, and in between nobody asks for minutes.
+    pub(super) async fn seldom_used_beside_a_far_clock(&mut self) {
+        let nodes = self.stage.settings().nodes;
+        let minority = nodes - self.stage.settings().quorum;
+        let far = self.chance.below(nodes as u64) as usize;
+        let ahead = self.chance.between(100, 2000) * 1000;
+        self.stage.sim.with(|world| chaos::step(world, far, ahead));
+        let party = self.enter();
+        let others: Vec<usize> = (0..nodes).filter(|node| *node != far).collect();
+        for _ in 0..self.chance.between(5, 9) {
+            // A client that is cut off from all others starts counters from the clock that is ahead. One that others
+            // only do not answer knows better.
+            let alone = self.chance.is(30);
+            let away = if alone { others.len() } else { minority };
+            let first = self.chance.below(others.len() as u64) as usize;
+            let away: Vec<usize> =
+                (first..first + away).map(|place| others[place % others.len()]).collect();
+            self.stage.sim.with(|world| {
+                for node in away {
+                    if alone {
+                        world.set_weather(party, node, |weather| weather.cut_there = true);
+                        world.reset(party, node);
+                    } else {
+                        chaos::hang(world, node, 60_000, format!("node {node}, for a step"));
+                    }
+                }
+            });
+            self.tries(party).await;
+            self.stage.sim.with(chaos::heal);
+            let idle = self.chance.pick(&[1_000, 65_000, 130_000]);
+            sleep(Duration::from_millis(idle)).await;
+        }
+        self.set_right(far, ahead);
+    }
+
+    /// S2: a client stalls for minutes between reading its clock and writing a command. The answers then say little
+    /// about the clocks of the nodes.
+    pub(super) async fn stalls_before_writing(&mut self) {
+        let (party, next, nodes) =
+            (self.enter_patiently(), self.enter(), self.stage.settings().nodes);
+        self.weather(party, |weather, _| weather.detains = true);
+        let (call, waits) = self.waits(party, TTL);
+        sleep(Duration::from_millis(1)).await;
+        self.stalls(party, 400_000).await;
+        self.stage
+            .sim
+            .with(|world| (0..nodes).for_each(|node| world.deliver_detained(party, node)));
+        if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
+            self.releases(call, guard).await;
+        }
+        sleep(Duration::from_secs(130)).await;
+        self.tries(next).await;
+    }
+
+    /// S4: the clocks drift apart during a long pause. The first command after it arrives too late.
+    pub(super) async fn asks_after_a_long_pause(&mut self) {
+        let Settings { nodes, node_timeout, .. } = *self.stage.settings();
+        let party = self.enter();
+        self.stalls(party, 200_100).await;
+        self.weather(party, |weather, _| weather.detains = true);
+        self.tries(party).await;
+        sleep(Duration::from_millis(node_timeout + 20)).await;
+        self.stage
+            .sim
+            .with(|world| (0..nodes).for_each(|node| world.deliver_detained(party, node)));
+    }
+
+    /// S2: a vote expires while the token is on its way, and a stranded keep-alive wins the vote again.
+    pub(super) async fn vote_won_again_while_fencing(&mut self) {
+        let (holder, [late, other]) = (self.enter(), self.enter_on_two_quorums());
+        let (first, guard) = self.lock(holder, TTL).await;
+        let (call, mut ticket) = self.ticket(late, TTL).await;
+        self.note(What::Unpolled(call));
+        self.releases(first, guard).await;
+        let between = self.waits(other, TTL);
+        self.in_line().await;
+        self.detain(late, true).await;
+        sleep(Duration::from_millis(self.chance.between(500, WAITER_TTL))).await;
+        self.detain(late, true).await;
+        self.note(What::Polled(call));
+        let takes = async {
+            let guard = timeout(NEVER, Cut::new(ticket.acquire(), u64::MAX, call)).await;
+            self.stage.sim.gives_up(call, guard.ok().flatten().and_then(Result::ok));
+        };
+        let meanwhile = async {
+            self.detain(late, true).await;
+            if let Ok(Ok(guard)) = timeout(NEVER, between.1).await {
+                self.releases(between.0, guard).await;
+            }
+            self.stage.sim.with(|world| world.deliver_detained(late, SHARED));
+        };
+        join(takes, meanwhile).await;
+    }
+
+    /// The clock of a node that was far ahead is right again, and its memory empty: it would keep what it has for
+    /// as long as it was ahead.
+    fn set_right(&self, node: usize, ahead: Ms) {
+        self.stage.sim.with(|world| {
+            world.servers[node].ahead -= ahead as i64 * 1000;
+            let on = format!("node {node}, its clock is right again");
+            chaos::crash(world, node, 0, chaos::Memory::Empty, on);
+        });
+    }
+
+    async fn stalls(&self, party: usize, lasts: Ms) {
+        self.stage.sim.with(|world| chaos::pause(world, party, lasts, format!("client {party}")));
+        sleep(Duration::from_millis(lasts)).await;
+    }
+
+    /// A client whose commands may still run a second after they were sent.
+    fn enter_patiently(&mut self) -> usize {
+        let settings = self.stage.settings().clone();
+        self.enter_with(Settings { node_timeout: 1000, ephemeral: WAITER_TTL, ..settings })
+    }
+
+    /// Two clients that each reach a quorum, with only [`SHARED`] in common.
+    fn enter_on_two_quorums(&mut self) -> [usize; 2] {
+        let Settings { nodes, quorum, .. } = *self.stage.settings();
+        [quorum..nodes, 1..quorum].map(|away| {
+            let party = self.enter_patiently();
+            self.cut(party, away, true);
+            party
+        })
+    }
+
+    /// Replaces the client's connection to [`SHARED`] with one that `detains` its commands, or with a sound one.
+    async fn detain(&self, party: usize, detains: bool) {
+        self.stage.sim.with(|world| {
+            world.set_weather(party, SHARED, |weather| weather.detains = detains);
+            world.reset(party, SHARED);
+            world.connect(party, SHARED);
+        });
+        sleep(Duration::from_millis(self.round_trips(1))).await;
+    }
+}
