@@ -614,7 +614,11 @@ impl Request {
         if answered < self.quorum().size() || scan.has_room(self.listed()) {
             return None;
         }
+        // Near nodes may answer without lists. A new round would discard the distant lists that are still needed.
         let is_complete = answered + self.failing(cx) >= self.votes.len();
+        if !is_complete && scan.lists() < self.quorum().size() {
+            return None;
+        }
         Some(scan.next_round_at(is_complete).min(scan.began.plus(cx.timing.poll(self.ttl))))
     }
 

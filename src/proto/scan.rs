@@ -48,6 +48,11 @@ impl Scan {
         doubling(self.first, self.began)
     }
 
+    /// How many lists the present round has.
+    pub(crate) fn lists(&self) -> usize {
+        self.lists.len()
+    }
+
     /// Adds a node's list to the present round.
     pub(crate) fn add(&mut self, node: NodeIndex, list: List, quorum: Quorum) {
         self.lists.retain(|(other, _)| *other != node);
