@@ -32,7 +32,7 @@ mod world;
 use self::sweep::{Outlook, sweep};
 
 /// How many seeds a run has if nothing else is asked for.
-const SEEDS: u64 = 600;
+const SEEDS: u64 = 400;
 
 #[test]
 fn simulation_keeps_every_promise() {

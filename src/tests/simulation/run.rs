@@ -242,7 +242,7 @@ async fn play(
     memory.abort();
     stage.tell_residue().await;
     agenda.abort();
-    let _ = agenda.await;
+    assert!(agenda.await.is_err_and(|end| end.is_cancelled()), "the agenda has panicked");
     sim.with(|world| {
         world.ways.clear();
         std::mem::take(&mut world.history)

@@ -286,9 +286,9 @@ impl World {
         let (reply, messages) = lua::run(invocation, &mut server.store, micros, subscribers);
         let mut told = Vec::new();
         for message in messages {
-            let push = wire::push(&message.payload).expect("a message of the right shape");
+            let push = || wire::push(&message.payload).expect("a message of the right shape");
             let hearing = listeners.iter().filter(|it| *it.channel == *message.channel);
-            told.extend(hearing.map(|it| (it.client, it.epoch, push)));
+            told.extend(hearing.map(|it| (it.client, it.epoch, push())));
         }
         for (client, epoch, push) in told {
             self.push(client, node, epoch, push);

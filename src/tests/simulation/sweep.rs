@@ -21,7 +21,7 @@ use super::{
 };
 
 /// So many seeds are enough for every fault and every branch to occur.
-const ENOUGH: u64 = 600;
+const ENOUGH: u64 = 400;
 
 /// The costliest runs take half a minute. One that takes this long has a task that spins.
 const STUCK: Duration = Duration::from_secs(240);

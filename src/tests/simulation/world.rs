@@ -317,6 +317,7 @@ impl World {
         match what {
             What::Forgotten(call) | What::Unpolled(call) => self.call_mut(call).idle = true,
             What::Polled(call) => self.call_mut(call).idle = false,
+            What::Confirmed(call) => self.check_released(call),
             _ => {}
         }
         self.history.notes.push(Note { at, what });
@@ -378,6 +379,21 @@ impl World {
                 world.broken("S3", &[call], "`lost()` did not tell of the end in time".into());
             }
         });
+    }
+
+    /// C3: when a release is confirmed, a quorum has no vote of it. A node with old data may have forgotten that.
+    fn check_released(&mut self, call: u16) {
+        let (resource, now) = (self.history.call(call).resource, self.now());
+        let has = |it: &&Server| it.has_key(resource, call, now) && !it.restored.contains(&call);
+        let (has, settings) =
+            (self.servers.iter().filter(has).count(), self.history.settings_of(call));
+        if settings.listed() - has < settings.quorum {
+            self.broken(
+                "C3",
+                &[call],
+                format!("the release is confirmed, but {has} nodes have its key"),
+            );
+        }
     }
 
     /// S3: while a guard is valid, a quorum of the nodes has its key, but for those that lost it by a restart (S5).

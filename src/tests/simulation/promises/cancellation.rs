@@ -1,4 +1,4 @@
-//! C2 to C4: what is dropped, released or forgotten.
+//! C2 and C4: what is dropped, released or forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,36 +56,6 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
                 let has = numbers.values().filter(|has| Some(**has) == number);
                 agreed = number.filter(|_| has.count() >= history.settings_of(call).quorum);
             }
-        }
-    }
-    found
-}
-
-/// C3: a guard that is dropped is released; `release` returns when a quorum has confirmed.
-pub(super) fn c3(history: &History) -> Vec<Violation> {
-    let mut found = Vec::new();
-    let mut keys: BTreeMap<u16, BTreeSet<usize>> = BTreeMap::new();
-    for Note { at, what } in &history.notes {
-        match what {
-            // A node that restarted without its last second may have forgotten a release.
-            What::Votes { up_since, .. } if up_since == at => {}
-            What::Votes { call, node, .. } => {
-                keys.entry(*call).or_default().insert(*node);
-            }
-            What::Out { call, node, .. } => {
-                keys.entry(*call).or_default().retain(|other| other != node);
-            }
-            What::Confirmed(call) => {
-                let nodes = keys.get(call).cloned().unwrap_or_default();
-                let settings = history.settings_of(*call);
-                if settings.listed() - nodes.len() < settings.quorum {
-                    let what = format!(
-                        "the release of call {call} was confirmed, but nodes {nodes:?} have its key"
-                    );
-                    found.push(broken("C3", *at, &[*call], what));
-                }
-            }
-            _ => {}
         }
     }
     found

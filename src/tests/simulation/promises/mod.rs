@@ -22,7 +22,6 @@ const VALIDATORS: &[fn(&History) -> Vec<Violation>] = &[
     fairness::f7,
     verdicts::verdicts,
     cancellation::c2,
-    cancellation::c3,
     cancellation::c4,
 ];
 

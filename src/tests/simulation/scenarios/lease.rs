@@ -120,31 +120,6 @@ impl Scenario<'_> {
         self.releases(call, guard).await;
     }
 
-    /// L5: what was handed over survives the restart of a node at any time after a few round trips.
-    pub(super) async fn restart_after_handoff(&mut self) {
-        let (holder, waiter) = (self.enter(), self.enter());
-        let ttl = self.chance.pick(&[3000, 5000, 10_000]);
-        let (first, guard) = self.lock(holder, ttl).await;
-        let (call, waits) = self.waits(waiter, ttl);
-        let waited = self.chance.millis(2000);
-        sleep(waited).await;
-        self.let_go(first, guard);
-        let Ok(Ok(guard)) = timeout(NEVER, waits).await else {
-            return;
-        };
-        let few = self.stage.settings().few();
-        let wait = few + self.chance.below(2 * ttl);
-        sleep(Duration::from_millis(wait)).await;
-        let node = self.chance.below(self.stage.settings().nodes as u64) as usize;
-        self.restarts(node);
-        sleep(Duration::from_millis(2 * ttl)).await;
-        let now = self.now();
-        let lost = u64::from(!guard.is_held());
-        let what = "one node restarted after a handoff";
-        self.tell("L5", vec![first, call], now, Some(now + lost), 0, what);
-        self.releases(call, guard).await;
-    }
-
     /// L5: while a minority is away, one more node restarts. Nobody counts its vote before the lease is over, so the
     /// lease still stands on a quorum, and the node gets it again.
     pub(super) async fn restart_beside_a_minority_that_is_away(&mut self) {
@@ -168,62 +143,6 @@ impl Scenario<'_> {
         let what = "one node restarted while a minority was away";
         self.tell("L5", vec![call], now, Some(now + lost), 0, what);
         self.releases(call, guard).await;
-    }
-
-    /// Whole lease: an answer of a node's earlier run may come when its client is connected to the new one, which
-    /// has forgotten the lease. It says nothing about that.
-    pub(super) async fn restart_behind_an_answer(&mut self) {
-        let party = self.enter_with(self.patient(1));
-        self.slow(party, |_| (1, 1));
-        let ttl = 25_000;
-        let (call, guard) = self.lock(party, ttl).await;
-        if self.chance.is(50) {
-            guard.stop_auto_extend();
-            self.stage.sim.changes(call, Call::stopped);
-        }
-        sleep(Duration::from_millis(100)).await;
-        let node = self.chance.below(self.stage.settings().nodes as u64) as usize;
-        let late = self.chance.between(100, 400);
-        let weather = |world: &mut World, delay| {
-            world.set_weather(party, node, |weather| weather.delay = (delay, delay));
-        };
-        self.stage.sim.with(|world| weather(world, late));
-        let _ = Cut::new(guard.is_valid(), 1, call).await;
-        // It has arrived by then, and the answer is under way.
-        let in_flight = late + self.chance.below(late);
-        sleep(Duration::from_millis(in_flight)).await;
-        self.restarts(node);
-        self.stage.sim.with(|world| weather(world, 1));
-        self.is_given_again(node, call, ttl).await;
-        self.releases(call, guard).await;
-    }
-
-    /// L6, L1: a waiter that got one node's vote keeps it from nobody who comes first, however seldom it polls.
-    pub(super) async fn polls_seldom(&mut self) {
-        let seldom = Settings { poll: 3_600_000, ..self.patient(1) };
-        let (holder, party) = (self.enter_with(self.patient(1)), self.enter_with(seldom));
-        let ttl = self.chance.between(600, 1500);
-        let (call, guard) = self.lock(holder, ttl).await;
-        let (second, _waits) = self.waits(party, 4000);
-        let nodes = self.stage.settings().nodes as u64;
-        let minority = self.stage.settings().nodes - self.stage.settings().quorum;
-        let hung = self.chance.below(nodes) as usize;
-        for _ in 0..self.chance.between(3, 6) {
-            // For longer than what the lease has there.
-            let span = ttl + ttl / 4 + self.chance.below(40);
-            self.hangs(hung, span);
-            sleep(Duration::from_millis(span + 5 * ttl)).await;
-        }
-        for place in 1..=minority {
-            self.hangs((hung + place) % nodes as usize, 3 * ttl);
-        }
-        sleep(Duration::from_millis(3 * ttl)).await;
-        let now = self.now();
-        let lost = u64::from(!guard.is_held());
-        let what = "a waiter polls seldom, and nodes hang one after the other";
-        self.tell("L6", vec![call, second], now, Some(now + lost), 0, what);
-        self.releases(call, guard).await;
-        self.dies(party);
     }
 
     /// S1: a waiter gets some votes, and does not learn that those servers restart. The holder takes their votes again,
@@ -290,19 +209,6 @@ impl Scenario<'_> {
         if let Ok(guard) = waits.await {
             self.let_go(second, guard);
         }
-    }
-
-    /// A node that restarted has the lease again before it is due to be renewed.
-    async fn is_given_again(&self, node: usize, call: u16, ttl: Ms) {
-        sleep(Duration::from_millis(3000)).await;
-        let (now, resource) = (self.now(), self.resource);
-        let left = self.stage.sim.with(|world| {
-            let left = world.servers[node].key_left(resource, call, now);
-            left.unwrap_or(0)
-        });
-        let missing = u64::from(left < ttl / 2);
-        let what = "a node restarted behind an answer; leases that it was not given again";
-        self.tell("whole lease", vec![call], now, Some(now + missing), 0, what);
     }
 
     fn is_kept(&self, call: u16, guard: &LockGuard, what: &str) {

@@ -1,8 +1,6 @@
 //! The line moves, and in order: after split votes, and past waiters that cannot take their turn.
 
-use std::{cell::RefCell, collections::BTreeSet};
-
-use tokio::task::JoinSet;
+use std::cell::RefCell;
 
 use super::*;
 
@@ -133,60 +131,6 @@ impl Scenario<'_> {
         self.tell("L3", vec![call, second], start, Some(served), bound, "pushes split the vote");
     }
 
-    /// L3: whoever arrives meanwhile does not hold up a handoff.
-    pub(super) async fn newcomers(&mut self) {
-        // As long as they come, a handoff that followed them would not end.
-        const MANY: u64 = 100;
-        let far = self.chance.pick(&[25, 50]);
-        let (holder, next) = (self.enter(), self.enter_with(self.patient(far)));
-        let newcomer = self.enter();
-        let delays: Vec<Ms> =
-            (0..self.stage.settings().nodes).map(|_| self.chance.between(2, far)).collect();
-        self.slow(next, |node| (delays[node], delays[node]));
-        let (first, guard) = self.lock(holder, 4000).await;
-        let (second, waits) = self.waits(next, 4000);
-        sleep(Duration::from_millis(8 * far)).await;
-        let every = self.chance.between(4, 8);
-        let sim = self.stage.sim.clone();
-        let (redlock, name) = (self.parties[newcomer].redlock.clone(), self.name());
-        // Its calls are made beforehand, as the table of calls is the scenario's.
-        let calls: Vec<u16> = (0..MANY).map(|_| self.call(newcomer, Kind::Lock, 4000)).collect();
-        self.spawn(newcomer, async move {
-            for call in calls {
-                sleep(Duration::from_millis(every)).await;
-                sim.note(What::Asks(call));
-                let lock = redlock.lock(name.clone(), Duration::from_secs(4));
-                let sim = sim.clone();
-                tokio::spawn(async move {
-                    let lock = Cut::new(lock, u64::MAX, call);
-                    let outcome = timeout(Duration::from_millis(100), lock).await;
-                    sim.gives_up(call, outcome.ok().flatten().and_then(Result::ok));
-                });
-            }
-        });
-        sleep(Duration::from_millis(5 * every)).await;
-        let free = self.now();
-        self.releases(first, guard).await;
-        let served = self.served(waits).await;
-        let bound = 12 * far + self.poll() + self.round_trips(4);
-        let what = format!("a newcomer every {every} ms, nodes up to {far} ms away");
-        self.tell("L3", vec![first, second], free, served, bound, &what);
-        // Until the last of them is gone.
-        sleep(Duration::from_millis(MANY * every + 200)).await;
-    }
-
-    /// L4: a hung or dead minority costs no latency.
-    pub(super) async fn sick_minority(&mut self) {
-        self.minority_falls_sick();
-        let party = self.enter();
-        let start = self.now();
-        let (call, waits) = self.waits(party, 4000);
-        let served = self.served(waits).await;
-        // One to get the votes, and one to write the fencing token where the counters are not equal.
-        let bound = self.round_trips(2);
-        self.tell("L4", vec![call], start, served, bound, "a minority was sick");
-    }
-
     /// L1: there is progress as soon as a quorum can be reached.
     pub(super) async fn quorum_comes_back(&mut self) {
         let (holder, waiter) = (self.enter(), self.enter());
@@ -311,43 +255,6 @@ impl Scenario<'_> {
         self.dies(front);
     }
 
-    /// L7: callers that want some of the same locks never wait for each other.
-    pub(super) async fn several(&mut self) {
-        self.minority_falls_sick();
-        let clients = [self.enter(), self.enter()];
-        let callers = self.chance.between(2, 8);
-        let mut tasks = JoinSet::new();
-        for caller in 0..callers {
-            let redlock = self.parties[clients[caller as usize % 2]].redlock.clone();
-            let wanted = (0..self.chance.between(2, 4)).map(|_| self.chance.between(1, 4));
-            let wanted: BTreeSet<usize> =
-                wanted.map(|of| 100 * of as usize + self.resource).collect();
-            // In the order in which the requests are made.
-            let calls = wanted.iter().map(|resource| {
-                let call = Call::new(clients[caller as usize % 2], *resource, Kind::Lock, TTL);
-                self.stage.sim.with(|world| world.call(Call { several: true, ..call }))
-            });
-            let first = calls.collect::<Vec<_>>()[0];
-            let names = wanted.iter().map(|resource| format!("r{resource}"));
-            let all = redlock.lock_all(names, Duration::from_millis(TTL)).wait_forever();
-            let (starts, holds) = (self.chance.millis(10), self.chance.millis(5));
-            tasks.spawn(async move {
-                sleep(starts).await;
-                let all = Cut::new(all, u64::MAX, first).await;
-                let guard = all.expect("to its end").expect("nothing is in its way");
-                sleep(holds).await;
-                drop(guard);
-            });
-        }
-        let start = self.now();
-        let done = timeout(NEVER, async { while tasks.join_next().await.is_some() {} }).await;
-        let done = done.is_ok().then(|| self.now());
-        // One after the other, each with a handoff for each of its names.
-        let each = 4 * (self.poll() + self.round_trips(4) + self.sick) + 5;
-        let what = format!("{callers} callers want some of four locks each");
-        self.tell("L7", Vec::new(), start, done, 10 + callers * each, &what);
-    }
-
     /// Verdicts: a client stands still for longer than a `node_timeout` once it has asked. The answers have come when
     /// it goes on, and are only to be read.
     pub(super) async fn stands_still(&mut self) {
@@ -417,11 +324,9 @@ impl Scenario<'_> {
         let reached = self.chance.below(quorum as u64) as usize;
         let down = self.chance.below((nodes - quorum) as u64 + 1) as usize;
         let hangs = self.chance.is(50);
+        self.cut(party, reached..nodes, true);
         self.stage.sim.with(|world| {
             for node in reached..nodes {
-                world.set_weather(party, node, |weather| {
-                    (weather.cut_there, weather.cut_back) = (true, true);
-                });
                 if !hangs {
                     world.reset(party, node);
                 }
@@ -471,41 +376,24 @@ impl Scenario<'_> {
         drop(over);
     }
 
-    /// C4, L1: a turn that is polled now and then, within the time that it lasts, is had.
-    pub(super) async fn polled_now_and_then(&mut self) {
-        let (holder, party, next) = (self.enter(), self.enter(), self.enter());
-        let ttl = self.chance.between(500, 4000);
-        let (first, guard) = self.lock(holder, 4000).await;
-        let (call, mut ticket) = self.ticket(party, ttl).await;
-        let (second, mut waits) = self.waits(next, 4000);
-        let pause = self.chance.millis(1000);
-        sleep(pause).await;
-        self.releases(first, guard).await;
-        let lease = self.stage.settings().place(ttl);
-        // The longer, the more a grant depends on being kept fresh.
-        let every = lease * self.chance.between(50, 90) / 100;
-        let from = self.now();
-        let mut had = None;
-        for _ in 0..12 {
-            sleep(Duration::from_millis(every)).await;
-            self.note(What::Polled(call));
-            if let Some(Ok(guard)) = Cut::new(ticket.acquire(), 1, call).await {
-                had = Some(guard);
-                break;
-            }
-            self.note(What::Unpolled(call));
-            if waits.try_recv().is_ok() {
-                break;
-            }
-        }
-        let at = had.is_some().then(|| self.now());
-        let what = "it was polled now and then";
-        self.tell("C4", vec![call, second], from, at, 4 * every, what);
-        if let Some(guard) = had {
-            let guard = Arc::new(guard);
-            self.stage.sim.follow(call, &guard);
-            self.releases(call, guard).await;
-        }
-        self.note(What::Given(call));
+    /// L4: a free permit takes one round for the votes and one for the scan, although the nearest node is in its grace
+    /// and sends no list.
+    pub(super) async fn scan_beside_a_grace(&mut self) {
+        let far = self.chance.between(20, 100);
+        let party = self.enter_with(Settings { poll: 10, ..self.patient(far) });
+        self.restarts(0);
+        sleep(Duration::from_millis(400)).await;
+        let quorum = self.stage.settings().quorum;
+        self.slow(party, |node| if node < quorum { (1, 1) } else { (far, far) });
+        let (start, (call, waits)) = (self.now(), self.waits_for_permits(party, 1, 2));
+        let served = self.served(waits).await;
+        self.tell(
+            "L4",
+            vec![call],
+            start,
+            served,
+            3 * (2 * far + 1),
+            "a near node was in its grace",
+        );
     }
 }

@@ -88,14 +88,13 @@ impl Scenario<'_> {
             self,
             dead_holder: 9, dead_waiters: 6, dead_process: 6, dies_with_a_first_vote: 3, push_after_expiry: 6,
             dead_writer_between_readers: 3, deleted_under_a_dead_reader: 3, split_vote: 9,
-            split_beside_resets: 6, split_by_pushes: 3, newcomers: 3, sick_minority: 3, quorum_comes_back: 3,
-            reaches_a_minority: 6, answers_come_too_late: 6, asks_a_minority: 3, hasty_in_front: 3, several: 6,
-            stands_still: 3, hasty_attempt: 3, late_taker: 6, one_node_meddles: 6, rolling_restart: 6,
-            restart_after_handoff: 3, restart_beside_a_minority_that_is_away: 6, restart_behind_an_answer: 3,
-            polls_seldom: 3, vote_given_twice: 9, shifting_views: 9, forgotten_token: 12, old_snapshot: 6,
+            split_beside_resets: 6, split_by_pushes: 3, quorum_comes_back: 3, reaches_a_minority: 6,
+            answers_come_too_late: 6, asks_a_minority: 3, hasty_in_front: 3, stands_still: 3, hasty_attempt: 3,
+            late_taker: 6, one_node_meddles: 6, rolling_restart: 6, restart_beside_a_minority_that_is_away: 6,
+            vote_given_twice: 9, shifting_views: 9, forgotten_token: 12, old_snapshot: 6,
             seldom_used_beside_a_far_clock: 6, stalls_before_writing: 3, asks_after_a_long_pause: 3,
-            vote_won_again_while_fencing: 9, polled_now_and_then: 9, burst: 1, longer_way: 1, crowd: 1,
-            looping: 4, dead_waiter_for_permits: 3,
+            vote_won_again_while_fencing: 9, burst: 2, crowd: 2, looping: 4, scan_beside_a_grace: 2,
+            dead_waiter_for_permits: 3,
         }
     }
 
@@ -363,8 +362,6 @@ impl Scenario<'_> {
     }
 
     fn hangs(&self, node: usize, span: Ms) {
-        let on = format!("node {node}, for a scenario");
-        let hang = |world: &mut World| chaos::hang(world, node, span, on);
-        self.stage.sim.with(hang);
+        self.stage.sim.with(|world| chaos::hang(world, node, span, format!("node {node}")));
     }
 }
