@@ -93,7 +93,8 @@ impl Scenario<'_> {
             late_taker: 6, one_node_meddles: 6, rolling_restart: 6, restart_beside_a_minority_that_is_away: 6,
             vote_given_twice: 9, shifting_views: 9, forgotten_token: 12, old_snapshot: 6,
             seldom_used_beside_a_far_clock: 6, stalls_before_writing: 3, asks_after_a_long_pause: 3,
-            vote_won_again_while_fencing: 9, burst: 2, crowd: 2, looping: 4, scan_beside_a_grace: 2,
+            vote_won_again_while_fencing: 9,
+            token_that_is_not_written: 3, burst: 2, crowd: 2, looping: 4, scan_beside_a_grace: 2,
             dead_waiter_for_permits: 3,
         }
     }

@@ -168,6 +168,26 @@ impl Scenario<'_> {
             .with(|world| (0..nodes).for_each(|node| world.deliver_detained(party, node)));
     }
 
+    /// S2, R9: one counter of a quorum is ahead, and the token that it gives never reaches the one node that the next
+    /// quorum shares. The hint makes counters agree so well that random faults do not come to this.
+    pub(super) async fn token_that_is_not_written(&mut self) {
+        let [late, other] = self.enter_on_two_quorums();
+        let counter = format!("{{{}}}:redlock-fifo:seq", self.name());
+        self.stage.sim.with(|world| {
+            let ahead = world.servers.iter().map(|it| it.micros(world.now())).max().unwrap();
+            let (now, ahead) = (world.now(), (ahead + 5_000_000).to_string());
+            world.servers[1].command(now, &["SET", &counter, &ahead, "PX", "60000"]);
+        });
+        self.slow(late, |_| (5, 5));
+        self.cut(late, self.stage.settings().quorum..self.stage.settings().nodes, true);
+        let _waits = self.waits(late, 500);
+        sleep(Duration::from_millis(7)).await;
+        self.stage.sim.with(|world| world.set_weather(late, SHARED, |it| it.loses_requests = 100));
+        let (call, guard) = self.lock(other, TTL).await;
+        self.dies(late);
+        self.releases(call, guard).await;
+    }
+
     /// S2: a vote expires while the token is on its way, and a stranded keep-alive wins the vote again.
     pub(super) async fn vote_won_again_while_fencing(&mut self) {
         let (holder, [late, other]) = (self.enter(), self.enter_on_two_quorums());
