@@ -85,7 +85,12 @@ impl Nodes for Servers {
     fn residue(&self, place: usize) -> Vec<String> {
         let keys = self.server(place).keys();
         let counter = |key: &String| key.ends_with(":redlock-fifo:seq");
-        keys.into_iter().filter(|key| !counter(key)).collect()
+        // The mark of a revoked lease blocks nobody, and expires.
+        let marks = |key: &String| {
+            let ids = || self.command::<Vec<String>>(place, &["ZRANGE", key, "0", "-1"]);
+            key.ends_with(":waiters") && ids().iter().all(|id| id.starts_with("revoked:"))
+        };
+        keys.into_iter().filter(|key| !counter(key) && !marks(key)).collect()
     }
 
     fn runtime() -> Runtime {
