@@ -1,6 +1,7 @@
 //! The tests that need the inside of the crate. `tests/README.md` says what each family proves.
 
 mod model;
+mod reconnects;
 mod scripts;
 mod simulation;
 

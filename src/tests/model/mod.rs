@@ -16,8 +16,6 @@ mod server;
 mod shared;
 mod world;
 
-use std::time::Instant;
-
 use self::{
     explore::{Findings, explore, walk},
     promises::Promise,
@@ -30,14 +28,9 @@ fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -
     let states = if std::env::var_os("DEEP").is_some() { 30 * states } else { states };
     let mut failures = Vec::new();
     for scenario in scenarios {
-        let (name, start) = (scenario.name, Instant::now());
+        let name = scenario.name;
         let findings = search(&scenario, states);
-        println!(
-            "{name}: {} states, depth {}, {:.1?}",
-            findings.states,
-            findings.depth,
-            start.elapsed()
-        );
+        println!("{name}: {} states, depth {}", findings.states, findings.depth);
         if !findings.broken.is_empty() || !findings.unseen.is_empty() {
             failures.push(format!("{name}: {findings:?}"));
         }
