@@ -520,10 +520,10 @@ fn since(id: &str) -> Option<SystemTime> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TakeAway {
     /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next renewal, so there is never
-    /// a second holder.
+    /// a second holder. Until the ttl ends, [`Holder::id`] shows a placeholder that begins with `taken away`.
     AfterTtl,
     /// At once. If the old holder is still alive, it keeps working beside the new one until its next renewal fails, for
-    /// up to a third of its ttl. S1 is void for that long. Meant for holders that are known to be dead.
+    /// up to a third of its ttl. Two holders may overlap for that long. Meant for holders that are known to be dead.
     Now,
 }
 

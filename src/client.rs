@@ -256,6 +256,9 @@ impl FifoRedlock {
     /// request first tries all names at once. If one is taken, it keeps the names that sort before that one, and waits
     /// for the rest one by one, in order.
     ///
+    /// A single attempt ([`try_once`](LockRequest::try_once)) that gets the first name waits up to two `node_timeout`s
+    /// for the others, so that one of several simultaneous attempts wins. It holds the earlier names meanwhile.
+    ///
     /// `ttl`, and for how long the request waits, are as for [`lock`](Self::lock). The 12 s without moving forward
     /// apply to each name in turn. Without any name you get an empty guard at once, which is never lost.
     ///
@@ -377,7 +380,8 @@ impl FifoRedlock {
     ///
     /// New and waiting requests get [`LockError::ShutDown`]. Guards that are still held stay valid, and can be
     /// released or dropped later. Await this on SIGTERM, so that the places and locks of this process are free at
-    /// once. To wait for the guards as well, or to set a limit, use [`drain`](Self::drain).
+    /// once. Without a quorum it takes about as long as the longest ttl, or a little longer. To set a limit, or to
+    /// wait for the guards as well, use [`drain`](Self::drain).
     ///
     /// # Cancel safety
     ///

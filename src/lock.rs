@@ -72,7 +72,8 @@ impl<G: Guard> LockRequest<G> {
     }
 
     /// Waits for at most `patience` in total, even if the line is moving. The round trips to the nodes count, and so does a
-    /// restart grace. Zero means one attempt, as in [`try_once`](Self::try_once).
+    /// restart grace. A limit below one round trip therefore fails even on a free lock. Zero is different: it means one
+    /// attempt, as in [`try_once`](Self::try_once).
     ///
     /// Defaults to the builder's `wait_timeout`, if that is set. Otherwise the builder's `fifo_retry_count` decides:
     /// the request gives up after 12 s without moving forward, as in Python.

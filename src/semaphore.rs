@@ -96,7 +96,8 @@ impl Semaphore {
         LockRequest::new(self.client.clone(), vec![self.name.clone()], kind, ttl)
     }
 
-    /// How many permits are currently free. Other callers may have taken them by the time this returns.
+    /// How many permits are currently free. Other callers may have taken them by the time this returns. The count
+    /// ignores waiters and restart graces, so a free permit may not be yours at once.
     ///
     /// # Cancel safety
     ///

@@ -380,9 +380,9 @@ impl Request {
         if matches!(self.phase, Phase::Ended(_)) && !vote.is_releasing() {
             vote.failure = None;
         }
-        let (round, epoch, expired) = (self.round, link.epoch, vote.expires);
+        let (round, epoch, expires_before) = (self.round, link.epoch, vote.expires);
         vote.send(
-            Sent { op, at: now, ttl, stamp, round, epoch, grace_end, ends, expired },
+            Sent { op, at: now, ttl, stamp, round, epoch, grace_end, ends, expires_before },
             expires,
         );
         let (resource, id, number) = (self.resource.clone(), self.id.clone(), self.number);

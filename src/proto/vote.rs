@@ -58,7 +58,7 @@ pub(crate) struct Sent {
     /// When the command's deadline has surely passed on the node's clock.
     pub(crate) ends: Time,
     /// The vote's `expires` before this command.
-    pub(crate) expired: Time,
+    pub(crate) expires_before: Time,
 }
 
 /// The state of the last call.
@@ -179,6 +179,7 @@ impl Vote {
                 self.standing = Standing::Releasing { must_find: !is_excused };
                 self.trust = None;
             }
+            // `give_back` has already ended the trust.
             (Op::GiveBack, _) | (_, Standing::Releasing { .. } | Standing::Released { .. }) => {
                 self.standing = Standing::Unknown;
             }
@@ -214,6 +215,7 @@ impl Vote {
             }
         };
         // Nobody else counts this node before its grace ends, so a vote that it has forgotten is good until then (R6).
+        // Usually that time is long past, and the trust ends at once.
         if let Some(trust) = &mut self.trust {
             trust.until = trust.until.min(last.grace_end);
         }
@@ -227,7 +229,7 @@ impl Vote {
             error => *error == NodeError::Late,
         };
         if let (true, Some(last)) = (has_not_run, self.last) {
-            self.expires = last.expired;
+            self.expires = last.expires_before;
         }
         // A node whose key has never been a lock has nothing to release, and would refuse that for a whole span.
         let is_release = self.last.is_some_and(|last| last.op == Op::Release);
