@@ -3,6 +3,21 @@
 use super::*;
 
 impl Scenario<'_> {
+    /// S8: each client reaches another quorum, so that all get their votes although there are fewer permits.
+    pub(super) async fn permits_on_different_quorums(&mut self) {
+        let Settings { nodes, quorum, .. } = *self.stage.settings();
+        let mut waiting = Vec::new();
+        for first in 0..nodes {
+            let party = self.enter();
+            for node in (first + quorum..first + nodes).map(|node| node % nodes) {
+                self.cut(party, node..node + 1, true);
+            }
+            waiting.push(self.waits_for_permits(party, 1, quorum as u32));
+            sleep(self.chance.millis(self.round_trips(3))).await;
+        }
+        self.in_line().await;
+    }
+
     /// L6: a grant that is taken late is a lease for as long as it is held, also if it is extended at once.
     pub(super) async fn late_taker(&mut self) {
         let delay = self.chance.pick(&[1, 1, 5, 25]);

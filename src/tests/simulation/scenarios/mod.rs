@@ -94,7 +94,7 @@ impl Scenario<'_> {
             vote_given_twice: 9, shifting_views: 9, forgotten_token: 12, old_snapshot: 6,
             seldom_used_beside_a_far_clock: 6, stalls_before_writing: 3, asks_after_a_long_pause: 3,
             vote_won_again_while_fencing: 9,
-            token_that_is_not_written: 3, burst: 2, crowd: 2, looping: 4, scan_beside_a_grace: 2,
+            token_that_is_not_written: 3, ticket_from_counters_ahead: 3, permits_on_different_quorums: 3, burst: 2, crowd: 2, looping: 4, scan_beside_a_grace: 2,
             dead_waiter_for_permits: 3,
         }
     }

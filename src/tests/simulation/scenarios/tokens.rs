@@ -172,12 +172,7 @@ impl Scenario<'_> {
     /// quorum shares. The hint makes counters agree so well that random faults do not come to this.
     pub(super) async fn token_that_is_not_written(&mut self) {
         let [late, other] = self.enter_on_two_quorums();
-        let counter = format!("{{{}}}:redlock-fifo:seq", self.name());
-        self.stage.sim.with(|world| {
-            let ahead = world.servers.iter().map(|it| it.micros(world.now())).max().unwrap();
-            let (now, ahead) = (world.now(), (ahead + 5_000_000).to_string());
-            world.servers[1].command(now, &["SET", &counter, &ahead, "PX", "60000"]);
-        });
+        self.counters_run_ahead(1..2);
         self.slow(late, |_| (5, 5));
         self.cut(late, self.stage.settings().quorum..self.stage.settings().nodes, true);
         let _waits = self.waits(late, 500);
@@ -186,6 +181,33 @@ impl Scenario<'_> {
         let (call, guard) = self.lock(other, TTL).await;
         self.dies(late);
         self.releases(call, guard).await;
+    }
+
+    /// F1: the counters of one quorum are ahead, so a later request gets a low proposal from the other nodes.
+    pub(super) async fn ticket_from_counters_ahead(&mut self) {
+        let (holder, [early, other]) = (self.enter(), self.enter_on_two_quorums());
+        let (first, guard) = self.lock(holder, TTL).await;
+        self.counters_run_ahead(0..self.stage.settings().quorum);
+        let (second, _ticket) = self.ticket(early, TTL).await;
+        self.note(What::Unpolled(second));
+        self.in_line().await;
+        let (_, waits) = self.waits(other, TTL);
+        self.in_line().await;
+        self.releases(first, guard).await;
+        self.served(waits).await;
+        self.note(What::Given(second));
+    }
+
+    /// Sets these nodes' counters above every hint, as a client would that saw a clock which is ahead.
+    fn counters_run_ahead(&self, nodes: Range<usize>) {
+        let counter = format!("{{{}}}:redlock-fifo:seq", self.name());
+        self.stage.sim.with(|world| {
+            let now = world.now();
+            let latest = world.servers.iter().map(|it| it.micros(now)).max().unwrap();
+            for server in &mut world.servers[nodes] {
+                server.command(now, &["SET", &counter, &(latest + 5_000_000).to_string()]);
+            }
+        });
     }
 
     /// S2: a vote expires while the token is on its way, and a stranded keep-alive wins the vote again.
