@@ -5,12 +5,13 @@ use std::cell::RefCell;
 use super::*;
 
 impl Scenario<'_> {
-    /// Equal turns: any number of workers take the lock, or permits, again and again. Once all are in line, nobody gets
-    /// two turns while another gets none. Permits that are free together may be entered in any order.
+    /// Equal turns: any number of workers take the lock, or permits, again and again. Their numbers of turns stay
+    /// within one of each other. Workers that hold permits side by side may ask again in any order, so for them it is
+    /// enough that nobody waits for two whole rounds.
     pub(super) async fn looping(&mut self) {
         let most = self.chance.pick(&[4, 4, 12, 12, 12, 100]);
         let workers = self.chance.between(most * 2 / 3, most) as usize;
-        let limit = self.chance.pick(&[None, None, Some(1), Some(3)]);
+        let limit = self.chance.pick(&[None, None, Some(1), Some(if workers < 8 { 1 } else { 3 })]);
         let settings =
             Settings { room: self.chance.pick(&[2, 64]), ..self.stage.settings().clone() };
         let parties = self.parties.len()..self.parties.len() + self.chance.between(1, 3) as usize;
@@ -39,8 +40,7 @@ impl Scenario<'_> {
         let what =
             format!("{workers} workers, {limit:?} permits, turns {counts:?}; the widest gap");
         let calls = turns.iter().take(12).map(|(_, call)| *call).collect();
-        let bound = if limit > Some(1) { 2 } else { 1 };
-        self.tell("equal turns", calls, 0, (turns.len() >= all).then_some(gap), bound, &what);
+        self.tell("equal turns", calls, 0, (turns.len() >= all).then_some(gap), 1, &what);
     }
 
     /// L3: a split vote resolves in a few round trips.

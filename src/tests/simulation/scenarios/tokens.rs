@@ -204,8 +204,9 @@ impl Scenario<'_> {
         self.stage.sim.with(|world| {
             let now = world.now();
             let latest = world.servers.iter().map(|it| it.micros(now)).max().unwrap();
+            let ahead = (latest + 5_000_000).to_string();
             for server in &mut world.servers[nodes] {
-                server.command(now, &["SET", &counter, &(latest + 5_000_000).to_string()]);
+                server.command(now, &["SET", &counter, &ahead, "PX", "60000"]);
             }
         });
     }
