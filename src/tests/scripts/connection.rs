@@ -117,7 +117,7 @@ async fn somebody_elses_key_fails_the_command_and_not_the_connection() {
     server.command(&["RPUSH", "r", "x"]);
     assert_eq!(rig.lock("r").await, Err(NodeError::NotALock));
     server.command(&["SET", "{s}:redlock-fifo:seq", "99999999999999999"]);
-    assert_eq!(rig.lock("s").await, Err(NodeError::Garbled));
+    assert_eq!(rig.lock("s").await, Err(NodeError::NotALock));
     assert_eq!(rig.link().expect("up").epoch, epoch);
 }
 
