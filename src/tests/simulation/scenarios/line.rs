@@ -33,9 +33,13 @@ impl Scenario<'_> {
         };
         let _ = timeout(2 * NEVER, join_all((0..workers).map(work))).await;
         let (turns, mut counts, mut gap) = (turns.take(), vec![0; workers], 0);
-        for (worker, _) in turns.iter().take(all) {
-            counts[*worker] += 1;
-            gap = gap.max(counts[*worker] - counts.iter().min().unwrap());
+        let mut last = vec![0; workers];
+        for (turn, (worker, _)) in turns.iter().take(all).enumerate() {
+            (counts[*worker], last[*worker]) = (counts[*worker] + 1, turn);
+            gap = gap.max(match limit {
+                None | Some(1) => counts[*worker] - counts.iter().min().unwrap(),
+                Some(_) => ((turn - last.iter().min().unwrap()) / workers) as Ms,
+            });
         }
         let what =
             format!("{workers} workers, {limit:?} permits, turns {counts:?}; the widest gap");

@@ -195,6 +195,7 @@ impl Scenario<'_> {
         self.in_line().await;
         self.releases(first, guard).await;
         self.served(waits).await;
+        self.in_line().await;
         self.note(What::Given(second));
     }
 
