@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// A request for a lock, with its options. Returned by [`FifoRedlock::lock`](crate::FifoRedlock::lock),
-/// [`FifoRedlock::lock_all`](crate::FifoRedlock::lock_all) and [`Semaphore::acquire`].
+/// [`FifoRedlock::lock_all`](crate::FifoRedlock::lock_all) and [`Semaphore::acquire`](crate::Semaphore::acquire).
 ///
 /// Await it to get the guard. Instead, you can make a single attempt ([`try_once`](Self::try_once)) or run work under
 /// the lock ([`run`](Self::run)). For a single lock or a permit, you can also take a ticket
@@ -347,7 +347,7 @@ impl<G: Guard> fmt::Debug for LockRequest<G> {
     }
 }
 
-/// The result of a [`LockRequest`](crate::LockRequest): a [`LockGuard`], a [`MultiGuard`] or a [`Permit`].
+/// The result of a [`LockRequest`]: a [`LockGuard`], a [`MultiGuard`] or a [`Permit`].
 ///
 /// No other type can implement it.
 pub trait Guard: Acquire {
