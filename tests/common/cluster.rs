@@ -58,6 +58,11 @@ pub(crate) trait Nodes: Send + Sync {
     /// The bare `SET key value NX PX ttl` of other Redlock clients.
     fn set_nx(&self, place: usize, key: &str, value: &str, ttl: Duration) -> bool;
 
+    /// How many clients listen for pushes, where the node can take a while to notice that one has gone.
+    fn listeners(&self, _place: usize) -> usize {
+        0
+    }
+
     /// What is there besides the counters.
     fn residue(&self, place: usize) -> Vec<String>;
 
@@ -136,14 +141,16 @@ impl Cluster {
     }
 
     /// Runs `work` in a process of its own, as far as the nodes can tell, and then has it die without a
-    /// word: the runtime goes first, so nothing that `work` returns can be given back.
+    /// word: the runtime goes first, so nothing that `work` returns can be given back. Returns once the nodes
+    /// have seen its connections close.
     pub(crate) async fn dies<T: Send>(
         &self,
         tweak: impl FnOnce(FifoRedlockBuilder) -> FifoRedlockBuilder + Send,
         work: impl AsyncFnOnce(FifoRedlock) -> T + Send,
     ) {
         self.somebody_died.store(true, Ordering::Relaxed);
-        let birth = now();
+        let listeners = || (0..self.len()).map(|place| self.nodes.listeners(place)).sum::<usize>();
+        let (birth, before) = (now(), listeners());
         let live = || {
             let runtime = Kind::runtime();
             let (client, left, death) = runtime.block_on(async {
@@ -158,6 +165,7 @@ impl Cluster {
         };
         let death = std::thread::scope(|scope| scope.spawn(live).join());
         Kind::catch_up(death.expect("it died a natural death")).await;
+        until("the nodes see its connections close", async || listeners() <= before).await;
     }
 
     pub(crate) fn len(&self) -> usize {

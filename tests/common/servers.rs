@@ -82,6 +82,10 @@ impl Nodes for Servers {
         set.is_some()
     }
 
+    fn listeners(&self, place: usize) -> usize {
+        self.command::<Vec<String>>(place, &["PUBSUB", "CHANNELS"]).len()
+    }
+
     fn residue(&self, place: usize) -> Vec<String> {
         let keys = self.server(place).keys();
         let counter = |key: &String| key.ends_with(":redlock-fifo:seq");
