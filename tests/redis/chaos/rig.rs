@@ -129,8 +129,16 @@ fn residue(server: &Server) -> Vec<String> {
     keys.flat_map(left).collect()
 }
 
-/// The holder ids under a key.
+/// The holder ids under a key. A semaphore keeps its ended entries for a minute, to know when a vote has lapsed.
 const LIST: &str = "
+    if string.find(KEYS[1], ':permits}:redlock-fifo:waiters', 1, true) then
+      local time, ids = redis.call('TIME'), {}
+      local now = time[1] * 1000 + time[2] / 1000
+      for _, id in ipairs(redis.call('ZRANGE', KEYS[1], 0, -1)) do
+        if math.abs(redis.call('ZSCORE', KEYS[1], id)) > now then ids[#ids + 1] = id end
+      end
+      return ids
+    end
     if redis.call('TYPE', KEYS[1]).ok == 'zset' then return redis.call('ZRANGE', KEYS[1], 0, -1) end
     return { redis.call('GET', KEYS[1]) or nil }";
 
