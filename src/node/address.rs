@@ -49,7 +49,7 @@ impl Address {
             return Err(refuse("it has no host"));
         }
         let chosen = url.query_pairs().any(|(key, _)| key == "protocol");
-        // The driver's own message may quote the URL, so it is not passed on.
+        // redis-rs's own message may quote the URL, so it is not passed on.
         let info = url
             .into_connection_info()
             .map_err(|_| refuse("its host, database, protocol or credentials could not be parsed; use one URL per node"))?;

@@ -104,7 +104,7 @@ impl Connection {
     }
 }
 
-/// Converts an error reply, which the driver returns as a value, into an `Err`.
+/// Converts an error reply, which redis-rs returns as a value, into an `Err`.
 fn refused(value: Value) -> RedisResult<Value> {
     match value {
         Value::ServerError(error) => Err(error.into()),

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::error::NodeError;
 
-/// More than the driver's 50 slots: concurrent calls that wait for a slot lose their order.
+/// More than redis-rs's 50 slots: concurrent calls that wait for a slot lose their order.
 const SLOTS: usize = 8192;
 
 /// A peer that does not acknowledge data within this time is considered gone.
@@ -98,7 +98,7 @@ impl Source {
     }
 }
 
-/// Connects once. The inner error is the driver's, and connecting with another protocol version may avoid it.
+/// Connects once. The inner error is redis-rs's, and connecting with another protocol version may avoid it.
 async fn open(
     address: &Address,
     protocol: ProtocolVersion,
@@ -106,7 +106,7 @@ async fn open(
     epoch: u64,
     health: &Arc<Health>,
 ) -> Result<RedisResult<MultiplexedConnection>, NodeError> {
-    // No driver timeout is needed: every call has its own deadline, and so does the connection attempt.
+    // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection attempt.
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
@@ -125,7 +125,7 @@ async fn open(
     Ok(opened)
 }
 
-/// A driver client for one attempt, so that each attempt uses the current password and certificate.
+/// A redis-rs client for one attempt, so that each attempt uses the current password and certificate.
 fn client(
     address: &Address,
     protocol: ProtocolVersion,

@@ -19,7 +19,7 @@ pub(super) fn failure(error: &RedisError) -> NodeError {
     }
     match error.kind() {
         ErrorKind::AuthenticationFailed => WrongServer::NeedsAuthentication.into(),
-        // The connection closed in the middle of an answer. The driver reports that as a malformed answer.
+        // The connection closed in the middle of an answer. redis-rs reports that as a malformed answer.
         ErrorKind::Parse if error.to_string().contains("end of input") => NodeError::Broken,
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType => NodeError::Garbled,
         _ if error.is_timeout() => NodeError::TimedOut,
@@ -79,7 +79,7 @@ pub(super) fn is_forbidden(error: &RedisError) -> bool {
 /// Whether the server refuses `HELLO` or `SUBSCRIBE` for good. A timeout, a broken connection and an error such as
 /// `BUSY` may pass, so they must not leave the client polling.
 pub(super) fn refuses_pushes(error: &RedisError) -> bool {
-    // The driver reports any refused `SELECT` as `ERR`, but without the server's reply as its source.
+    // redis-rs reports any refused `SELECT` as `ERR`, but without the server's reply as its source.
     let code = error.source().and(error.code());
     // A proxy may answer `HELLO` with `NOAUTH` even if the password is right.
     matches!(code, Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH"))

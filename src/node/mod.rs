@@ -1,7 +1,7 @@
 //! A node: one independent server that has one vote.
 //!
 //! Two kinds of node implement [`Node`], and run the same scripts: a Redis server ([`redis`]) and, for tests, a store in
-//! this process (`memory`). Only these two modules know the driver's types.
+//! this process (`memory`). Only these two modules know the types of redis-rs.
 
 pub(crate) mod address;
 mod connection;

@@ -1,7 +1,7 @@
 //! A Redis server as a node, and its supervisor, which connects, monitors the session and reconnects.
 //!
 //! Each node has one such task. Its state is a session, or the reason why there is none. A call uses the current
-//! session and never waits for a connection. We avoid the driver's reconnecting manager, which keeps a hung connection
+//! session and never waits for a connection. We avoid redis-rs's reconnecting manager, which keeps a hung connection
 //! forever and lets its commands run late.
 
 use std::{

@@ -1,6 +1,6 @@
 //! TLS to servers, for `rediss://`: which authorities to trust, and which certificate to show.
 //!
-//! The driver makes the connection. This module validates the settings first, because the driver would report a mistake
+//! redis-rs makes the connection. This module validates the settings first, because redis-rs would report a mistake
 //! only as a failed connection, in words that may quote the input. Keys and certificates appear in no output.
 
 use std::{error::Error, io, sync::Arc};
@@ -32,7 +32,7 @@ pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), Buil
     }
 }
 
-/// A driver client for one connection attempt, with the certificate that is current now.
+/// A redis-rs client for one connection attempt, with the certificate that is current now.
 pub(super) fn client(info: ConnectionInfo, settings: &TlsSettings) -> Result<Client, NodeError> {
     let certificates = current(settings).map_err(|error| failed(&error.to_string()))?;
     Client::build_with_tls(info, certificates)
@@ -75,7 +75,7 @@ fn current(settings: &TlsSettings) -> Result<TlsCertificates, BuildError> {
     Ok(TlsCertificates { client_tls: Some(ClientTlsConfig { client_cert, client_key }), root_cert })
 }
 
-/// The crypto provider of this process. Installs ring if there is none, because the driver may panic without one.
+/// The crypto provider of this process. Installs ring if there is none, because redis-rs may panic without one.
 fn provider() -> Arc<CryptoProvider> {
     // This fails if a provider is installed already, and that one stays.
     let _ = ring::default_provider().install_default();

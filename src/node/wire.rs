@@ -1,7 +1,7 @@
 //! The wire format: how calls are encoded, and how answers and pushes are parsed. `scripts/*.lua` specify it.
 //!
 //! Parsing is strict. An answer must have exactly the shape that the script's header gives, with every number in range.
-//! The driver's own conversions are too lenient: they read -1 as 18446744073709551615.
+//! redis-rs's own conversions are too lenient: they read -1 as 18446744073709551615.
 
 use std::{sync::LazyLock, time::Duration};
 
