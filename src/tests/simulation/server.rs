@@ -447,6 +447,17 @@ impl World {
             let why = Out::Expired { vote: true, ago: millis - until, healthy: 0 };
             notes.insert(0, What::Out { call, node, why });
         }
+        // So did a place, whose owner has come back. The waiters behind it may have passed in between.
+        let expired = old.line.iter().filter(|(_, (_, until))| *until <= millis);
+        for (&call, &(_, until)) in expired {
+            if let Some(&(number, _)) =
+                new.line.get(&call).filter(|(_, now_until)| *now_until > until)
+            {
+                let why = Out::Expired { vote: false, ago: millis - until, healthy: 0 };
+                notes.insert(0, What::Out { call, node, why });
+                notes.push(What::Lines { call, node, number });
+            }
+        }
         for mut note in notes {
             if let What::Out { call, why: Out::Expired { healthy, .. }, .. } = &mut note {
                 *healthy = self.healthy_for(self.history.call(*call).client, node);
