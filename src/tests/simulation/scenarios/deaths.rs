@@ -75,7 +75,13 @@ impl Scenario<'_> {
         let settings = self.stage.settings();
         // A keep-alive that was under way when they died may be carried out until its deadline.
         let lease = self.span(3000) * 101 / 100 + settings.node_timeout;
-        let bound = lease + self.poll() + self.round_trips(4);
+        // A dead reader may still join another one when the places between them end.
+        let readers = self
+            .stage
+            .sim
+            .with(|world| calls.iter().filter(|call| world.history.call(**call).shared).count());
+        let joining = if readers > 1 { settings.ephemeral } else { 0 };
+        let bound = lease + joining + self.poll() + self.round_trips(4);
         self.tell("F3", calls, free, served, bound, "all waiters ahead were dead");
     }
 
