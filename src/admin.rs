@@ -61,7 +61,7 @@ impl FifoRedlock {
     /// # }
     /// ```
     pub async fn inspect(&self, resource: &str) -> Result<Inspection, LockError> {
-        let (table, prefix) = (&self.client.table, &self.client.table.config.key_prefix);
+        let (table, prefix) = (&self.client.table, &self.client.table.settings.key_prefix);
         inspect(table, [Resource::lock(prefix, resource)?, Resource::semaphore(prefix, resource)?])
             .await
     }
@@ -153,7 +153,7 @@ impl FifoRedlock {
         holder_id: &str,
         how: TakeAway,
     ) -> Result<TakenAway, LockError> {
-        let (table, prefix) = (&self.client.table, &self.client.table.config.key_prefix);
+        let (table, prefix) = (&self.client.table, &self.client.table.settings.key_prefix);
         let resource = match uuid_of(holder_id).and(Kind::split(holder_id).0.permits()) {
             Some(_) => Resource::semaphore(prefix, resource)?,
             None => Resource::lock(prefix, resource)?,
@@ -228,8 +228,8 @@ struct Asked {
 
 impl Asked {
     async fn ask<T>(self, call: Invocation, parse: wire::Parse<T>) -> Result<T, NodeError> {
-        let Table { nodes, config, clock, limits, .. } = &*self.table;
-        let (node, deadline) = (&nodes[self.index], clock.now().plus(config.timing.node_timeout));
+        let Table { nodes, settings, clock, limits, .. } = &*self.table;
+        let (node, deadline) = (&nodes[self.index], clock.now().plus(settings.timing.node_timeout));
         let answer = node.call(node.status().link?.epoch, call, deadline).await;
         let answer = answer.and_then(|answers| parse(&answers));
         answer.inspect_err(|error| telemetry::call_failed(node.name(), error, limits, clock.now()))
@@ -238,7 +238,7 @@ impl Asked {
 
 /// Returns the names in use on a node, and whether the list is complete.
 async fn scan(node: Asked, caller: Weak<()>) -> Result<(BTreeSet<String>, bool), NodeError> {
-    let prefix = &node.table.config.key_prefix;
+    let prefix = &node.table.settings.key_prefix;
     let ours = |key: String| {
         let name = key.strip_suffix(SEMAPHORE).unwrap_or(&key).strip_prefix(prefix)?;
         Resource::lock(prefix, name).is_ok().then(|| name.to_owned())

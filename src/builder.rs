@@ -10,7 +10,6 @@ use crate::memory::MemoryCluster;
 use crate::node::tls;
 use crate::{
     client::FifoRedlock,
-    config::{Config, Secret},
     driver::Client,
     error::{BuildError, NoQuorum, NodeError, NodeFailure},
     node::{Context, Inbox, Node, Pushed, Source, address::Address, label, redis::RedisNode},
@@ -19,6 +18,7 @@ use crate::{
         nodes::{Nodes, Status},
     },
     runtime::{Clock, Rng},
+    settings::{Secret, Settings},
 };
 
 /// Builds a [`FifoRedlock`] from nodes and settings.
@@ -50,7 +50,7 @@ pub struct FifoRedlockBuilder {
     servers: Vec<Result<Source, BuildError>>,
     #[cfg(feature = "test-util")]
     memory: Vec<MemoryCluster>,
-    config: Config,
+    settings: Settings,
 }
 
 impl FifoRedlockBuilder {
@@ -88,7 +88,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to host name and process id, because that is what an operator looks for.
     pub fn client_name(mut self, name: impl Into<String>) -> Self {
-        self.config.client_name = Some(name.into());
+        self.settings.client_name = Some(name.into());
         self
     }
 
@@ -97,7 +97,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to 1, as in Python, because a caller that retries anyway wants the error at once.
     pub fn retry_count(mut self, attempts: u32) -> Self {
-        self.config.retry_count = attempts;
+        self.settings.retry_count = attempts;
         self
     }
 
@@ -105,7 +105,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to 200 ms, as in Python.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
-        self.config.timing.retry_delay = delay;
+        self.settings.timing.retry_delay = delay;
         self
     }
 
@@ -115,7 +115,7 @@ impl FifoRedlockBuilder {
     /// Defaults to 30, as in Python, which makes 12 s. If a holder may work for longer, set `None` here, or
     /// [`LockRequest::wait_forever`](crate::LockRequest::wait_forever) on the request.
     pub fn fifo_retry_count(mut self, polls: impl Into<Option<u32>>) -> Self {
-        self.config.fifo_retry_count = polls.into();
+        self.settings.fifo_retry_count = polls.into();
         self
     }
 
@@ -125,7 +125,7 @@ impl FifoRedlockBuilder {
     /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A request can override
     /// this with [`LockRequest::wait_timeout`](crate::LockRequest::wait_timeout).
     pub fn wait_timeout(mut self, patience: impl Into<Option<Duration>>) -> Self {
-        self.config.wait_timeout = patience.into();
+        self.settings.wait_timeout = patience.into();
         self
     }
 
@@ -133,7 +133,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to 200 ms, as in Python. Servers that push pass the turn on at once, whatever this setting is.
     pub fn fifo_retry_delay(mut self, delay: Duration) -> Self {
-        self.config.timing.fifo_retry_delay = delay;
+        self.settings.timing.fifo_retry_delay = delay;
         self
     }
 
@@ -142,7 +142,7 @@ impl FifoRedlockBuilder {
     /// Defaults to 64, as in Python. Beyond that, `enqueue` fails with `QueueFull`, as `try_send` does on a full channel.
     /// [`lock`](FifoRedlock::lock) takes a place and waits, however long the line is.
     pub fn fifo_queue_length(mut self, waiters: impl Into<Option<u64>>) -> Self {
-        self.config.fifo_queue_length = waiters.into();
+        self.settings.fifo_queue_length = waiters.into();
         self
     }
 
@@ -152,7 +152,7 @@ impl FifoRedlockBuilder {
     /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it is back. A dead
     /// waiter's place is gone after this time, so it can cause no delay later.
     pub fn fifo_ephemeral_ttl(mut self, ttl: Duration) -> Self {
-        self.config.timing.fifo_ephemeral_ttl = ttl;
+        self.settings.timing.fifo_ephemeral_ttl = ttl;
         self
     }
 
@@ -162,7 +162,7 @@ impl FifoRedlockBuilder {
     /// Defaults to 500 ms, because that is far above any healthy answer. A slow node is not waited for when the
     /// others make a quorum.
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
-        self.config.timing.node_timeout = timeout;
+        self.settings.timing.node_timeout = timeout;
         self
     }
 
@@ -170,7 +170,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to 0.01, as in every Redlock, because only broken clocks drift by more.
     pub fn clock_drift_factor(mut self, factor: f64) -> Self {
-        self.config.timing.clock_drift_factor = factor;
+        self.settings.timing.clock_drift_factor = factor;
         self
     }
 
@@ -178,7 +178,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to none, so that this crate and other Redlock clients exclude each other under the same names.
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.config.key_prefix = prefix.into();
+        self.settings.key_prefix = prefix.into();
         self
     }
 
@@ -188,7 +188,7 @@ impl FifoRedlockBuilder {
     /// Defaults to 30 s, which covers the usual ttls. Zero turns the protection off, for servers that lose nothing
     /// (`appendfsync always`).
     pub fn restart_grace(mut self, grace: Duration) -> Self {
-        self.config.timing.restart_grace = grace;
+        self.settings.timing.restart_grace = grace;
         self
     }
 
@@ -197,7 +197,7 @@ impl FifoRedlockBuilder {
     /// Defaults to false, because a new deployment looks like that and should be usable at once. A power failure
     /// that loses all leases looks the same: if that is the greater risk for you, set this to true.
     pub fn cold_start_grace(mut self, cold: bool) -> Self {
-        self.config.timing.cold_start_grace = cold;
+        self.settings.timing.cold_start_grace = cold;
         self
     }
 
@@ -205,7 +205,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to true, because work often takes longer than planned.
     pub fn auto_extend(mut self, auto_extend: bool) -> Self {
-        self.config.auto_extend = auto_extend;
+        self.settings.auto_extend = auto_extend;
         self
     }
 
@@ -214,7 +214,7 @@ impl FifoRedlockBuilder {
     /// Defaults to none, because only you know how long the work may take. The setting bounds the harm of a
     /// forgotten guard, or of work that hangs.
     pub fn max_hold(mut self, max_hold: impl Into<Option<Duration>>) -> Self {
-        self.config.max_hold = max_hold.into();
+        self.settings.max_hold = max_hold.into();
         self
     }
 
@@ -228,7 +228,7 @@ impl FifoRedlockBuilder {
         mut self,
         credentials: impl Fn() -> (String, String) + Send + Sync + 'static,
     ) -> Self {
-        self.config.credentials = Some(Secret::new(credentials));
+        self.settings.credentials = Some(Secret::new(credentials));
         self
     }
 
@@ -242,7 +242,7 @@ impl FifoRedlockBuilder {
     /// node has a `rediss://` URL.
     #[cfg(feature = "tls")]
     pub fn tls_ca_pem(mut self, authorities: impl Into<Vec<u8>>) -> Self {
-        self.config.tls.ca = Some(authorities.into());
+        self.settings.tls.ca = Some(authorities.into());
         self
     }
 
@@ -271,7 +271,7 @@ impl FifoRedlockBuilder {
         mut self,
         identity: impl Fn() -> (Vec<u8>, Vec<u8>) + Send + Sync + 'static,
     ) -> Self {
-        self.config.tls.client = Some(Secret::new(identity));
+        self.settings.tls.client = Some(Secret::new(identity));
         self
     }
 
@@ -295,22 +295,22 @@ impl FifoRedlockBuilder {
     ///
     /// If polled outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
-        self.config.validate()?;
+        self.settings.validate()?;
         #[cfg(feature = "test-util")]
         if !self.memory.is_empty() {
             if !self.servers.is_empty() {
                 return Err(BuildError::MixedNodes);
             }
             refuse_twin_clusters(&self.memory)?;
-            return Opened::in_memory(&self.memory, self.config).greet().await;
+            return Opened::in_memory(&self.memory, self.settings).greet().await;
         }
         let sources: Vec<Source> = self.servers.into_iter().collect::<Result<_, _>>()?;
         refuse_twins(&sources)?;
         #[cfg(feature = "tls")]
-        tls::validate(&self.config.tls, sources.iter().any(Source::is_encrypted))?;
+        tls::validate(&self.settings.tls, sources.iter().any(Source::is_encrypted))?;
         let names = sources.iter().enumerate().map(|(index, source)| source.name(index));
-        let label = label(&self.config, names.collect());
-        let mut opened = Opened::new(self.config, Clock::Boot, &label);
+        let label = label(&self.settings, names.collect());
+        let mut opened = Opened::new(self.settings, Clock::Boot, &label);
         let (roster, now) = (Arc::default(), Clock::Boot.now());
         for source in sources {
             opened.add(|context| {
@@ -328,8 +328,8 @@ impl FifoRedlockBuilder {
         nodes: usize,
         open: impl Fn(usize, Context) -> Arc<dyn Node>,
     ) -> FifoRedlock {
-        self.config.validate().expect("valid settings");
-        let mut opened = Opened::new(self.config, clock, "");
+        self.settings.validate().expect("valid settings");
+        let mut opened = Opened::new(self.settings, clock, "");
         (0..nodes).for_each(|index| opened.add(|context| open(index, context)));
         opened.start(None)
     }
@@ -340,7 +340,7 @@ impl fmt::Debug for FifoRedlockBuilder {
         // The URLs may hold passwords.
         f.debug_struct("FifoRedlockBuilder")
             .field("servers", &self.servers.len())
-            .field("config", &self.config)
+            .field("settings", &self.settings)
             .finish_non_exhaustive()
     }
 }
@@ -354,19 +354,19 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    fn new(config: Config, clock: Clock, label: &str) -> Self {
-        let name = config.client_name.clone().unwrap_or_else(default_name);
+    fn new(settings: Settings, clock: Clock, label: &str) -> Self {
+        let name = settings.client_name.clone().unwrap_or_else(default_name);
         let (id, (inbox, pushes)) = (ClientId::new(Rng.uuid(), &name), Inbox::new());
-        let (config, channel, label) = (Arc::new(config), id.channel().into(), label.into());
-        let context = Context { index: 0, clock, config, channel, label, inbox };
+        let (settings, channel, label) = (Arc::new(settings), id.channel().into(), label.into());
+        let context = Context { index: 0, clock, settings, channel, label, inbox };
         Self { nodes: Vec::new(), context, id, pushes }
     }
 
     #[cfg(feature = "test-util")]
-    pub(crate) fn in_memory(clusters: &[MemoryCluster], config: Config) -> Self {
+    pub(crate) fn in_memory(clusters: &[MemoryCluster], settings: Settings) -> Self {
         // Use the earliest clock, so that no node started before the clock's origin.
         let clock = clusters.iter().map(MemoryCluster::clock).reduce(Clock::earlier);
-        let mut opened = Self::new(config, clock.unwrap_or_else(Clock::tokio), "");
+        let mut opened = Self::new(settings, clock.unwrap_or_else(Clock::tokio), "");
         for node in clusters.iter().flat_map(MemoryCluster::nodes) {
             opened.add(|context| node.link(context));
         }
@@ -387,8 +387,8 @@ impl Opened {
         if self.nodes.is_empty() {
             return Err(BuildError::NoNodes);
         }
-        let Context { clock, config, inbox, .. } = &self.context;
-        let (mut known, mut patience) = (Nodes::new(self.status(), &config.timing), None);
+        let Context { clock, settings, inbox, .. } = &self.context;
+        let (mut known, mut patience) = (Nodes::new(self.status(), &settings.timing), None);
         loop {
             let (status, now, needed) = (self.status(), clock.now(), known.quorum().size());
             let mut failures = Vec::new();
@@ -408,13 +408,14 @@ impl Opened {
             }
             let up = status.iter().filter(|status| status.link.is_ok()).count();
             let is_complete = up + failures.len() == status.len();
-            known.update(status, &config.timing);
+            known.update(status, &settings.timing);
             if up < needed && is_complete {
                 return Err(BuildError::NoQuorum(NoQuorum::new(needed, up, failures)));
             }
             if up >= needed {
-                let is_late = *patience.get_or_insert(now.plus(config.timing.node_timeout)) <= now;
-                if is_complete || is_late && !known.may_leave_grace(now, &config.timing) {
+                let is_late =
+                    *patience.get_or_insert(now.plus(settings.timing.node_timeout)) <= now;
+                if is_complete || is_late && !known.may_leave_grace(now, &settings.timing) {
                     return Ok(self.start(Some(known)));
                 }
             }
@@ -428,7 +429,8 @@ impl Opened {
 
     /// Starts the driver. `known` is what the client has seen of the nodes so far.
     pub(crate) fn start(self, known: Option<Nodes>) -> FifoRedlock {
-        let known = known.unwrap_or_else(|| Nodes::new(self.status(), &self.context.config.timing));
+        let known =
+            known.unwrap_or_else(|| Nodes::new(self.status(), &self.context.settings.timing));
         let client = Client::start(self.nodes, known, self.context, self.id, self.pushes);
         FifoRedlock { client: Arc::new(client) }
     }

@@ -14,7 +14,7 @@ use crate::{
     ticket::Ticket,
 };
 #[cfg(feature = "test-util")]
-use crate::{builder::Opened, config::Config, memory::MemoryCluster};
+use crate::{builder::Opened, memory::MemoryCluster, settings::Settings};
 
 /// A client of the lock: cheap to clone, shared by all tasks of a service.
 ///
@@ -96,7 +96,7 @@ impl FifoRedlock {
     #[cfg(feature = "test-util")]
     pub fn in_memory(nodes: usize) -> Self {
         assert!(nodes > 0, "a lock needs at least one node");
-        Opened::in_memory(&[MemoryCluster::new(nodes)], Config::default()).start(None)
+        Opened::in_memory(&[MemoryCluster::new(nodes)], Settings::default()).start(None)
     }
 
     /// Asks for the lock on `resource`, in order of arrival. Await the returned request to get the guard.
@@ -368,7 +368,7 @@ impl FifoRedlock {
                         return Ok(value);
                     }
                 }
-                Err(LockError::NoQuorum(_)) => table.pause(table.config.timing.retry(ttl)).await,
+                Err(LockError::NoQuorum(_)) => table.pause(table.settings.timing.retry(ttl)).await,
                 Err(error) => return Err(error),
             }
         }

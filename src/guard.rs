@@ -165,7 +165,7 @@ impl LockGuard {
     /// `ttl`, as a renewal might not be answered in time.
     pub fn start_auto_extend(&self, every: Duration, ttl: Duration) -> Result<(), ExtendError> {
         let (ttl, table) = (valid_ttl(ttl)?, self.entry.table());
-        let every = table.config.interval(every, ttl)?;
+        let every = table.settings.interval(every, ttl)?;
         if let Some(cause) = table.stopped() {
             return Err(ExtendError::Stopped(cause));
         }

@@ -77,7 +77,6 @@
 mod admin;
 mod builder;
 mod client;
-mod config;
 mod driver;
 mod error;
 mod guard;
@@ -89,6 +88,7 @@ mod node;
 mod proto;
 mod runtime;
 mod semaphore;
+mod settings;
 mod telemetry;
 mod ticket;
 mod waiter;

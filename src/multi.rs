@@ -191,7 +191,7 @@ async fn collect(
             Err(LockError::TimedOut { .. } | LockError::NoQuorum(_)) if !is_try => break,
             // Another try may have got this name, and lets go when it finds that the first is ours.
             Err(LockError::TimedOut { .. }) if held > 0 => {
-                limit.wait = Wait::AtMost(options.client.table.config.timing.try_limit());
+                limit.wait = Wait::AtMost(options.client.table.settings.timing.try_limit());
                 break;
             }
             Err(error) => return Err(error),
@@ -215,7 +215,7 @@ async fn attended<T>(
     work: impl Future<Output = T>,
 ) -> T {
     let table = &options.client.table;
-    let (clock, place) = (table.clock, table.config.timing.place(options.ttl));
+    let (clock, place) = (table.clock, table.settings.timing.place(options.ttl));
     collected.lock().polled = clock.now();
     let _watchdog = options.client.spawn(give_up_unpolled(Arc::downgrade(collected), clock, place));
     let mut work = pin!(work);
@@ -228,7 +228,7 @@ async fn attended<T>(
             biased;
             done = &mut work => return done,
             // This wakes the caller, so that only a future that is not polled looks idle.
-            () = clock.sleep_until(clock.now().plus(table.config.timing.refresh(place))) => {}
+            () = clock.sleep_until(clock.now().plus(table.settings.timing.refresh(place))) => {}
         }
     }
 }

@@ -110,7 +110,7 @@ impl Semaphore {
     pub async fn available(&self) -> Result<u32, LockError> {
         let table = &self.client.table;
         let kind = Kind::Permit { weight: 1, limit: self.permits };
-        let semaphore = resource(&table.config.key_prefix, &self.name, kind)?;
+        let semaphore = resource(&table.settings.key_prefix, &self.name, kind)?;
         let inspection = admin::inspect(table, [semaphore]).await?;
         let used: u32 =
             inspection.permits().iter().filter_map(Holder::permits).fold(0, u32::saturating_add);

@@ -45,9 +45,10 @@ pub(crate) enum Wait {
 
 impl Options {
     pub(crate) fn new(client: Arc<Client>, names: Vec<String>, kind: Kind, ttl: Duration) -> Self {
-        let config = &client.table.config;
-        let wait = config.wait_timeout.map_or(Wait::WhileMoving(config.patience()), Wait::AtMost);
-        let hold = Hold { auto_extend: config.auto_extend, max_hold: config.max_hold };
+        let settings = &client.table.settings;
+        let wait =
+            settings.wait_timeout.map_or(Wait::WhileMoving(settings.patience()), Wait::AtMost);
+        let hold = Hold { auto_extend: settings.auto_extend, max_hold: settings.max_hold };
         Self { client, names, kind, ttl, wait, hold }
     }
 
@@ -55,7 +56,8 @@ impl Options {
     /// blocked.
     pub(crate) fn limit(&self, is_attempt: bool) -> Limit {
         let table = &self.client.table;
-        let wait = if is_attempt { Wait::WhileMoving(table.config.patience()) } else { self.wait };
+        let wait =
+            if is_attempt { Wait::WhileMoving(table.settings.patience()) } else { self.wait };
         Limit { wait, since: table.clock.now() }
     }
 
@@ -65,7 +67,7 @@ impl Options {
         if self.hold.max_hold == Some(Duration::ZERO) {
             return Err(ArgumentError::ZeroMaxHold);
         }
-        resource(&self.client.table.config.key_prefix, name, self.kind).map(Arc::new)
+        resource(&self.client.table.settings.key_prefix, name, self.kind).map(Arc::new)
     }
 
     /// Sends a request for `resource`.
@@ -85,10 +87,10 @@ impl Options {
         F: Future<Output = Result<T, LockError>>,
     {
         let table = &self.client.table;
-        for _ in 1..table.config.retry_count {
+        for _ in 1..table.settings.retry_count {
             match attempt().await {
                 Err(LockError::NoQuorum(_)) => {
-                    table.pause(table.config.timing.retry_delay.max(PAUSE)).await
+                    table.pause(table.settings.timing.retry_delay.max(PAUSE)).await
                 }
                 outcome => return outcome,
             }
@@ -206,7 +208,7 @@ impl Waiter {
 
     /// Waits until a quorum has recorded the ticket. Fails if too many waiters are ahead, or too few nodes answer.
     pub(crate) async fn recorded(self, limit: Limit) -> Result<Self, LockError> {
-        let most = self.entry.table().config.fifo_queue_length.unwrap_or(u64::MAX);
+        let most = self.entry.table().settings.fifo_queue_length.unwrap_or(u64::MAX);
         let look = |request: &mut Request, cx: Cx<'_>| {
             request.attend(cx.now);
             let end = limit.end(request, cx);

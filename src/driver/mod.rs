@@ -73,7 +73,7 @@ impl Client {
     ) -> Self {
         telemetry::meter::describe();
         let table =
-            Arc::new(Table::new(nodes, known, context.config, context.clock, context.inbox.bell));
+            Arc::new(Table::new(nodes, known, context.settings, context.clock, context.inbox.bell));
         // Created outside the future, so that it fires even if the runtime drops the task before its first poll.
         let stop = StopOnDrop(table.clone());
         spawn(async move {
@@ -95,7 +95,7 @@ impl Client {
         is_try: bool,
     ) -> Result<Entry, LockError> {
         let table = &self.table;
-        let span = table.config.timing.span(ttl);
+        let span = table.settings.timing.span(ttl);
         let id = HolderId::new(Rng.uuid(), &self.id, kind, span, table.clock.unix_millis());
         let added = table.add(|cx| Request::new(resource.clone(), id, ttl, is_try, cx));
         let (key, signal) = added.ok_or(LockError::ShutDown)?;

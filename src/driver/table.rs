@@ -18,7 +18,6 @@ use uuid::Uuid;
 
 use super::{Batch, Key, queues::Queues};
 use crate::{
-    config::Config,
     error::{ClientStopped, LeaseLost, NoQuorum, NodeError, NodeFailure},
     node::{Node, Pushed},
     proto::{
@@ -31,6 +30,7 @@ use crate::{
         timing::{PAUSE, as_millis},
     },
     runtime::Clock,
+    settings::Settings,
     telemetry::{self, Limits, meter},
 };
 
@@ -45,7 +45,7 @@ const CROWD: usize = 4;
 #[derive(Debug)]
 pub(crate) struct Table {
     pub(crate) nodes: Vec<Arc<dyn Node>>,
-    pub(crate) config: Arc<Config>,
+    pub(crate) settings: Arc<Settings>,
     pub(crate) clock: Clock,
     pub(crate) limits: Limits,
     state: Mutex<State>,
@@ -60,7 +60,7 @@ pub(crate) struct Table {
 /// The state that the mutex guards.
 #[derive(Debug)]
 struct State {
-    config: Arc<Config>,
+    settings: Arc<Settings>,
     known: Nodes,
     /// When the table was last locked. This never decreases, even though a thread outside the runtime does not see a
     /// test's paused clock.
@@ -115,12 +115,12 @@ impl Table {
     pub(super) fn new(
         nodes: Vec<Arc<dyn Node>>,
         known: Nodes,
-        config: Arc<Config>,
+        settings: Arc<Settings>,
         clock: Clock,
         bell: Arc<Notify>,
     ) -> Self {
         let state = State {
-            config: config.clone(),
+            settings: settings.clone(),
             known,
             now: Time::ORIGIN,
             rows: BTreeMap::new(),
@@ -137,7 +137,7 @@ impl Table {
         let (limits, shutdown_changed, stopped) = Default::default();
         Self {
             nodes,
-            config,
+            settings,
             clock,
             limits,
             state: Mutex::new(state),
@@ -323,7 +323,7 @@ impl Table {
         self.wait_for_all(|request, cx| is_over(request) || request.blocks_nobody(cx), Time::NEVER)
             .await;
         // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
-        let limit = self.clock.now().plus(self.config.timing.linger());
+        let limit = self.clock.now().plus(self.settings.timing.linger());
         self.wait_for_all(|request, cx| is_over(request) || request.is_finished(cx.now), limit)
             .await;
     }
@@ -424,7 +424,7 @@ impl State {
         Cx {
             now: self.now,
             nodes: &self.known,
-            timing: &self.config.timing,
+            timing: &self.settings.timing,
             driver_ran: self.driver_ran,
         }
     }
@@ -434,7 +434,7 @@ impl State {
         let cx = Cx {
             now: self.now,
             nodes: &self.known,
-            timing: &self.config.timing,
+            timing: &self.settings.timing,
             driver_ran: self.driver_ran,
         };
         let (row, effects) = (self.rows.get_mut(&key)?, &mut self.effects);
@@ -520,7 +520,7 @@ impl State {
             nodes.indices().filter(|i| nodes.link(*i).is_err_and(NodeError::is_lasting)).count()
         };
         let (before, refusing) = (state(&self.known), lasting(&self.known));
-        self.known.update(nodes.iter().map(|node| node.status()).collect(), &self.config.timing);
+        self.known.update(nodes.iter().map(|node| node.status()).collect(), &self.settings.timing);
         let after = state(&self.known);
         if before == after && refusing == lasting(&self.known) {
             return;
@@ -569,7 +569,7 @@ impl State {
                     batch.commands.push(command);
                 }
                 None => {
-                    let node_now = link.millis_at(self.now, &self.config.timing);
+                    let node_now = link.millis_at(self.now, &self.settings.timing);
                     let (epoch, node_deadline) =
                         (link.epoch, node_now + as_millis(command.timeout));
                     let (keys, commands) = (SmallVec::from([key]), SmallVec::from([command]));

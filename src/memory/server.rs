@@ -150,7 +150,7 @@ impl MemoryLink {
         state.clients.push(context.clone());
         let reading = NodeClock { micros: state.micros(server.clock), at: context.clock.now() };
         drop(state);
-        let node_clock = Arc::new(SharedClock::new(reading, &context.config));
+        let node_clock = Arc::new(SharedClock::new(reading, &context.settings));
         Self { server, context, node_clock, wire: Arc::default() }
     }
 

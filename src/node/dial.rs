@@ -54,7 +54,7 @@ impl Source {
 
     /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
     pub(super) fn patience(&self, context: &Context) -> Duration {
-        context.config.timing.node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
+        context.settings.timing.node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
     }
 
     /// The number of sequential round trips needed to establish a connection.
@@ -85,8 +85,8 @@ impl Source {
                 return Ok(Some(Dialled { connection, health: Arc::default(), listens: false }));
             }
         };
-        let settings = address.info().redis_settings();
-        let wanted = settings.protocol();
+        let login = address.info().redis_settings();
+        let wanted = login.protocol();
         let protocol = if listen { wanted } else { ProtocolVersion::RESP2 };
         let listens = protocol.supports_resp3();
         let health = Arc::default();
@@ -131,21 +131,21 @@ fn client(
     protocol: ProtocolVersion,
     context: &Context,
 ) -> Result<Client, NodeError> {
-    let mut settings = address.info().redis_settings().clone();
-    if let Some(credentials) = &context.config.credentials {
+    let mut login = address.info().redis_settings().clone();
+    if let Some(credentials) = &context.settings.credentials {
         let (user, password) = credentials.tell();
-        settings = settings.set_password(password);
+        login = login.set_password(password);
         if !user.is_empty() {
-            settings = settings.set_username(user);
+            login = login.set_username(user);
         }
     }
-    let settings = settings
+    let login = login
         .set_protocol(protocol)
         .set_lib_name(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
-    let info = address.info().clone().set_redis_settings(settings).set_tcp_settings(tcp_settings());
+    let info = address.info().clone().set_redis_settings(login).set_tcp_settings(tcp_settings());
     #[cfg(feature = "tls")]
     if address.is_encrypted() {
-        return tls::client(info, &context.config.tls);
+        return tls::client(info, &context.settings.tls);
     }
     Client::open(info).map_err(|error| fault::no_connection(&error))
 }
@@ -153,10 +153,10 @@ fn client(
 /// Without `nodelay` a slow server costs 40 ms more. Without `linger` of zero, the bytes left in the socket of an
 /// abandoned connection are still sent, and run late.
 fn tcp_settings() -> TcpSettings {
-    let settings = TcpSettings::default().set_nodelay(true).set_linger_time(Duration::ZERO);
+    let tcp = TcpSettings::default().set_nodelay(true).set_linger_time(Duration::ZERO);
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    let settings = settings.set_user_timeout(USER_TIMEOUT);
-    settings
+    let tcp = tcp.set_user_timeout(USER_TIMEOUT);
+    tcp
 }
 
 /// Returns the push handler. It runs on the connection's task, so it must never block or panic.

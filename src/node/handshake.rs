@@ -12,13 +12,13 @@ use super::{
     wire::{self, Invocation, Script, digest},
 };
 use crate::{
-    config::Config,
     error::{NodeError, WrongServer},
     proto::{
         nodes::{NodeClock, Run},
         time::Time,
     },
     runtime::Rng,
+    settings::Settings,
 };
 
 /// What a handshake found.
@@ -88,7 +88,7 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
 /// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts see no subscriber
 /// on the client's channel.
 pub(super) async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
-    let stem = format!("{}{{redlock-fifo:probe:{}}}", context.config.key_prefix, Rng.uuid());
+    let stem = format!("{}{{redlock-fifo:probe:{}}}", context.settings.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
     let run = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);
     let reply = match connection.invoke(&run).await {
@@ -148,11 +148,11 @@ fn is_word(text: &str) -> bool {
 /// Clients of one lock must use the same nodes and graces (S1, S5), and `CLIENT LIST` shows whether they do. The name is
 /// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>`. The key prefix and the nodes
 /// appear as digests, because a connection's name may contain only printable ASCII without spaces.
-pub(crate) fn label(config: &Config, mut nodes: Vec<String>) -> String {
+pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
-    let [prefix, nodes] = [&config.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
+    let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
     let (grace, cold) =
-        (config.timing.restart_grace.as_millis(), u8::from(config.timing.cold_start_grace));
+        (settings.timing.restart_grace.as_millis(), u8::from(settings.timing.cold_start_grace));
     format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}")
 }
 
@@ -390,7 +390,7 @@ mod tests {
     /// Clients of different versions are compared during a rollout.
     #[test]
     fn the_label_is_the_same_in_every_version() {
-        let label = label(&Config::default(), vec!["foobar".to_owned()]);
+        let label = label(&Settings::default(), vec!["foobar".to_owned()]);
         assert_eq!(label, "redlock-fifo:cbf29ce4:85944171:30000:0");
     }
 }

@@ -32,7 +32,6 @@ use tokio::{
 
 use self::wire::Invocation;
 use crate::{
-    config::Config,
     error::NodeError,
     proto::{
         message::Push,
@@ -41,6 +40,7 @@ use crate::{
         time::Time,
     },
     runtime::Clock,
+    settings::Settings,
 };
 
 /// How long a server may be silent before the client sends a heartbeat.
@@ -69,7 +69,7 @@ pub(crate) struct Context {
     /// The node's place in the client's list.
     pub(crate) index: NodeIndex,
     pub(crate) clock: Clock,
-    pub(crate) config: Arc<Config>,
+    pub(crate) settings: Arc<Settings>,
     /// The channel on which the client is notified of votes.
     pub(crate) channel: Arc<str>,
     /// The name of the client's connections; see [`label()`].
@@ -117,8 +117,8 @@ pub(crate) struct SharedClock {
 }
 
 impl SharedClock {
-    pub(crate) fn new(reading: NodeClock, config: &Config) -> Self {
-        Self { reading: Mutex::new(reading), drift: config.timing.clock_drift_factor }
+    pub(crate) fn new(reading: NodeClock, settings: &Settings) -> Self {
+        Self { reading: Mutex::new(reading), drift: settings.timing.clock_drift_factor }
     }
 
     pub(crate) fn get(&self) -> NodeClock {

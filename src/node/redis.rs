@@ -325,7 +325,7 @@ impl Supervisor {
         if let Some(eviction) = &found.eviction {
             telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
         }
-        let timing = &self.context.config.timing;
+        let timing = &self.context.settings.timing;
         let ahead = self.roster.compare(self.context.index, session, self.context.clock.now());
         if let (Some((other, ahead)), Some(limit)) = (ahead, timing.most_apart())
             && u128::from(ahead.unsigned_abs()) > limit.as_micros()
@@ -481,7 +481,7 @@ impl Checks<'_> {
     }
 
     async fn pause(&self) {
-        let least = self.context.config.timing.fifo_ephemeral_ttl.min(MOST_UNIT) * UNITS;
+        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(MOST_UNIT) * UNITS;
         sleep(least + Rng.up_to(least)).await;
     }
 }

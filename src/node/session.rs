@@ -44,11 +44,11 @@ impl Session {
         Self {
             connection: dialled.connection,
             epoch,
-            node_clock: SharedClock::new(found.clock, &context.config),
+            node_clock: SharedClock::new(found.clock, &context.settings),
             found,
             health: dialled.health,
             clock: context.clock,
-            node_timeout: context.config.timing.node_timeout,
+            node_timeout: context.settings.timing.node_timeout,
         }
     }
 

@@ -13,8 +13,8 @@ use rustls::{
 };
 
 use crate::{
-    config::TlsSettings,
     error::{BuildError, NodeError, WrongServer},
+    settings::TlsSettings,
 };
 
 const CA: &str = "tls_ca_pem";

@@ -407,7 +407,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::{config::Config, error::WrongServer, proto::nodes::NodeClock};
+    use crate::{error::WrongServer, proto::nodes::NodeClock, settings::Settings};
 
     const TOO_MUCH: i64 = 1 << 53;
     const ID: &str = "00000000-0000-0000-0000-000000000007:0a:100:c:0:2/3";
@@ -428,7 +428,8 @@ mod tests {
 
     /// The answers in the reply to a call of one command.
     fn answers(reply: Value) -> Result<Vec<Value>, NodeError> {
-        let clock = SharedClock::new(NodeClock { micros: 0, at: Time::ORIGIN }, &Config::default());
+        let clock =
+            SharedClock::new(NodeClock { micros: 0, at: Time::ORIGIN }, &Settings::default());
         Invocation::resources("", 0).answers(reply, &clock, Time::ORIGIN, Time::ORIGIN)
     }
 

@@ -15,7 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["guard"],
     &["driver", "memory"],
     &["node"],
-    &["config", "telemetry"],
+    &["settings", "telemetry"],
     &["runtime"],
     // The core: it names no node, no clock, no telemetry, and nothing of tokio's.
     &["proto"],
@@ -110,7 +110,7 @@ fn only_the_nodes_name_the_redis_crate() {
 /// The core decides, and does nothing: it can be run without a runtime.
 #[test]
 fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
-    let core = ["proto/", "config.rs"];
+    let core = ["proto/", "settings.rs"];
     for (file, text) in sources() {
         if core.iter().any(|of| file.starts_with(of)) {
             for outside in ["tokio", "tracing", "Mutex", "Atomic", "async", "SystemTime", "Instant"]

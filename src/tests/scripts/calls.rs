@@ -72,7 +72,7 @@ fn the_usual_steps_run_few_commands() {
         subject.run(command);
         let mut calls = subject.server.commandstats();
         calls.retain(|name, _| {
-            !["evalsha", "info", "client", "config"].iter().any(|it| name.starts_with(it))
+            !["evalsha", "info", "client", "settings"].iter().any(|it| name.starts_with(it))
         });
         assert!(calls.values().sum::<u64>() <= most, "{step}: {calls:?}");
     }

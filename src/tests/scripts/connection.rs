@@ -11,10 +11,10 @@ use super::{
     subject::id,
 };
 use crate::{
-    config::Config,
     error::NodeError,
     node::{Node, Source, wire::Invocation},
     proto::message::{Op, Reply},
+    settings::Settings,
 };
 
 async fn connected() -> (Server, Rig) {
@@ -124,7 +124,7 @@ async fn somebody_elses_key_fails_the_command_and_not_the_connection() {
 async fn supplied(server: &Server) -> (Rig, ConnectionManager) {
     let client = redis::Client::open(server.url()).expect("a url");
     let manager = ConnectionManager::new(client).await.expect("a connection");
-    let rig = Rig::new(0, Source::Supplied(manager.clone()), Config::default(), Arc::default());
+    let rig = Rig::new(0, Source::Supplied(manager.clone()), Settings::default(), Arc::default());
     (rig.up().await, manager)
 }
 

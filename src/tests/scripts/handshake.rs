@@ -12,11 +12,11 @@ use test_support::Server;
 
 use super::rig::{Rig, address, impatient, until};
 use crate::{
-    config::Config,
     error::{NodeError, WrongServer},
     node::Node,
     proto::message::{Op, Reply},
     runtime::Clock,
+    settings::Settings,
 };
 
 /// Everything that the scripts and the connection need, and nothing else.
@@ -285,8 +285,9 @@ async fn a_node_of_a_cluster_is_refused() {
 async fn one_server_behind_two_addresses_is_one_node() {
     let server = Server::start_tcp(&[]);
     let roster = Arc::default();
-    let open =
-        |place, url: String| Rig::new(place, address(&url), Config::default(), Arc::clone(&roster));
+    let open = |place, url: String| {
+        Rig::new(place, address(&url), Settings::default(), Arc::clone(&roster))
+    };
     let first = open(0, server.url()).up().await;
     let second = open(1, server.socket_url());
     let same = WrongServer::SameServer { other: first.node.name().to_owned() };

@@ -9,7 +9,6 @@ use tokio::{
 
 use super::subject::{client_of, id, resource_of};
 use crate::{
-    config::Config,
     error::{NodeError, WrongServer},
     node::{
         Call, Context, Inbox, Node, Pushed, Source,
@@ -23,16 +22,17 @@ use crate::{
         timing::as_millis,
     },
     runtime::Clock,
+    settings::Settings,
 };
 
 /// How long a test waits for what must come.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Settings under which a node is given up soon.
-pub(super) fn impatient() -> Config {
-    let mut config = Config::default();
-    config.timing.node_timeout = Duration::from_millis(100);
-    config
+pub(super) fn impatient() -> Settings {
+    let mut settings = Settings::default();
+    settings.timing.node_timeout = Duration::from_millis(100);
+    settings
 }
 
 pub(super) struct Rig {
@@ -43,17 +43,22 @@ pub(super) struct Rig {
 
 impl Rig {
     pub(super) fn open(url: &str) -> Self {
-        Self::open_with(url, Config::default())
+        Self::open_with(url, Settings::default())
     }
 
-    pub(super) fn open_with(url: &str, config: Config) -> Self {
-        Self::new(0, address(url), config, Arc::default())
+    pub(super) fn open_with(url: &str, settings: Settings) -> Self {
+        Self::new(0, address(url), settings, Arc::default())
     }
 
-    pub(super) fn new(index: usize, source: Source, config: Config, roster: Arc<Roster>) -> Self {
+    pub(super) fn new(
+        index: usize,
+        source: Source,
+        settings: Settings,
+        roster: Arc<Roster>,
+    ) -> Self {
         let ((inbox, pushes), clock) = (Inbox::new(), Clock::Boot);
         let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
-        let context = Context { index, clock, config: Arc::new(config), channel, label, inbox };
+        let context = Context { index, clock, settings: Arc::new(settings), channel, label, inbox };
         Self {
             node: RedisNode::open(source, context.clone(), roster, clock.now()),
             context,

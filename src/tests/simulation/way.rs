@@ -529,7 +529,7 @@ impl World {
             latest_start: received.minus(Duration::from_secs(uptime.saturating_sub(1))),
         };
         let reading = NodeClock { micros: millis * 1000, at: received };
-        let clock = Arc::new(SharedClock::new(reading, &way.context.config));
+        let clock = Arc::new(SharedClock::new(reading, &way.context.settings));
         way.link = Some(Link { epoch, run, clock, heard: (received, 0), waiting: BTreeMap::new() });
         way.attempt = Some(sent);
         way.context.inbox.changed();

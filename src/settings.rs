@@ -17,7 +17,7 @@ const MAX_CLIENT_NAME: usize = 128;
 
 /// Every setting of a client. The builder documents them for users.
 #[derive(Clone, Debug)]
-pub(crate) struct Config {
+pub(crate) struct Settings {
     pub(crate) timing: Timing,
     pub(crate) retry_count: u32,
     /// `None`: waiters never give up.
@@ -57,7 +57,7 @@ impl fmt::Debug for TlsSettings {
     }
 }
 
-impl Default for Config {
+impl Default for Settings {
     fn default() -> Self {
         Self {
             timing: Timing::default(),
@@ -76,7 +76,7 @@ impl Default for Config {
     }
 }
 
-impl Config {
+impl Settings {
     /// Refuses settings that are out of range or contradict each other.
     pub(crate) fn validate(&self) -> Result<(), BuildError> {
         let refuse = |setting, reason| Err(BuildError::InvalidSetting { setting, reason });
@@ -194,13 +194,13 @@ impl<T> fmt::Debug for Secret<T> {
 mod tests {
     use super::*;
 
-    type Spoil = fn(&mut Config);
+    type Spoil = fn(&mut Settings);
 
     #[test]
     fn defaults_are_valid_and_wait_as_long_as_python() {
-        let config = Config::default();
-        config.validate().expect("valid");
-        assert_eq!(config.patience(), Some(Duration::from_secs(12)));
+        let settings = Settings::default();
+        settings.validate().expect("valid");
+        assert_eq!(settings.patience(), Some(Duration::from_secs(12)));
     }
 
     #[test]
@@ -223,9 +223,9 @@ mod tests {
             }),
         ];
         for (name, spoil) in cases {
-            let mut config = Config::default();
-            spoil(&mut config);
-            match config.validate() {
+            let mut settings = Settings::default();
+            spoil(&mut settings);
+            match settings.validate() {
                 Err(BuildError::InvalidSetting { setting, .. }) => assert_eq!(setting, name),
                 other => panic!("{name}: {other:?}"),
             }
