@@ -3,12 +3,12 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
+    acquisition::MultiGuard,
     builder::FifoRedlockBuilder,
     driver::Client,
     error::{BuildError, LockError},
     guard::LockGuard,
     lock::{LockRequest, while_held},
-    multi::MultiGuard,
     proto::id::Kind,
     semaphore::Semaphore,
     ticket::Ticket,

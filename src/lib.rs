@@ -74,6 +74,7 @@
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod acquisition;
 mod admin;
 mod builder;
 mod client;
@@ -83,7 +84,6 @@ mod guard;
 mod lock;
 #[cfg(feature = "test-util")]
 mod memory;
-mod multi;
 mod node;
 mod proto;
 mod runtime;
@@ -96,6 +96,7 @@ mod waiter;
 #[cfg(test)]
 mod tests;
 
+pub use acquisition::MultiGuard;
 pub use admin::{Holder, Inspection, NodeInspection, Resources, TakeAway, TakenAway, Waiter};
 pub use builder::FifoRedlockBuilder;
 pub use client::FifoRedlock;
@@ -107,7 +108,6 @@ pub use guard::{LockGuard, Lost, Permit};
 pub use lock::{Guard, LockRequest};
 #[cfg(feature = "test-util")]
 pub use memory::{MemoryCluster, MemoryNode};
-pub use multi::MultiGuard;
 pub use semaphore::Semaphore;
 pub use ticket::{Positions, Ticket};
 

@@ -11,10 +11,10 @@ use std::{
 use futures::future::BoxFuture;
 
 use crate::{
+    acquisition::{self, MultiGuard},
     driver::Client,
     error::{LeaseLost, LockError, ReleaseError},
     guard::{LockGuard, Lost, Permit},
-    multi::{self, MultiGuard},
     proto::id::Kind,
     ticket::{Queued, Ticket},
     waiter::{Options, Wait},
@@ -401,7 +401,7 @@ impl Acquire for MultiGuard {
     const CALLS: [&str; 2] = ["lock_all", "try_lock_all"];
 
     async fn acquire(options: &Options, is_try: bool) -> Result<Self, LockError> {
-        multi::lock_all(options, is_try).await
+        acquisition::lock_all(options, is_try).await
     }
 
     fn token(&self) -> Option<u64> {

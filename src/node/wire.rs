@@ -57,8 +57,8 @@ impl Script {
                 include_str!("../scripts/batch.lua"),
             ],
             Self::Inspect => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/inspect.lua")],
-            Self::TakeAway => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/take_away.lua")],
-            Self::Resources => &[include_str!("../scripts/resources.lua")],
+            Self::TakeAway => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/revoke.lua")],
+            Self::Resources => &[include_str!("../scripts/list.lua")],
             Self::Handshake => &[include_str!("../scripts/handshake.lua")],
         };
         let lines = files.iter().flat_map(|file| file.lines()).map(str::trim_start);
@@ -308,7 +308,7 @@ pub(crate) fn report(answers: &[Value]) -> Result<Report, NodeError> {
     })
 }
 
-/// The answer of `resources.lua`: the first keys of the locks in use, and the cursor of the next page if there is one.
+/// The answer of `list.lua`: the first keys of the locks in use, and the cursor of the next page if there is one.
 pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), NodeError> {
     only(answers, |word, values| {
         let ("page", [next, keys]) = (word, values) else {
@@ -320,7 +320,7 @@ pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), Node
     })
 }
 
-/// The answer of `take_away.lua`: whether the holder had the vote.
+/// The answer of `revoke.lua`: whether the holder had the vote.
 pub(crate) fn taken_away(answers: &[Value]) -> Result<bool, NodeError> {
     only(answers, |word, values| match (word, values) {
         ("released", [found]) => flag(found),

@@ -12,7 +12,7 @@ use uuid::Uuid;
 /// The prefix of every channel, so that an ACL can allow just these.
 const CHANNEL_PREFIX: &str = "redlock-fifo:";
 
-/// What `scripts/take_away.lua` puts in front of the id of a shared vote that is left to run out.
+/// What `scripts/revoke.lua` puts in front of the id of a shared vote that is left to run out.
 const TAKEN_AWAY: &str = "taken away:";
 
 /// What a request asks for.

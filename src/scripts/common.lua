@@ -1,7 +1,7 @@
 -- What the scripts share: the clock, the counter, and the line. This file only reads the clock and defines functions.
 --
 -- The script for requests is common.lua, locks.lua, permits.lua, enqueue.lua, confirm.lua, release.lua and batch.lua,
--- in this order. The operators' scripts, inspect.lua and take_away.lua, each follow the first three.
+-- in this order. The operators' scripts, inspect.lua and revoke.lua, each follow the first three.
 --
 -- A lock or a semaphore has four keys. Numbers are decimal, and times are ms on this node's clock.
 --   key      a lock's plain Redlock key (locks.lua), or a semaphore's totals (permits.lua)

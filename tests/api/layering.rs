@@ -10,7 +10,7 @@ const LAYERS: &[&[&str]] = &[
     // A client names its builder and its semaphores, and they and the operators' calls name the client.
     &["admin", "builder", "client", "semaphore"],
     &["lock"],
-    &["multi", "ticket"],
+    &["acquisition", "ticket"],
     &["waiter"],
     &["guard"],
     &["driver", "memory"],

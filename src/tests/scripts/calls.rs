@@ -107,7 +107,7 @@ fn a_foreign_value_is_cut_short() {
     );
 }
 
-/// The first keys that `resources.lua` finds, and in how many pages.
+/// The first keys that `list.lua` finds, and in how many pages.
 fn resources(subject: &mut Subject, prefix: &str) -> (Vec<String>, usize) {
     let (mut keys, mut pages, mut next) = (BTreeSet::new(), 0, Some(0));
     while let Some(cursor) = next {
