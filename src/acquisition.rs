@@ -1,249 +1,265 @@
-//! Several locks at once, from ordinary guards (R12).
+//! One call on its way to a guard, for one name or for several (R12).
 //!
-//! The call tries all names at once. It keeps the guards that sort before the first name that was taken, releases the
-//! others, and locks the rest in order. It thus never waits for a name while it holds a later one, so no cycle of
-//! waiters can form (L7). Dropping the call drops its guards (C5).
+//! For several names, the call tries them all at once. It keeps the leases that sort before the first name that was
+//! taken, releases the others, and locks the rest in order. It thus never waits for a name while it holds a later one, so
+//! no cycle of waiters can form (L7). In the end it raises every name's counter to the highest of the tokens, so that one
+//! token serves them all (S2).
+//!
+//! All state is in the [`Acquisition`], so a future that works on it can be dropped and recreated (C2). Dropping the
+//! acquisition gives up its places and leases (C5).
 
 use std::{
+    collections::VecDeque,
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use futures::{
-    StreamExt,
-    future::{join_all, pending},
-    stream::FuturesUnordered,
-};
+use futures::future::{join_all, try_join_all};
 
 use crate::{
-    error::{ExtendError, LockError, ReleaseError},
-    guard::{LockGuard, Lost},
+    driver::{Entry, Watch},
+    error::{Error, ErrorKind},
+    guard::{LockGuard, confirm, release},
     proto::{request::Hold, resource::Resource, time::Time},
-    runtime::Clock,
-    waiter::{Limit, Options, Wait},
+    runtime::{Clock, Owned},
+    waiter::{Limit, Options, Wait, Waiter},
 };
 
 /// How the earlier names are held while the call waits for the later ones.
 const MEANWHILE: Hold = Hold { auto_extend: true, max_hold: None };
 
-/// Several held locks, extended in the background until the guard is dropped or released.
-///
-/// Returned by [`FifoRedlock::lock_all`](crate::FifoRedlock::lock_all). It has one [`LockGuard`] per name, and is lost
-/// as soon as one of them is. Each name has a fencing token of its own.
-///
-/// # Examples
-///
-/// ```
-/// # use std::time::Duration;
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-/// let guard = redlock.lock_all(["account:7", "account:3"], Duration::from_secs(10)).await?;
-/// let (from, to) = (guard.fencing_token("account:7"), guard.fencing_token("account:3"));
-/// assert!(from.is_some() && to.is_some());
-/// guard.release().await?;
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Debug)]
-#[must_use = "the locks are released when the guard is dropped"]
-pub struct MultiGuard {
-    /// Sorted by name.
-    guards: Vec<LockGuard>,
+/// The places and leases of a call that has no guard yet.
+pub(crate) struct Acquisition {
+    options: Options,
+    resources: Vec<Arc<Resource>>,
+    limit: Limit,
+    /// The leases of the first names, each with its token.
+    held: Vec<(Entry, u64)>,
+    /// The requests for the names after those. There are several only while they are tries.
+    asked: VecDeque<Waiter>,
+    /// When the call first had to start again.
+    first_restart: Option<Time>,
+    watchdog: Option<Watchdog>,
 }
 
-impl MultiGuard {
-    #[cfg(test)]
-    pub(crate) fn into_guards(self) -> Vec<LockGuard> {
-        self.guards
-    }
-
-    /// The guard of each lock, sorted by name.
-    pub fn guards(&self) -> &[LockGuard] {
-        &self.guards
-    }
-
-    /// The fencing token of one of the locks; `None` if `resource` is not among them. See
-    /// [`LockGuard::fencing_token`].
-    pub fn fencing_token(&self, resource: &str) -> Option<u64> {
-        let guard = self.guards.iter().find(|guard| guard.resource() == resource)?;
-        Some(guard.fencing_token())
-    }
-
-    /// How much longer all leases can be trusted if nothing extends them; zero once one is lost.
-    pub fn validity(&self) -> Duration {
-        self.guards.iter().map(LockGuard::validity).min().unwrap_or(Duration::MAX)
-    }
-
-    /// Whether all leases can still be trusted; false once one is lost. Read from the clock, without the
-    /// network; see [`LockGuard::is_held`].
-    pub fn is_held(&self) -> bool {
-        self.guards.iter().all(LockGuard::is_held)
-    }
-
-    /// Makes all leases last at least `ttl` from now; see [`LockGuard::extend`].
-    ///
-    /// # Cancel safety
-    ///
-    /// If this future is dropped after its first poll, the extension is still carried out in the background.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`LockGuard::extend`], if extending any of the locks fails.
-    pub async fn extend(&self, ttl: Duration) -> Result<(), ExtendError> {
-        join_all(self.guards.iter().map(|guard| guard.extend(ttl))).await.into_iter().collect()
-    }
-
-    /// Completes with the reason when any of the locks is lost; see [`LockGuard::lost`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe: a lost lease stays lost.
-    pub fn lost(&self) -> Lost {
-        let all: Vec<Lost> = self.guards.iter().map(LockGuard::lost).collect();
-        Lost::new(async {
-            let mut all: FuturesUnordered<_> = all.into_iter().collect();
-            match all.next().await {
-                Some(why) => why,
-                None => pending().await,
-            }
+impl Acquisition {
+    /// Validates the options. Nothing is sent yet.
+    pub(crate) fn new(options: Options) -> Result<Self, Error> {
+        Ok(Self {
+            resources: options.resources()?,
+            limit: options.limit(),
+            options,
+            held: Vec::new(),
+            asked: VecDeque::new(),
+            first_restart: None,
+            watchdog: None,
         })
     }
 
-    /// Releases all locks, and waits until a quorum of the nodes has confirmed each.
+    /// Takes a place in the line of the first name, and waits until a quorum has recorded it.
+    pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
+        self.ask_next()?;
+        self.asked[0].recorded(self.limit).await?;
+        if self.limit.is_attempt {
+            self.limit.wait = Wait::ONE_ATTEMPT;
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// The request whose turn the call is waiting for.
+    pub(crate) fn waiting(&self) -> Option<&Entry> {
+        self.asked.front().map(|waiter| &waiter.entry)
+    }
+
+    /// Waits for the guard. A single attempt fails with `TimedOut` if another request is in its way.
+    pub(crate) async fn guard(&mut self) -> Result<LockGuard, Error> {
+        if let [resource] = &self.resources[..] {
+            if self.asked.is_empty() {
+                self.asked.push_back(self.options.ask(resource, self.limit.is_attempt)?);
+            }
+            let token = self.asked[0].turn(self.limit, self.options.hold).await?;
+            return Ok(LockGuard::new(self.asked.pop_front().map(|waiter| waiter.entry), token));
+        }
+        let watchdog = self.watchdog.get_or_insert_with(|| Watchdog::start(&self.options));
+        let attendance = watchdog.attendance.clone();
+        attendance.attend(self.all_names(&attendance)).await
+    }
+
+    /// Gives up all places and leases, and waits until a quorum has confirmed each.
+    pub(crate) async fn leave(self) -> Result<(), Error> {
+        let entries = self.held.iter().map(|(entry, _)| entry);
+        let entries = entries.chain(self.asked.iter().map(|waiter| &waiter.entry));
+        // An earlier name's lease may be lost, but no work has relied on it.
+        let is_gone = |error: &Error| matches!(error.kind(), ErrorKind::Lost(_));
+        let outcomes = join_all(entries.map(release)).await;
+        outcomes.into_iter().filter_map(Result::err).find(|it| !is_gone(it)).map_or(Ok(()), Err)
+    }
+
+    async fn all_names(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
+        let clock = self.options.client.table.clock;
+        loop {
+            self.collect(attendance).await?;
+            let token = self.common_token().await?;
+            // The watchdog may be about to release the leases that it has taken from the list.
+            let kept = std::mem::take(&mut attendance.lock().leases).len();
+            if let Some(token) = token.filter(|_| kept == self.held.len()) {
+                for (entry, _) in &self.held {
+                    entry.update(|request, cx| request.hold(self.options.hold, cx.now));
+                }
+                return Ok(LockGuard::new(self.held.drain(..).map(|(entry, _)| entry), token));
+            }
+            self.held.clear();
+            // Starting again is no progress, although the new requests cannot tell.
+            let now = clock.now();
+            if self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
+                let waited = now.since(self.limit.since);
+                let timed_out = ErrorKind::TimedOut { position: 0, holder_ttl: None, waited };
+                return Err(self.options.error(timed_out));
+            }
+        }
+    }
+
+    /// Gets a lease for each name in turn. Returns early if the earlier leases were given up.
+    async fn collect(&mut self, attendance: &Attendance) -> Result<(), Error> {
+        if self.held.is_empty() && self.asked.is_empty() {
+            let tries = self.resources.iter().map(|resource| self.options.ask(resource, true));
+            self.asked = tries.collect::<Result<_, _>>()?;
+        }
+        while self.held.len() < self.resources.len() {
+            if self.asked.is_empty() {
+                if self.held.first().is_some_and(|(entry, _)| entry.remaining().is_zero()) {
+                    break;
+                }
+                self.ask_next()?;
+            }
+            match self.asked[0].turn(self.limit, MEANWHILE).await {
+                Ok(token) => {
+                    let entry = self.asked.pop_front().map(|waiter| waiter.entry);
+                    attendance.lock().leases.extend(entry.as_ref().map(Entry::watch));
+                    self.held.extend(entry.map(|entry| (entry, token)));
+                }
+                Err(error) => self.give_up_tries(error)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Goes over to waiting in line after a try has failed with `error`. Returns the error if it ends the call.
+    fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
+        let was_try = self.waiting().is_some_and(|entry| entry.look(|request, _| request.is_try()));
+        match error.kind() {
+            _ if !was_try => return Err(error),
+            ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !self.limit.is_attempt => {}
+            // Another attempt may have got this name, and lets go when it finds that the first is ours.
+            ErrorKind::TimedOut { .. } if !self.held.is_empty() => {
+                self.limit.wait =
+                    Wait::AtMost(self.options.client.table.settings.timing.try_limit());
+            }
+            _ => return Err(error),
+        }
+        self.asked.clear();
+        self.ask_next()
+    }
+
+    fn ask_next(&mut self) -> Result<(), Error> {
+        self.asked.push_back(self.options.ask(&self.resources[self.held.len()], false)?);
+        Ok(())
+    }
+
+    /// The highest of the names' tokens, once a quorum has recorded it for each name. Later leases of every name then get
+    /// higher ones (R9). Free locks usually have equal tokens, and need no round for this.
     ///
-    /// # Cancel safety
-    ///
-    /// If this future is dropped, the release goes on in the background.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`LockGuard::release`]: [`ReleaseError::Lost`] if one of the leases had already ended. If no lease was
-    /// lost, the error is that of a lock whose release failed.
-    pub async fn release(self) -> Result<(), ReleaseError> {
-        let released = join_all(self.guards.into_iter().map(LockGuard::release)).await;
-        let failed = released.into_iter().filter_map(Result::err);
-        // Report a lost lease first.
-        failed.min_by_key(|error| !matches!(error, ReleaseError::Lost(_))).map_or(Ok(()), Err)
+    /// Returns `None` if a lease is missing or lost, or the time is over.
+    async fn common_token(&self) -> Result<Option<u64>, Error> {
+        let highest = self.held.iter().map(|(_, token)| *token).max();
+        let Some(highest) = highest.filter(|_| self.held.len() == self.resources.len()) else {
+            return Ok(None);
+        };
+        let behind = self.held.iter().filter(|(_, token)| *token < highest);
+        let raised = behind.map(|(entry, _)| confirm(entry, |it, _| it.raise_token(highest)));
+        let clock = self.options.client.table.clock;
+        let raised = tokio::select! {
+            biased;
+            raised = try_join_all(raised) => raised,
+            () = clock.sleep_until(self.limit.end(clock.now())) => return Ok(None),
+        };
+        let is_held = self.held.iter().all(|(entry, _)| !entry.remaining().is_zero());
+        match raised.as_ref().map_err(Error::kind) {
+            Err(ErrorKind::NoQuorum { .. }) if !self.limit.is_attempt => Ok(None),
+            Err(ErrorKind::Lost(_)) => Ok(None),
+            _ => raised.map(|_| is_held.then_some(highest)),
+        }
     }
 }
 
-/// Locks all names. A try fails with `TimedOut` if another request is in its way.
-pub(crate) async fn lock_all(options: &Options, is_try: bool) -> Result<MultiGuard, LockError> {
-    // Validate all names before sending anything.
-    let resources = options.names.iter().map(|name| options.resource(name));
-    let resources = resources.collect::<Result<Vec<_>, _>>()?;
-    let (limit, mut first_restart) = (options.limit(is_try), None);
-    loop {
-        let collected = Arc::new(Collected::default());
-        attended(options, &collected, collect(options, &resources, &collected, limit, is_try))
-            .await?;
-        let guard = MultiGuard { guards: std::mem::take(&mut collected.lock().guards) };
-        if guard.guards.len() == resources.len() && guard.is_held() {
-            guard.guards.iter().for_each(|guard| guard.hold(options.hold));
-            return Ok(guard);
-        }
-        // Starting again is no progress, although the new requests cannot tell.
-        let now = options.client.table.clock.now();
-        let restarting = now.since(*first_restart.get_or_insert(now));
-        if matches!(limit.wait, Wait::WhileMoving(Some(patience)) if restarting >= patience) {
-            return Err(LockError::TimedOut {
-                position: 0,
-                holder_ttl: None,
-                waited: now.since(limit.since),
-            });
-        }
-    }
+/// A task that releases the leases of the earlier names if the call stays unpolled for a waiter ttl (C4).
+struct Watchdog {
+    attendance: Arc<Attendance>,
+    _task: Owned,
 }
 
-/// The guards that a call has got so far.
-#[derive(Default)]
-struct Collected(Mutex<Progress>);
+struct Attendance {
+    clock: Clock,
+    /// How long the call may stay unpolled, and how often it wakes its caller.
+    patience: Duration,
+    interval: Duration,
+    progress: Mutex<Progress>,
+}
 
-#[derive(Default)]
 struct Progress {
-    guards: Vec<LockGuard>,
+    leases: Vec<Watch>,
     /// When the call was last polled.
     polled: Time,
 }
 
-impl Collected {
+impl Watchdog {
+    fn start(options: &Options) -> Self {
+        let (clock, timing) = (options.client.table.clock, &options.client.table.settings.timing);
+        let patience = timing.place(options.ttl);
+        let progress = Mutex::new(Progress { leases: Vec::new(), polled: clock.now() });
+        let attendance =
+            Arc::new(Attendance { clock, patience, interval: timing.refresh(patience), progress });
+        Self { _task: options.client.spawn(attendance.clone().give_up_unpolled()), attendance }
+    }
+}
+
+impl Attendance {
     fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// Gets a guard for each resource in turn. Returns early if the earlier guards were given up.
-async fn collect(
-    options: &Options,
-    resources: &[Arc<Resource>],
-    collected: &Collected,
-    mut limit: Limit,
-    is_try: bool,
-) -> Result<(), LockError> {
-    let tries = resources.iter().map(|resource| options.ask(resource.clone(), true));
-    let mut held = 0;
-    for waiter in tries.collect::<Result<Vec<_>, _>>()? {
-        match waiter.guard(limit, MEANWHILE).await {
-            Ok(guard) => collected.lock().guards.push(guard),
-            Err(LockError::TimedOut { .. } | LockError::NoQuorum(_)) if !is_try => break,
-            // Another try may have got this name, and lets go when it finds that the first is ours.
-            Err(LockError::TimedOut { .. }) if held > 0 => {
-                limit.wait = Wait::AtMost(options.client.table.settings.timing.try_limit());
-                break;
+    /// Awaits `work`, and notes each poll.
+    async fn attend<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        let mut work = poll_fn(|cx| {
+            self.lock().polled = self.clock.now();
+            work.as_mut().poll(cx)
+        });
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut work => return done,
+                // This wakes the caller, so that only a future that is not polled looks idle.
+                () = self.clock.sleep_until(self.clock.now().plus(self.interval)) => {}
             }
-            Err(error) => return Err(error),
         }
-        held += 1;
     }
-    for (index, resource) in resources.iter().enumerate().skip(held) {
-        if collected.lock().guards.len() < index {
-            break;
-        }
-        let guard = options.ask(resource.clone(), false)?.guard(limit, MEANWHILE).await?;
-        collected.lock().guards.push(guard);
-    }
-    Ok(())
-}
 
-/// Awaits `work`. If this future stays unpolled for a waiter ttl, a task drops the guards that it has collected (C4).
-async fn attended<T>(
-    options: &Options,
-    collected: &Arc<Collected>,
-    work: impl Future<Output = T>,
-) -> T {
-    let table = &options.client.table;
-    let (clock, place) = (table.clock, table.settings.timing.place(options.ttl));
-    collected.lock().polled = clock.now();
-    let _watchdog = options.client.spawn(give_up_unpolled(Arc::downgrade(collected), clock, place));
-    let mut work = pin!(work);
-    let mut work = poll_fn(|cx| {
-        collected.lock().polled = clock.now();
-        work.as_mut().poll(cx)
-    });
-    loop {
-        tokio::select! {
-            biased;
-            done = &mut work => return done,
-            // This wakes the caller, so that only a future that is not polled looks idle.
-            () = clock.sleep_until(clock.now().plus(table.settings.timing.refresh(place))) => {}
+    async fn give_up_unpolled(self: Arc<Self>) {
+        loop {
+            let (now, end) = (self.clock.now(), self.lock().polled.plus(self.patience));
+            if end <= now {
+                // A release runs subscribers, so it must not happen under the mutex.
+                let leases = std::mem::take(&mut self.lock().leases);
+                leases.iter().for_each(Watch::release);
+            }
+            self.clock.sleep_until(if end <= now { now.plus(self.patience) } else { end }).await;
         }
-    }
-}
-
-async fn give_up_unpolled(collected: Weak<Collected>, clock: Clock, place: Duration) {
-    let look = || {
-        let (collected, now) = (collected.upgrade()?, clock.now());
-        let mut progress = collected.lock();
-        let end = progress.polled.plus(place);
-        let given_up = if end <= now { std::mem::take(&mut progress.guards) } else { Vec::new() };
-        // Dropping a guard runs subscribers, so it must not happen under the mutex.
-        drop((progress, given_up));
-        Some(if end <= now { now.plus(place) } else { end })
-    };
-    while let Some(next) = look() {
-        clock.sleep_until(next).await;
     }
 }

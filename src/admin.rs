@@ -1,76 +1,71 @@
-//! What operators need: listing, inspecting and taking away locks. These calls bypass the driver, because they do not
-//! concern the client's own requests.
+//! Looking at locks from outside: who holds them, who waits, and revoking a lease. Start at [`Admin`].
+
+// These calls bypass the driver, because they do not concern the client's own requests.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    fmt,
+    pin::Pin,
     sync::{Arc, Weak},
+    task::{Context, Poll},
     time::{Duration, SystemTime},
 };
 
-use futures::future::{join_all, try_join_all};
+use futures::{
+    Stream, StreamExt,
+    future::{join_all, try_join_all},
+    stream::{self, BoxStream},
+};
 use tokio::sync::oneshot;
 
 use crate::{
-    client::FifoRedlock,
-    driver::Table,
-    error::{ClientStopped, LockError, NoQuorum, NodeError, NodeFailure},
+    driver::{Client, Table},
+    error::{Error, ErrorKind, NodeError},
     node::wire::{self, Invocation, Report},
     proto::{
-        id::{Kind, name_and_time, uuid_of},
+        id::{self, Origin, uuid_of},
         quorum::Quorum,
         request::Tally,
         resource::{Resource, SEMAPHORE},
+        timing::LEAST_INTERVAL,
     },
     runtime::spawn,
     telemetry,
 };
 
-/// The limits on names found and on scan calls per node. The calls cover about ten million keys.
-const MOST_NAMES: usize = 10_000;
-const MOST_STEPS: usize = 10_000;
+/// The calls that look at other clients' locks. Returned by [`FifoRedlock::admin`](crate::FifoRedlock::admin).
+///
+/// Each call asks all nodes, and waits for a hung one at most `node_timeout`. A name covers both the lock and the
+/// semaphore of that name.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), redlock_fifo::Error> {
+/// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+/// let guard = redlock.lock("deploy", Duration::from_secs(10)).label("release 4.2").await?;
+/// let admin = redlock.admin();
+/// assert_eq!(admin.list().await?, ["deploy"]);
+/// let deploy = admin.inspect("deploy").await?;
+/// assert_eq!(deploy.holders()[0].label(), Some("release 4.2"));
+/// assert!(deploy.waiters().is_empty());
+/// # drop(guard);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Admin {
+    pub(crate) client: Arc<Client>,
+}
 
-impl FifoRedlock {
-    /// Returns the holder and the waiters of `resource`, both per node and merged. It covers the lock and the
-    /// semaphore of that name.
+impl Admin {
+    /// Returns the names that are locked or waited for on any node that answers, sorted.
     ///
-    /// This changes nothing. It waits for all nodes, and for a hung one at most `node_timeout`.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::NoQuorum`] if too few nodes answered; [`LockError::Stopped`]; [`LockError::Argument`] if the
-    /// name is not valid.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let guard = redlock.lock("deploy", Duration::from_secs(10)).await?;
-    /// let inspection = redlock.inspect("deploy").await?;
-    /// let holder = inspection.holder().expect("held");
-    /// println!("held by {:?}, {} waiting", holder.client_name(), inspection.waiters().len());
-    /// # drop(guard);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn inspect(&self, resource: &str) -> Result<Inspection, LockError> {
-        let (table, prefix) = (&self.client.table, &self.client.table.settings.key_prefix);
-        inspect(table, [Resource::lock(prefix, resource)?, Resource::semaphore(prefix, resource)?])
-            .await
-    }
-
-    /// Returns the names that are locked or waited for, on any node that answers.
-    ///
-    /// Only names under this client's `key_prefix` are listed, in the form that [`lock`](Self::lock) takes. Each node
-    /// scans all its keys (`SCAN`) in steps of about a millisecond, so keep this off hot paths. A node's scan stops at
-    /// 10,000 names or ten million keys; see [`Resources::is_complete`].
+    /// Only names under this client's `key_prefix` are listed, without the prefix. Each node scans all its keys (`SCAN`)
+    /// in steps of about a millisecond, so keep this off hot paths.
     ///
     /// A name is found by its counter, which is kept for a minute after the last request or renewal. Locks of other
     /// Redlock clients may be missing, because those clients create no counter. A held lock may be missing if its
@@ -78,113 +73,374 @@ impl FifoRedlock {
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe.
+    /// Cancel safe: nothing is changed, and the scans stop.
     ///
     /// # Errors
     ///
-    /// [`LockError::NoQuorum`] if too few nodes answered, or let the user run `SCAN`; [`LockError::Stopped`].
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let guard = redlock.lock("deploy", Duration::from_secs(10)).await?;
-    /// let resources = redlock.resources().await?;
-    /// assert_eq!(resources.names(), ["deploy"]);
-    /// for name in resources.names() {
-    ///     let holder = redlock.inspect(name).await?.holder().cloned();
-    ///     println!("{name}: {holder:?}");
-    /// }
-    /// # drop(guard);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn resources(&self) -> Result<Resources, LockError> {
+    /// [`ErrorKind::NoQuorum`] if too few nodes answered, or let the user run `SCAN`. [`ErrorKind::Stopped`].
+    pub async fn list(&self) -> Result<Vec<String>, Error> {
         let table = &self.client.table;
         // The scan runs in a separate task, which stops once this `Arc` is dropped.
         let caller = Arc::new(());
-        let found = ask_all(table, |node| scan(node, Arc::downgrade(&caller))).await?;
-        need_quorum(table, &found).map_err(LockError::NoQuorum)?;
-        let complete = found.iter().flatten().all(|(_, complete)| *complete);
-        let names: BTreeSet<_> = found.into_iter().flatten().flat_map(|(names, _)| names).collect();
-        Ok(Resources { names: names.into_iter().collect(), complete })
+        let found = ask_quorum(table, |node| scan(node, Arc::downgrade(&caller))).await?;
+        Ok(found.into_iter().flatten().flatten().collect::<BTreeSet<_>>().into_iter().collect())
     }
 
-    /// Takes the lock or the permits of `resource` away from the holder `holder_id`, as reported by
-    /// [`inspect`](Self::inspect).
-    ///
-    /// Each node compares the id first, so a newer lease is left alone. `how` decides when the next in line may have
-    /// the lock. The holder sees [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. This
-    /// method cannot remove a waiter from the line, or another Redlock client's value that is not UTF-8.
+    /// Returns the holders and the waiters of `name`.
     ///
     /// # Cancel safety
     ///
-    /// Once this future has been polled, the lock is taken away even if the future is dropped.
+    /// Cancel safe: nothing is changed.
     ///
     /// # Errors
     ///
-    /// [`LockError::Argument`] if the name is not valid; [`LockError::Stopped`]. It is no error if some nodes fail,
-    /// since the others have taken the lock away: see [`TakenAway`].
+    /// [`ErrorKind::NoQuorum`] if too few nodes answered. [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
+    pub async fn inspect(&self, name: &str) -> Result<Inspection, Error> {
+        let (table, prefix) = (&self.client.table, &self.client.table.settings.key_prefix);
+        let both = async {
+            inspect(table, &[Resource::lock(prefix, name)?, Resource::semaphore(prefix, name)?])
+                .await
+        };
+        both.await.map_err(|kind| kind.about(name))
+    }
+
+    /// Returns a stream of the holders of `name`: the present ones, then again after each change. Followers use this to
+    /// find the leader.
+    ///
+    /// While it is polled, the stream inspects the lock every `fifo_retry_delay` (200 ms), so it may skip a short lease.
+    /// An item tells who held the lock a moment ago; only a guard proves that a lock is held. If too few nodes answer,
+    /// the stream yields one error and goes on. It ends after a shutdown, and after any other error.
     ///
     /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
-    /// use redlock_fifo::{LeaseLost, TakeAway};
+    /// use futures::StreamExt;
     ///
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// # let _leader = redlock.lock("scheduler", Duration::from_secs(10)).label("10.0.3.7:8080").await?;
+    /// let mut leaders = redlock.admin().watch("scheduler");
+    /// while let Some(holders) = leaders.next().await {
+    ///     let holders = holders.unwrap_or_default();
+    ///     println!("the leader is at {:?}", holders.first().and_then(|leader| leader.label()));
+    /// #   break;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn watch(&self, name: impl Into<String>) -> Holders {
+        let watcher = Watcher { admin: self.clone(), name: name.into(), last: None };
+        let next = |watcher: Option<Watcher>| async { watcher?.next().await };
+        Holders(stream::unfold(Some(watcher), next).fuse().boxed())
+    }
+
+    /// Ends the lease of the holder `id`, as [`inspect`](Self::inspect) reported it. Returns whether that has ended a
+    /// lease: false means that `id` did not hold `name`, or no longer did.
+    ///
+    /// Each node compares the id first, so a newer lease is left alone. The holder sees
+    /// [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. `handoff` decides when the next in line
+    /// may have the lock. This cannot remove a waiter from the line, or another Redlock client's value that is not UTF-8.
+    ///
+    /// # Cancel safety
+    ///
+    /// If this future is dropped after its first poll, the lease may be revoked all the same.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NoQuorum`] if too few nodes answered to tell; the lease may or may not survive.
+    /// [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use redlock_fifo::{LeaseLost, admin::Handoff};
+    ///
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
     /// let guard = redlock.lock("deploy", Duration::from_secs(10)).await?;
-    /// if let Some(holder) = redlock.inspect("deploy").await?.holder() {
-    ///     let taken = redlock.take_away("deploy", holder.id(), TakeAway::AfterTtl).await?;
-    ///     assert!(taken.is_quorum());
+    /// let admin = redlock.admin();
+    /// for holder in admin.inspect("deploy").await?.holders() {
+    ///     assert!(admin.revoke("deploy", holder.id(), Handoff::AfterTtl).await?);
     /// }
     /// assert_eq!(guard.lost().await, LeaseLost::Revoked);
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn take_away(
-        &self,
-        resource: &str,
-        holder_id: &str,
-        how: TakeAway,
-    ) -> Result<TakenAway, LockError> {
+    pub async fn revoke(&self, name: &str, id: &str, handoff: Handoff) -> Result<bool, Error> {
         let (table, prefix) = (&self.client.table, &self.client.table.settings.key_prefix);
-        let resource = match uuid_of(holder_id).and(Kind::split(holder_id).0.permits()) {
-            Some(_) => Resource::semaphore(prefix, resource)?,
-            None => Resource::lock(prefix, resource)?,
+        let revoke = async {
+            let resource = match mode_of(id) {
+                Mode::Permits { .. } => Resource::semaphore(prefix, name)?,
+                Mode::Exclusive | Mode::Shared => Resource::lock(prefix, name)?,
+            };
+            let call = Invocation::revoke(&resource, id, handoff == Handoff::Now);
+            let answers = ask_all(table, |node| node.ask(call.clone(), wire::revoked)).await?;
+            let revoked = answers.iter().filter(|answer| **answer == Ok(true)).count();
+            let (tally, needed) =
+                (Tally { agreed: revoked, ..tally(&answers) }, table.quorum().size());
+            if revoked < needed && revoked + tally.failures.len() >= needed {
+                return Err(table.no_quorum(tally));
+            }
+            Ok(revoked >= needed)
         };
-        let call = Invocation::take_away(&resource, holder_id, how == TakeAway::Now);
-        let answers = ask_all(table, |node| node.ask(call.clone(), wire::taken_away)).await?;
-        let taken = answers.iter().filter(|answer| **answer == Ok(true)).count();
-        let failed = table.nodes.iter().zip(answers);
-        let failures =
-            failed.filter_map(|(node, answer)| Some(NodeFailure::new(node.name(), answer.err()?)));
-        Ok(TakenAway { taken, quorum: table.quorum(), failures: failures.collect() })
+        revoke.await.map_err(|kind| kind.about(name))
     }
 }
 
-/// Merges the reports of all nodes on `resources`, which have one name. Fails if fewer than a quorum answer.
-pub(crate) async fn inspect<const N: usize>(
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").finish_non_exhaustive()
+    }
+}
+
+/// When the next in line may have a lock whose lease is [revoked](Admin::revoke).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Handoff {
+    /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next renewal, so there is never
+    /// a second holder. Until the ttl ends, the holder's [`id`](Request::id) begins with `taken away`.
+    AfterTtl,
+    /// At once. If the old holder is still alive, it keeps working beside the new one until its next renewal fails, for
+    /// up to a third of its ttl. Use this for holders that are known to be dead.
+    Now,
+}
+
+/// The holders of a name as they change; see [`Admin::watch`].
+#[must_use = "streams do nothing unless polled"]
+pub struct Holders(BoxStream<'static, Result<Vec<Request>, Error>>);
+
+impl Stream for Holders {
+    type Item = Result<Vec<Request>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(cx)
+    }
+}
+
+impl fmt::Debug for Holders {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Holders")
+    }
+}
+
+/// The state of a [`Holders`] stream.
+struct Watcher {
+    admin: Admin,
+    name: String,
+    /// What the last item said: the ids of the holders, or that they are unknown.
+    last: Option<Option<Vec<String>>>,
+}
+
+impl Watcher {
+    /// The next item, and the watcher unless that item is the last.
+    async fn next(mut self) -> Option<(<Holders as Stream>::Item, Option<Self>)> {
+        let table = self.admin.client.table.clone();
+        loop {
+            if self.last.is_some() {
+                table
+                    .pause(table.settings.timing.fifo_retry_delay.max(LEAST_INTERVAL), false)
+                    .await;
+            }
+            if table.is_shut_down() {
+                return None;
+            }
+            let holders = self.admin.inspect(&self.name).await.map(|it| it.holders);
+            let ids = match &holders {
+                Ok(holders) => Some(holders.iter().map(|holder| holder.id.clone()).collect()),
+                Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => None,
+                Err(_) => return Some((holders, None)),
+            };
+            if self.last.replace(ids) != self.last {
+                return Some((holders, Some(self)));
+            }
+        }
+    }
+}
+
+/// The holders and the waiters of a name; see [`Admin::inspect`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inspection {
+    holders: Vec<Request>,
+    waiters: Vec<Request>,
+    queue_length: u64,
+    nodes: Vec<(String, Result<Self, NodeError>)>,
+}
+
+impl Inspection {
+    /// The exclusive holder, the readers, or the holders of permits; the oldest request first. Empty if the lock is free.
+    ///
+    /// Each node lists at most 1,000. Among the holders of permits may be a request that has most of its votes and is
+    /// about to enter.
+    pub fn holders(&self) -> &[Request] {
+        &self.holders
+    }
+
+    /// The waiters in order. Each node lists at most its first 1,000.
+    pub fn waiters(&self) -> &[Request] {
+        &self.waiters
+    }
+
+    /// How many requests are waiting, including those beyond the first 1,000.
+    pub fn queue_length(&self) -> u64 {
+        self.queue_length
+    }
+
+    /// Each node's name and its own view, in which the holders are the requests that have its vote. A node's view has no
+    /// nodes.
+    pub fn nodes(&self) -> impl Iterator<Item = (&str, Result<&Self, &NodeError>)> {
+        self.nodes.iter().map(|(node, view)| (node.as_str(), view.as_ref()))
+    }
+
+    /// One node's view, from its reports on a lock and a semaphore.
+    fn of_node(reports: Vec<Report>) -> Self {
+        let mut view = Self::default();
+        for Report { owner, shared, waiting, line } in reports {
+            let votes = owner.into_iter().chain(shared);
+            view.holders.extend(votes.map(|(id, remaining)| Request { id, number: 0, remaining }));
+            // Number 0 is not a waiter: it is the holder, in line for a vote that the node forgot.
+            let (listed, line) =
+                (line.len(), line.into_iter().filter(|(_, number, _)| *number > 0));
+            view.waiters.extend(line.map(|(id, number, remaining)| Request {
+                id,
+                number,
+                remaining,
+            }));
+            view.queue_length += waiting.saturating_sub(listed as u64);
+        }
+        view.queue_length += view.waiters.len() as u64;
+        view
+    }
+
+    fn merge(quorum: Quorum, nodes: Vec<(String, Result<Self, NodeError>)>) -> Self {
+        let views: Vec<&Self> = nodes.iter().filter_map(|(_, view)| view.as_ref().ok()).collect();
+        let mut votes: Vec<_> = views.iter().flat_map(|view| &view.holders).collect();
+        votes.sort_by_key(|vote| (vote.id(), Reverse(vote.remaining)));
+        let lease = |same: &[&Request]| {
+            let least = match same.first()?.mode() {
+                // A permit may be held unless a quorum lacks it.
+                Mode::Permits { .. } => views.len().saturating_sub(quorum.size()),
+                Mode::Exclusive | Mode::Shared => quorum.size() - 1,
+            };
+            same.get(least).copied().cloned()
+        };
+        let mut holders: Vec<_> = votes.chunk_by(|a, b| a.id == b.id).filter_map(lease).collect();
+        holders.sort_by_key(Request::requested_at);
+
+        let mut places = BTreeMap::<_, &Request>::new();
+        for waiter in views.iter().flat_map(|view| &view.waiters) {
+            let place = places.entry(waiter.id()).or_insert(waiter);
+            *place = std::cmp::max_by_key(*place, waiter, |waiter| waiter.number);
+        }
+        for holder in &holders {
+            places.remove(holder.id());
+        }
+        let mut waiters: Vec<_> = places.into_values().cloned().collect();
+        waiters.sort_by_key(|waiter| waiter.number);
+        let unlisted = views.iter().map(|view| view.queue_length - view.waiters.len() as u64).max();
+        let queue_length = waiters.len() as u64 + unlisted.unwrap_or(0);
+        Self { holders, waiters, queue_length, nodes }
+    }
+}
+
+/// A holder or a waiter, as the nodes know it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    id: String,
+    /// A waiter's ticket number.
+    number: u64,
+    remaining: Duration,
+}
+
+impl Request {
+    /// The id of the request, which [`revoke`](Admin::revoke) takes. For an exclusive holder, this is the value of the
+    /// lock's key.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// The [`client_name`](crate::Builder::client_name) of the client that asked; `None` if another Redlock client wrote
+    /// the key.
+    pub fn client_name(&self) -> Option<&str> {
+        Some(Origin::of(&self.id)?.client_name)
+    }
+
+    /// The request's [`label`](crate::LockRequest::label), if it has one.
+    pub fn label(&self) -> Option<&str> {
+        Origin::of(&self.id)?.label
+    }
+
+    /// What the request is for.
+    pub fn mode(&self) -> Mode {
+        mode_of(&self.id)
+    }
+
+    /// When the request was made, by its client's clock. A holder may have got the lock much later.
+    pub fn requested_at(&self) -> Option<SystemTime> {
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(Origin::of(&self.id)?.unix_millis))
+    }
+
+    /// The time left on a holder's lease, or on a waiter's place, unless its client renews it.
+    pub fn remaining(&self) -> Duration {
+        self.remaining
+    }
+}
+
+/// What a [`Request`] is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Mode {
+    /// The lock, for this request alone.
+    Exclusive,
+    /// The lock, together with other [readers](crate::LockRequest::shared).
+    Shared,
+    /// Permits of the semaphore.
+    Permits {
+        /// How many permits the request is for.
+        count: u32,
+        /// How many permits the semaphore has, according to the request's client.
+        total: u32,
+    },
+}
+
+fn mode_of(id: &str) -> Mode {
+    match uuid_of(id).map(|_| id::Kind::split(id).0) {
+        None | Some(id::Kind::Exclusive) => Mode::Exclusive,
+        Some(id::Kind::Shared) => Mode::Shared,
+        Some(id::Kind::Permit { weight, limit }) => Mode::Permits { count: weight, total: limit },
+    }
+}
+
+/// Merges the reports of all nodes on `resources`, which have one name.
+pub(crate) async fn inspect(
     table: &Arc<Table>,
-    resources: [Resource; N],
-) -> Result<Inspection, LockError> {
-    let name = resources.first().map_or("", Resource::name);
+    resources: &[Resource],
+) -> Result<Inspection, ErrorKind> {
     let reports = |node: Asked| {
         let ask = |resource| node.clone().ask(Invocation::inspect(resource), wire::report);
         try_join_all(resources.iter().map(ask))
     };
-    let reports = ask_all(table, reports).await?;
-    need_quorum(table, &reports).map_err(|failed| LockError::NoQuorum(failed.about(name)))?;
-    let nodes = table.nodes.iter().zip(reports).map(|(node, reports)| NodeInspection {
-        node: node.name().to_owned(),
-        view: reports.map(NodeView::new),
-    });
-    Ok(Inspection::merge(name, table.quorum(), nodes.collect()))
+    let nodes = table.nodes.iter().zip(ask_quorum(table, reports).await?);
+    let views =
+        nodes.map(|(node, reports)| (node.name().to_owned(), reports.map(Inspection::of_node)));
+    Ok(Inspection::merge(table.quorum(), views.collect()))
+}
+
+/// Like [`ask_all`], but fails if fewer than a quorum of the nodes answer.
+async fn ask_quorum<T, F>(
+    table: &Arc<Table>,
+    ask: impl Fn(Asked) -> F,
+) -> Result<Vec<Result<T, NodeError>>, ErrorKind>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, NodeError>> + Send + 'static,
+{
+    let answers = ask_all(table, ask).await?;
+    match tally(&answers) {
+        tally if tally.agreed < table.quorum().size() => Err(table.no_quorum(tally)),
+        _ => Ok(answers),
+    }
 }
 
 /// Runs `ask` on all nodes concurrently. A separate task does so, because the calls must not time out while the caller
@@ -192,31 +448,28 @@ pub(crate) async fn inspect<const N: usize>(
 async fn ask_all<T, F>(
     table: &Arc<Table>,
     ask: impl Fn(Asked) -> F,
-) -> Result<Vec<Result<T, NodeError>>, LockError>
+) -> Result<Vec<Result<T, NodeError>>, ErrorKind>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, NodeError>> + Send + 'static,
 {
-    if let Some(cause) = table.stopped() {
-        return Err(LockError::Stopped(cause));
+    table.started().await;
+    if table.is_stopped() {
+        return Err(ErrorKind::Stopped);
     }
     let asks =
         join_all((0..table.nodes.len()).map(|index| ask(Asked { table: table.clone(), index })));
     let (tell, told) = oneshot::channel();
     spawn(async move { drop(tell.send(asks.await)) });
-    told.await.map_err(|_| LockError::Stopped(ClientStopped::RuntimeEnded))
+    told.await.map_err(|_| ErrorKind::Stopped)
 }
 
-fn need_quorum<T>(table: &Table, answers: &[Result<T, NodeError>]) -> Result<(), NoQuorum> {
+fn tally<T>(answers: &[Result<T, NodeError>]) -> Tally {
     let failure = |(index, answer): (usize, &Result<T, NodeError>)| {
         Some((index, answer.as_ref().err()?.clone()))
     };
     let failures: Vec<_> = answers.iter().enumerate().filter_map(failure).collect();
-    let agreed = answers.len() - failures.len();
-    if agreed >= table.quorum().size() {
-        return Ok(());
-    }
-    Err(table.no_quorum(Tally { agreed, failures, open: Vec::new() }))
+    Tally { agreed: answers.len() - failures.len(), failures, open: Vec::new() }
 }
 
 /// One node of a client.
@@ -236,320 +489,18 @@ impl Asked {
     }
 }
 
-/// Returns the names in use on a node, and whether the list is complete.
-async fn scan(node: Asked, caller: Weak<()>) -> Result<(BTreeSet<String>, bool), NodeError> {
+/// Returns the names in use on a node. Stops early if the `caller` is gone.
+async fn scan(node: Asked, caller: Weak<()>) -> Result<BTreeSet<String>, NodeError> {
     let prefix = &node.table.settings.key_prefix;
     let ours = |key: String| {
         let name = key.strip_suffix(SEMAPHORE).unwrap_or(&key).strip_prefix(prefix)?;
         Resource::lock(prefix, name).is_ok().then(|| name.to_owned())
     };
-    let (mut names, mut cursor) = (BTreeSet::new(), 0);
-    for _ in 0..MOST_STEPS {
-        let (keys, next) =
-            node.clone().ask(Invocation::resources(prefix, cursor), wire::page).await?;
+    let (mut names, mut cursor) = (BTreeSet::new(), Some(0));
+    while let Some(from) = cursor.filter(|_| caller.strong_count() > 0) {
+        let (keys, next) = node.clone().ask(Invocation::list(prefix, from), wire::page).await?;
         names.extend(keys.into_iter().filter_map(ours));
-        match next {
-            None => return Ok((names, true)),
-            Some(_) if names.len() >= MOST_NAMES || caller.strong_count() == 0 => break,
-            Some(next) => cursor = next,
-        }
+        cursor = next;
     }
-    Ok((names, false))
-}
-
-/// The names that are locked or waited for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resources {
-    names: Vec<String>,
-    complete: bool,
-}
-
-impl Resources {
-    /// The names, sorted.
-    pub fn names(&self) -> &[String] {
-        &self.names
-    }
-
-    /// Whether every node was scanned completely. If not, a node has too many keys, and some names may be missing.
-    pub fn is_complete(&self) -> bool {
-        self.complete
-    }
-}
-
-/// The state of a resource, both per node and merged.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Inspection {
-    resource: String,
-    holder: Option<Holder>,
-    readers: Vec<Holder>,
-    permits: Vec<Holder>,
-    waiters: Vec<Waiter>,
-    nodes: Vec<NodeInspection>,
-}
-
-impl Inspection {
-    fn merge(resource: &str, quorum: Quorum, nodes: Vec<NodeInspection>) -> Self {
-        let known: Vec<&NodeView> =
-            nodes.iter().filter_map(|node| node.view.as_ref().ok()).collect();
-        let holder = leases(known.iter().flat_map(|view| &view.holder), quorum.size()).pop();
-        let readers = leases(known.iter().flat_map(|view| &view.readers), quorum.size());
-        // A permit may be held unless a quorum lacks it.
-        let least = (known.len() + 1).saturating_sub(quorum.size());
-        let permits = leases(known.iter().flat_map(|view| &view.permits), least);
-        let held_by: BTreeSet<_> =
-            holder.iter().chain(&readers).chain(&permits).map(Holder::id).collect();
-        let mut places = BTreeMap::<_, &Waiter>::new();
-        for waiter in known.iter().flat_map(|view| &view.waiters) {
-            let place = places.entry(waiter.id()).or_insert(waiter);
-            *place = std::cmp::max_by_key(*place, waiter, |waiter| waiter.number);
-        }
-        let mut waiters: Vec<_> =
-            places.into_values().filter(|it| !held_by.contains(it.id())).cloned().collect();
-        waiters.sort_by_key(Waiter::number);
-        Self { resource: resource.to_owned(), holder, readers, permits, waiters, nodes }
-    }
-
-    /// The name that was asked for.
-    pub fn resource(&self) -> &str {
-        &self.resource
-    }
-
-    /// The exclusive holder: the request that has the votes of a quorum. `None` if the lock is free, or if
-    /// [`readers`](Self::readers) hold it.
-    pub fn holder(&self) -> Option<&Holder> {
-        self.holder.as_ref()
-    }
-
-    /// The holders of [shared](crate::LockRequest::shared) leases, the oldest request first. Each node lists at most
-    /// 1000.
-    pub fn readers(&self) -> &[Holder] {
-        &self.readers
-    }
-
-    /// The holders of a semaphore's permits, the oldest request first. This includes a request that has most of its
-    /// votes and may be about to enter.
-    pub fn permits(&self) -> &[Holder] {
-        &self.permits
-    }
-
-    /// The waiters in order. Each node lists at most its first 1000.
-    pub fn waiters(&self) -> &[Waiter] {
-        &self.waiters
-    }
-
-    /// Each node's own view, in the order in which the nodes were given.
-    pub fn nodes(&self) -> &[NodeInspection] {
-        &self.nodes
-    }
-}
-
-/// The holder of a lock.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
-    id: String,
-    ttl: Duration,
-    counter: Option<u64>,
-}
-
-impl Holder {
-    /// The holder id. For an exclusive holder, this is the value of the lock key.
-    pub fn id(&self) -> &str {
-        &self.id
-    }
-
-    /// The name of the holder's client; `None` if another Redlock client wrote the key.
-    pub fn client_name(&self) -> Option<&str> {
-        name_and_time(&self.id).map(|(name, _)| name)
-    }
-
-    /// When the holder requested the lock, by its own clock.
-    pub fn since(&self) -> Option<SystemTime> {
-        since(&self.id)
-    }
-
-    /// How many permits the holder has; `None` if it holds a lock.
-    pub fn permits(&self) -> Option<u32> {
-        uuid_of(&self.id).and(Kind::split(&self.id).0.permits())
-    }
-
-    /// The time left on the lease.
-    pub fn ttl(&self) -> Duration {
-        self.ttl
-    }
-
-    /// The resource's counter, an upper bound on the holder's fencing token; nodes do not store the token itself. The
-    /// counter follows the clock, and rises with later requests and renewals. `None` if no client of this crate has
-    /// requested the lock recently.
-    pub fn counter(&self) -> Option<u64> {
-        self.counter
-    }
-}
-
-/// A request that is waiting for a lock.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Waiter {
-    id: String,
-    number: u64,
-    ttl: Duration,
-}
-
-impl Waiter {
-    /// The waiter's holder id.
-    pub fn id(&self) -> &str {
-        &self.id
-    }
-
-    /// The name of the waiter's client.
-    pub fn client_name(&self) -> Option<&str> {
-        name_and_time(&self.id).map(|(name, _)| name)
-    }
-
-    /// When the waiter requested the lock, by its own clock.
-    pub fn since(&self) -> Option<SystemTime> {
-        since(&self.id)
-    }
-
-    /// Whether the waiter wants a [shared](crate::LockRequest::shared) lease.
-    pub fn is_shared(&self) -> bool {
-        Kind::split(&self.id).0 == Kind::Shared
-    }
-
-    /// The waiter's ticket number.
-    pub fn number(&self) -> u64 {
-        self.number
-    }
-
-    /// How long the waiter keeps its place without another keep-alive.
-    pub fn ttl(&self) -> Duration {
-        self.ttl
-    }
-}
-
-/// One node's view.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NodeInspection {
-    node: String,
-    view: Result<NodeView, NodeError>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct NodeView {
-    holder: Option<Holder>,
-    readers: Vec<Holder>,
-    permits: Vec<Holder>,
-    waiting: u64,
-    waiters: Vec<Waiter>,
-}
-
-impl NodeInspection {
-    /// The node's address, without credentials.
-    pub fn node(&self) -> &str {
-        &self.node
-    }
-
-    /// The error, if the node gave no usable answer.
-    pub fn error(&self) -> Option<&NodeError> {
-        self.view.as_ref().err()
-    }
-
-    /// The request that has this node's exclusive vote.
-    pub fn holder(&self) -> Option<&Holder> {
-        self.view.as_ref().ok()?.holder.as_ref()
-    }
-
-    /// The requests that have shared votes on this node, up to 1000.
-    pub fn readers(&self) -> &[Holder] {
-        self.view.as_ref().map_or(&[], |view| &view.readers)
-    }
-
-    /// The requests that have a semaphore's votes on this node, up to 1000.
-    pub fn permits(&self) -> &[Holder] {
-        self.view.as_ref().map_or(&[], |view| &view.permits)
-    }
-
-    /// The number of waiters on this node.
-    pub fn waiting(&self) -> u64 {
-        self.view.as_ref().map_or(0, |view| view.waiting)
-    }
-
-    /// The waiters on this node in order, up to the first 1000.
-    pub fn waiters(&self) -> &[Waiter] {
-        self.view.as_ref().map_or(&[], |view| &view.waiters)
-    }
-}
-
-impl NodeView {
-    /// Combines a node's reports on a lock and a semaphore.
-    fn new(reports: Vec<Report>) -> Self {
-        let mut view = Self::default();
-        for Report { owner, shared, counter, waiting, line } in reports {
-            let vote = |(id, ttl)| Holder { id, ttl, counter };
-            view.holder = view.holder.or(owner.map(vote));
-            for vote in shared.into_iter().map(vote) {
-                if vote.permits().is_some() { &mut view.permits } else { &mut view.readers }
-                    .push(vote);
-            }
-            view.waiting += waiting;
-            // Number 0 is not a waiter: it is the holder, in line for a vote that the node forgot.
-            let line = line.into_iter().filter(|(_, number, _)| *number > 0);
-            view.waiters.extend(line.map(|(id, number, ttl)| Waiter { id, number, ttl }));
-        }
-        view
-    }
-}
-
-/// The requests that have at least `least` of these votes, the oldest first.
-fn leases<'a>(votes: impl Iterator<Item = &'a Holder>, least: usize) -> Vec<Holder> {
-    let mut votes: Vec<_> = votes.collect();
-    votes.sort_by_key(|vote| (vote.id(), Reverse(vote.ttl)));
-    let lease = |same: &[&Holder]| {
-        let counter = same.iter().filter_map(|vote| vote.counter).max();
-        Some(Holder { counter, ..(*same.get(least.saturating_sub(1))?).clone() })
-    };
-    let mut leases: Vec<_> = votes.chunk_by(|a, b| a.id == b.id).filter_map(lease).collect();
-    leases.sort_by_key(Holder::since);
-    leases
-}
-
-fn since(id: &str) -> Option<SystemTime> {
-    let millis = name_and_time(id)?.1;
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(millis))
-}
-
-/// When the next in line may have a lock that is taken away.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum TakeAway {
-    /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next renewal, so there is never
-    /// a second holder. Until the ttl ends, [`Holder::id`] shows a placeholder that begins with `taken away`.
-    AfterTtl,
-    /// At once. If the old holder is still alive, it keeps working beside the new one until its next renewal fails, for
-    /// up to a third of its ttl. Two holders may overlap for that long. Meant for holders that are known to be dead.
-    Now,
-}
-
-/// The result of taking a lock away.
-#[derive(Debug, Clone, PartialEq)]
-#[must_use = "a holder that keeps a quorum of the nodes keeps its lease"]
-pub struct TakenAway {
-    taken: usize,
-    quorum: Quorum,
-    failures: Vec<NodeFailure>,
-}
-
-impl TakenAway {
-    /// How many nodes took the vote away. The other nodes failed, or had not voted for this holder.
-    pub fn nodes(&self) -> usize {
-        self.taken
-    }
-
-    /// Whether a quorum took the vote away, which guarantees that the lease is over. Otherwise the lease may survive on
-    /// the other nodes; check with [`inspect`](crate::FifoRedlock::inspect).
-    pub fn is_quorum(&self) -> bool {
-        self.taken >= self.quorum.size()
-    }
-
-    /// The nodes that failed, each with its cause. A node that did not answer may still have taken the lock away.
-    pub fn failures(&self) -> &[NodeFailure] {
-        &self.failures
-    }
+    Ok(names)
 }

@@ -11,7 +11,7 @@ use crate::node::tls;
 use crate::{
     client::FifoRedlock,
     driver::Client,
-    error::{BuildError, NoQuorum, NodeError, NodeFailure},
+    error::{BuildError, NodeError},
     node::{Context, Inbox, Node, Pushed, Source, address::Address, label, redis::RedisNode},
     proto::{
         id::ClientId,
@@ -19,12 +19,13 @@ use crate::{
     },
     runtime::{Clock, Rng},
     settings::{Secret, Settings},
+    telemetry,
 };
 
 /// Builds a [`FifoRedlock`] from nodes and settings.
 ///
 /// The settings have the names, defaults and meaning of the Python project `redlock-fifo` where that has
-/// them.
+/// them. To read them from a file, see `Config` (feature `serde`). Each `connect` makes a client of its own.
 ///
 /// # Examples
 ///
@@ -33,9 +34,7 @@ use crate::{
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), redlock_fifo::BuildError> {
 /// let redlock = redlock_fifo::FifoRedlock::builder()
-///     .node("redis://a")
-///     .node("redis://b")
-///     .node("redis://c")
+///     .nodes(["redis://a", "redis://b", "redis://c"])
 ///     .key_prefix("billing:")
 ///     .fifo_queue_length(1000)
 ///     .connect()
@@ -43,37 +42,43 @@ use crate::{
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Default)]
+#[derive(Clone, Default)]
 #[must_use = "a builder does nothing until it connects"]
-pub struct FifoRedlockBuilder {
-    /// The real nodes. `connect` reports the first invalid URL.
-    servers: Vec<Result<Source, BuildError>>,
+pub struct Builder {
+    servers: Vec<Source>,
+    /// The first setting that was refused, which `connect` reports.
+    refused: Option<BuildError>,
     #[cfg(feature = "test-util")]
     memory: Vec<MemoryCluster>,
     settings: Settings,
 }
 
-impl FifoRedlockBuilder {
-    /// Adds the server at `url` as a node: `redis://[user:password@]host[:port][/db]`, or
+impl Builder {
+    /// Adds a node for each URL: `redis://[user:password@]host[:port][/db]`, or
     /// `redis+unix:///path`. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then the node
     /// is polled, as it cannot push. `rediss://` in place of `redis://` means TLS, with the feature `tls`. The
     /// server's certificate is always verified, so `rediss://…#insecure` is refused.
-    pub fn node(mut self, url: impl AsRef<str>) -> Self {
-        let address = Address::parse(self.servers.len(), url.as_ref());
-        self.servers.push(address.map(|address| Source::Address(Box::new(address))));
+    ///
+    /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
+    pub fn nodes(mut self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        for url in urls {
+            match Address::parse(self.servers.len(), url.as_ref()) {
+                Ok(address) => self.servers.push(Source::Address(Box::new(address))),
+                Err(error) => self.refused = self.refused.or(Some(error)),
+            }
+        }
         self
     }
 
-    /// Adds a node that is reached through a `ConnectionManager` of yours. Prefer [`node`](Self::node) if you have a URL.
+    /// Adds a node that is reached through a `ConnectionManager` of yours. Prefer [`nodes`](Self::nodes) if you have a URL.
     ///
     /// Every safety promise holds for such a node. A manager reconnects silently, so the client sends `INFO server`
-    /// with each call to detect a restart. The node cannot push, so it is polled every `fifo_retry_delay`. The client
+    /// with each call to detect a restart. The node cannot push, so waiters poll it. The client
     /// cannot replace a manager's hung connection, or follow an address that moves while the old server is running.
     ///
-    /// [`connect`](Self::connect) fails with [`WrongServer::NoRunId`](crate::WrongServer::NoRunId) if the server
-    /// reports no run id.
+    /// A server that reports no run id is refused.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
-        self.servers.push(Ok(Source::Supplied(manager)));
+        self.servers.push(Source::Supplied(manager));
         self
     }
 
@@ -84,7 +89,7 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// The name of this client in [`FifoRedlock::inspect`], 1 to 128 bytes.
+    /// The name of this client in [`inspect`](crate::admin::Admin::inspect), 1 to 128 bytes.
     ///
     /// Defaults to host name and process id, because that is what an operator looks for.
     pub fn client_name(mut self, name: impl Into<String>) -> Self {
@@ -92,8 +97,8 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// How many attempts [`try_lock`](FifoRedlock::try_lock) and [`enqueue`](FifoRedlock::enqueue) make when too few
-    /// nodes answer. [`lock`](FifoRedlock::lock) asks again until its limit ends.
+    /// How many attempts [`try_lock`](FifoRedlock::try_lock) makes when too few nodes answer. A request that waits asks
+    /// again until its limit ends.
     ///
     /// Defaults to 1, as in Python, because a caller that retries anyway wants the error at once.
     pub fn retry_count(mut self, attempts: u32) -> Self {
@@ -124,8 +129,8 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A request can override
     /// this with [`LockRequest::wait_timeout`](crate::LockRequest::wait_timeout).
-    pub fn wait_timeout(mut self, patience: impl Into<Option<Duration>>) -> Self {
-        self.settings.wait_timeout = patience.into();
+    pub fn wait_timeout(mut self, limit: impl Into<Option<Duration>>) -> Self {
+        self.settings.wait_timeout = limit.into();
         self
     }
 
@@ -137,11 +142,11 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// How many waiters [`enqueue`](FifoRedlock::enqueue) accepts ahead of it; `None` means any number.
+    /// How many waiters [`enqueue`](crate::LockRequest::enqueue) accepts ahead of it; `None` means any number.
     ///
     /// Defaults to 64, as in Python. Beyond that, `enqueue` fails with `QueueFull`, as `try_send` does on a full channel.
     /// [`lock`](FifoRedlock::lock) takes a place and waits, however long the line is.
-    pub fn fifo_queue_length(mut self, waiters: impl Into<Option<u64>>) -> Self {
+    pub fn fifo_queue_length(mut self, waiters: impl Into<Option<u32>>) -> Self {
         self.settings.fifo_queue_length = waiters.into();
         self
     }
@@ -151,6 +156,7 @@ impl FifoRedlockBuilder {
     ///
     /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it is back. A dead
     /// waiter's place is gone after this time, so it can cause no delay later.
+    #[doc(alias = "fifo_ephemeral_ttl_ms")]
     pub fn fifo_ephemeral_ttl(mut self, ttl: Duration) -> Self {
         self.settings.timing.fifo_ephemeral_ttl = ttl;
         self
@@ -163,6 +169,14 @@ impl FifoRedlockBuilder {
     /// others make a quorum.
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
         self.settings.timing.node_timeout = timeout;
+        self
+    }
+
+    /// How long [`connect`](Self::connect) keeps trying to reach a quorum of the nodes.
+    ///
+    /// Defaults to 10 s, which outlasts a server's restart and a resolver's retry after a lost packet.
+    pub fn connect_timeout(mut self, limit: Duration) -> Self {
+        self.settings.connect_timeout = limit;
         self
     }
 
@@ -198,14 +212,6 @@ impl FifoRedlockBuilder {
     /// that loses all leases looks the same: if that is the greater risk for you, set this to true.
     pub fn cold_start_grace(mut self, cold: bool) -> Self {
         self.settings.timing.cold_start_grace = cold;
-        self
-    }
-
-    /// Whether guards are extended in the background.
-    ///
-    /// Defaults to true, because work often takes longer than planned.
-    pub fn auto_extend(mut self, auto_extend: bool) -> Self {
-        self.settings.auto_extend = auto_extend;
         self
     }
 
@@ -246,28 +252,18 @@ impl FifoRedlockBuilder {
         self
     }
 
-    /// The certificate that this client shows to `rediss://` servers, with the certificates that link it to its
-    /// authority, and its private key (PKCS #8, PKCS #1 or SEC 1), both in PEM form. A password still goes into
-    /// the URL. Needs the feature `tls`.
+    /// Sets a callback that returns this client's certificate for `rediss://` servers, with the certificates that link it
+    /// to its authority, and its private key (PKCS #8, PKCS #1 or SEC 1), both in PEM form. The callback runs for each new
+    /// connection, so certificates can rotate; it must not block or panic. Needs the feature `tls`.
     ///
     /// Defaults to none, because only servers with `tls-auth-clients yes` ask for a certificate. That is the
     /// default of Redis.
     ///
-    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the certificate or key is invalid, if
-    /// they do not match, or if no node has a `rediss://` URL. The key never appears in errors, `Debug` output or logs.
+    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the first certificate or key is invalid, if
+    /// they do not match, or if no node has a `rediss://` URL. If a later one is invalid, the node counts as down until
+    /// `identity` gives a valid one. The key never appears in errors, `Debug` output or logs.
     #[cfg(feature = "tls")]
-    pub fn tls_client_pem(self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        let identity = (certificate.into(), key.into());
-        self.tls_client_pem_from(move || identity.clone())
-    }
-
-    /// Like [`tls_client_pem`](Self::tls_client_pem), for certificates that rotate. `identity` returns the current
-    /// certificate and key. It is called for each new connection, and must not block or panic. Needs the feature `tls`.
-    ///
-    /// [`connect`](Self::connect) fails if the first certificate or key that `identity` gives is not valid. If a later
-    /// one is not valid, the node counts as down until `identity` gives a valid one, and the log has the reason.
-    #[cfg(feature = "tls")]
-    pub fn tls_client_pem_from(
+    pub fn tls_client_pem(
         mut self,
         identity: impl Fn() -> (Vec<u8>, Vec<u8>) + Send + Sync + 'static,
     ) -> Self {
@@ -277,11 +273,10 @@ impl FifoRedlockBuilder {
 
     /// Connects, and returns once a quorum of the nodes has completed the handshake.
     ///
-    /// A node that is down is not an error. Once it has a quorum, this call waits up to `node_timeout` for the other
-    /// nodes, to detect unsuitable servers. If the servers have only just started, it waits until the other nodes have
-    /// answered or failed, to tell a new deployment from a restart. Call this within a tokio runtime, which will run
-    /// the client's background task. After that runtime ends, every call fails with
-    /// [`ClientStopped`](crate::ClientStopped).
+    /// This keeps trying for `connect_timeout`. Once it has a quorum, it waits up to `node_timeout` for the other nodes, to
+    /// detect unsuitable servers. If the servers have only just started, it waits until the other nodes have answered or
+    /// failed, to tell a new deployment from a restart. The present Tokio runtime will run the client's background task.
+    /// After that runtime ends, every call fails with [`ErrorKind::Stopped`](crate::ErrorKind::Stopped).
     ///
     /// # Cancel safety
     ///
@@ -289,22 +284,64 @@ impl FifoRedlockBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`BuildError`]. Errors in the settings are reported before any I/O.
+    /// [`BuildError::InvalidSetting`] before any I/O. [`BuildError::WrongServer`] as soon as a server turns out to be
+    /// unsuitable or refuses the password. [`BuildError::Unreachable`] when the time is over.
     ///
     /// # Panics
     ///
     /// If polled outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
+        self.open()?.greet().await
+    }
+
+    /// Returns a client at once, which connects in the background and keeps trying. A service can thus start while Redis
+    /// is down.
+    ///
+    /// Requests wait for the nodes within their limit. A wrong server or password shows later: in
+    /// [`health`](FifoRedlock::health), in the errors of requests, and once in the log.
+    ///
+    /// # Errors
+    ///
+    /// [`BuildError::InvalidSetting`].
+    ///
+    /// # Panics
+    ///
+    /// If called outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), redlock_fifo::BuildError> {
+    /// let redlock = redlock_fifo::FifoRedlock::builder().nodes(["redis://127.0.0.1:1"]).connect_lazy()?;
+    /// assert!(!redlock.health().is_ready());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn connect_lazy(self) -> Result<FifoRedlock, BuildError> {
+        Ok(self.open()?.start_lazily())
+    }
+
+    /// Makes `connect` fail.
+    #[cfg(feature = "serde")]
+    pub(crate) fn refuse(mut self, setting: &'static str, reason: &str) -> Self {
+        self.refused.get_or_insert(BuildError::invalid(setting, reason));
+        self
+    }
+
+    /// Validates everything, and begins to connect.
+    fn open(self) -> Result<Opened, BuildError> {
+        self.refused.map_or(Ok(()), Err)?;
         self.settings.validate()?;
         #[cfg(feature = "test-util")]
         if !self.memory.is_empty() {
             if !self.servers.is_empty() {
-                return Err(BuildError::MixedNodes);
+                return Err(BuildError::invalid("memory", "cannot be mixed with real nodes"));
             }
             refuse_twin_clusters(&self.memory)?;
-            return Opened::in_memory(&self.memory, self.settings).greet().await;
+            return Opened::in_memory(&self.memory, self.settings).counted();
         }
-        let sources: Vec<Source> = self.servers.into_iter().collect::<Result<_, _>>()?;
+        let sources = self.servers;
         refuse_twins(&sources)?;
         #[cfg(feature = "tls")]
         tls::validate(&self.settings.tls, sources.iter().any(Source::is_encrypted))?;
@@ -317,7 +354,7 @@ impl FifoRedlockBuilder {
                 Arc::new(RedisNode::open(source, context, Arc::clone(&roster), now))
             });
         }
-        opened.greet().await
+        opened.counted()
     }
 
     /// Builds a client on arbitrary nodes, for the simulation.
@@ -331,14 +368,14 @@ impl FifoRedlockBuilder {
         self.settings.validate().expect("valid settings");
         let mut opened = Opened::new(self.settings, clock, "");
         (0..nodes).for_each(|index| opened.add(|context| open(index, context)));
-        opened.start(None)
+        opened.start_lazily()
     }
 }
 
-impl fmt::Debug for FifoRedlockBuilder {
+impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The URLs may hold passwords.
-        f.debug_struct("FifoRedlockBuilder")
+        f.debug_struct("Builder")
             .field("servers", &self.servers.len())
             .field("settings", &self.settings)
             .finish_non_exhaustive()
@@ -381,56 +418,65 @@ impl Opened {
         self.nodes.iter().map(|node| node.status()).collect()
     }
 
+    /// Checks the number of nodes.
+    fn counted(self) -> Result<Self, BuildError> {
+        match self.nodes.len() {
+            0 => return Err(BuildError::invalid("nodes", "is empty")),
+            2 => telemetry::two_nodes(),
+            _ => {}
+        }
+        Ok(self)
+    }
+
     /// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other nodes. It waits longer
     /// if they decide whether the quorum is in its grace (R5).
     async fn greet(self) -> Result<FifoRedlock, BuildError> {
-        if self.nodes.is_empty() {
-            return Err(BuildError::NoNodes);
-        }
         let Context { clock, settings, inbox, .. } = &self.context;
-        let (mut known, mut patience) = (Nodes::new(self.status(), &settings.timing), None);
+        let (mut known, since) = (Nodes::new(self.status(), &settings.timing), clock.now());
+        let (limit, mut patience) = (since.plus(settings.connect_timeout), None);
         loop {
-            let (status, now, needed) = (self.status(), clock.now(), known.quorum().size());
+            let (status, now) = (self.status(), clock.now());
             let mut failures = Vec::new();
-            for (node, status) in
-                self.nodes.iter().zip(&status).filter(|(_, it)| it.attempt.is_some())
-            {
-                match status.link.clone() {
-                    Ok(_) => {}
-                    Err(NodeError::WrongServer(problem)) => {
-                        return Err(BuildError::WrongServer {
-                            node: node.name().to_owned(),
-                            problem,
-                        });
+            for (node, status) in self.nodes.iter().zip(&status) {
+                match (node.name().to_owned(), status.link.clone()) {
+                    (_, Ok(_)) => {}
+                    (node, Err(NodeError::WrongServer(problem))) => {
+                        return Err(BuildError::WrongServer { node, problem });
                     }
-                    Err(error) => failures.push(NodeFailure::new(node.name(), error)),
+                    (node, Err(error)) => failures.push((node, error)),
                 }
             }
-            let up = status.iter().filter(|status| status.link.is_ok()).count();
-            let is_complete = up + failures.len() == status.len();
+            let is_complete = status.iter().all(|status| status.attempt.is_some());
             known.update(status, &settings.timing);
-            if up < needed && is_complete {
-                return Err(BuildError::NoQuorum(NoQuorum::new(needed, up, failures)));
-            }
-            if up >= needed {
+            if known.quorum().possible_without(failures.len()) {
                 let is_late =
                     *patience.get_or_insert(now.plus(settings.timing.node_timeout)) <= now;
-                if is_complete || is_late && !known.may_leave_grace(now, &settings.timing) {
-                    return Ok(self.start(Some(known)));
+                // Failures from before the quorum was reached do not tell a new deployment, so one more attempt may help.
+                let is_known = !known.may_leave_grace(now, &settings.timing);
+                if is_known && (is_complete || is_late) || limit <= now {
+                    return Ok(self.start(known));
                 }
+            } else if limit <= now {
+                return Err(BuildError::Unreachable { waited: now.since(since), failures });
             }
+            let next =
+                patience.filter(|patience| *patience > now).map_or(limit, |it| it.min(limit));
             tokio::select! {
                 biased;
                 () = inbox.bell.notified() => {}
-                () = clock.sleep_until(patience.unwrap_or(now)), if patience > Some(now) => {}
+                () = clock.sleep_until(next) => {}
             }
         }
     }
 
+    /// Starts the driver, whatever the state of the nodes.
+    pub(crate) fn start_lazily(self) -> FifoRedlock {
+        let known = Nodes::new(self.status(), &self.context.settings.timing);
+        self.start(known)
+    }
+
     /// Starts the driver. `known` is what the client has seen of the nodes so far.
-    pub(crate) fn start(self, known: Option<Nodes>) -> FifoRedlock {
-        let known =
-            known.unwrap_or_else(|| Nodes::new(self.status(), &self.context.settings.timing));
+    fn start(self, known: Nodes) -> FifoRedlock {
         let client = Client::start(self.nodes, known, self.context, self.id, self.pushes);
         FifoRedlock { client: Arc::new(client) }
     }
@@ -443,8 +489,8 @@ fn refuse_twins(sources: &[Source]) -> Result<(), BuildError> {
         if let Source::Address(address) = source
             && let Some(first) = known.insert(address.server(), second)
         {
-            let address = address.server().to_owned();
-            return Err(BuildError::SameAddress { first, second, address });
+            let reason = format!("lists {} twice, as nodes {first} and {second}", address.server());
+            return Err(BuildError::invalid("nodes", reason));
         }
     }
     Ok(())
@@ -453,16 +499,9 @@ fn refuse_twins(sources: &[Source]) -> Result<(), BuildError> {
 /// The same for a memory cluster.
 #[cfg(feature = "test-util")]
 fn refuse_twin_clusters(clusters: &[MemoryCluster]) -> Result<(), BuildError> {
-    for (second, cluster) in clusters.iter().enumerate() {
-        let twin =
-            clusters[..second].iter().position(|other| other.is_same(cluster) && !other.is_empty());
-        if let Some(first) = twin {
-            let places = |end: usize| clusters[..end].iter().map(MemoryCluster::len).sum();
-            return Err(BuildError::SameAddress {
-                first: places(first),
-                second: places(second),
-                address: cluster.node(0).name().to_owned(),
-            });
+    for (index, cluster) in clusters.iter().enumerate() {
+        if clusters[..index].iter().any(|other| other.is_same(cluster)) {
+            return Err(BuildError::invalid("memory", "lists one cluster twice"));
         }
     }
     Ok(())

@@ -1,17 +1,17 @@
-//! The client handle: [`FifoRedlock`]. Its methods for operators are in [`admin`](crate::admin).
+//! The client handle: [`FifoRedlock`].
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    acquisition::MultiGuard,
-    builder::FifoRedlockBuilder,
+    admin::Admin,
+    builder::Builder,
     driver::Client,
-    error::{BuildError, LockError},
+    error::{BuildError, Error, StillHeld},
     guard::LockGuard,
-    lock::{LockRequest, while_held},
+    health::Health,
+    lock::LockRequest,
     proto::id::Kind,
     semaphore::Semaphore,
-    ticket::Ticket,
 };
 #[cfg(feature = "test-util")]
 use crate::{builder::Opened, memory::MemoryCluster, settings::Settings};
@@ -36,6 +36,7 @@ use crate::{builder::Opened, memory::MemoryCluster, settings::Settings};
 /// # }
 /// ```
 #[derive(Clone)]
+#[doc(alias = "Redlock")]
 pub struct FifoRedlock {
     pub(crate) client: Arc<Client>,
 }
@@ -44,7 +45,8 @@ impl FifoRedlock {
     /// Connects to independent Redis or Valkey servers, with all settings at their defaults.
     ///
     /// Each server is one node. Three nodes survive the failure of one, five the failure of two. Returns once a quorum
-    /// of the nodes is connected. A node that is down causes no error: the client connects to it when it is back.
+    /// of the nodes is connected, and tries for up to 10 s. The client connects to the other nodes when they are back.
+    /// For a service that must start while Redis is down, use [`Builder::connect_lazy`].
     ///
     /// # Cancel safety
     ///
@@ -67,39 +69,10 @@ impl FifoRedlock {
     pub async fn connect(
         urls: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<Self, BuildError> {
-        let builder = urls.into_iter().fold(Self::builder(), |builder, url| builder.node(url));
-        builder.connect().await
+        Self::builder().nodes(urls).connect().await
     }
 
-    /// A builder, for other settings and other connections.
-    pub fn builder() -> FifoRedlockBuilder {
-        FifoRedlockBuilder::default()
-    }
-
-    /// A client on a fresh [`MemoryCluster`] of `nodes` nodes, for tests and examples.
-    ///
-    /// # Panics
-    ///
-    /// If `nodes` is zero, or if called outside a Tokio runtime.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), redlock_fifo::LockError> {
-    /// let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let guard = redlock.lock("a", std::time::Duration::from_secs(1)).await?;
-    /// # drop(guard);
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[cfg(feature = "test-util")]
-    pub fn in_memory(nodes: usize) -> Self {
-        assert!(nodes > 0, "a lock needs at least one node");
-        Opened::in_memory(&[MemoryCluster::new(nodes)], Settings::default()).start(None)
-    }
-
-    /// Asks for the lock on `resource`, in order of arrival. Await the returned request to get the guard.
+    /// Asks for the lock `name`, in order of arrival. Await the returned request to get the guard.
     ///
     /// `ttl` is how long the lease lasts if nothing extends it, in whole milliseconds, at least 100. The guard extends
     /// the lease at least three times per ttl. A short ttl frees the lock sooner after a crash; a long one tolerates
@@ -128,14 +101,12 @@ impl FifoRedlock {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn lock(&self, resource: impl Into<String>, ttl: Duration) -> LockRequest {
-        LockRequest::new(self.client.clone(), vec![resource.into()], Kind::Exclusive, ttl)
+    pub fn lock(&self, name: impl Into<String>, ttl: Duration) -> LockRequest {
+        LockRequest::new(self.client.clone(), vec![name.into()], Kind::Exclusive, ttl)
     }
 
-    /// Takes the lock if it is free and nobody waits for it; returns `None` if not.
-    ///
-    /// A held lock gives `None`, never an error. An error means that the attempt could not be decided. If several
-    /// clients try at once, the nodes settle which of them is first. That takes at most two `node_timeout`s.
+    /// Takes the lock if it is free and nobody waits for it; returns `None` if not. This is short for
+    /// [`lock`](Self::lock)[`.try_acquire()`](LockRequest::try_acquire).
     ///
     /// # Cancel safety
     ///
@@ -143,8 +114,7 @@ impl FifoRedlock {
     ///
     /// # Errors
     ///
-    /// [`LockError::NoQuorum`] if too few nodes answered, or if nodes have restarted too recently to vote;
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`].
+    /// Those of [`try_acquire`](LockRequest::try_acquire). A held lock is not an error.
     ///
     /// # Examples
     ///
@@ -162,105 +132,22 @@ impl FifoRedlock {
     /// ```
     pub async fn try_lock(
         &self,
-        resource: impl Into<String>,
+        name: impl Into<String>,
         ttl: Duration,
-    ) -> Result<Option<LockGuard>, LockError> {
-        self.lock(resource, ttl).try_once().await
+    ) -> Result<Option<LockGuard>, Error> {
+        self.lock(name, ttl).try_acquire().await
     }
 
-    /// Takes a place in line, and returns a ticket once a quorum of the nodes has recorded it. Requests that are
-    /// made after that are served later.
-    ///
-    /// This is short for [`lock`](Self::lock)[`.enqueue()`](LockRequest::enqueue), which also has options, such as
-    /// [`wait_forever`](LockRequest::wait_forever).
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping this future leaves nothing behind.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::QueueFull`] if `fifo_queue_length` waiters are ahead; [`LockError::NoQuorum`] if too few nodes answered;
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`].
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let mut ticket = redlock.enqueue("deploy", Duration::from_secs(10)).await?;
-    /// // … say that it is queued, then:
-    /// let guard = ticket.acquire().await?;
-    /// # guard.release().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn enqueue(
-        &self,
-        resource: impl Into<String>,
-        ttl: Duration,
-    ) -> Result<Ticket, LockError> {
-        self.lock(resource, ttl).enqueue().await
-    }
-
-    /// Runs `work` under the lock, and stops it when the lease is lost. This is short for
-    /// [`lock`](Self::lock)[`.run(work)`](LockRequest::run), which also has options.
-    ///
-    /// With the default settings, it stops waiting after 12 s without moving up in line; see
-    /// [`fifo_retry_count`](crate::FifoRedlockBuilder::fifo_retry_count).
-    ///
-    /// When the lease is lost, `work` is dropped at its next await. The timer for this belongs to the runtime that
-    /// polls this future. If `work` finishes under the lease but its release is not confirmed, you still get the
-    /// value, and the clean-up goes on in the background.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping this future drops `work` and releases the lock in the background.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`lock`](Self::lock), and [`LockError::LeaseLost`] if the lease ended before the work did.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let total = redlock
-    ///     .with_lock("billing", Duration::from_secs(10), async |guard| {
-    ///         bill(guard.fencing_token()).await
-    ///     })
-    ///     .await?;
-    /// # async fn bill(_: u64) -> u64 { 7 }
-    /// # assert_eq!(total, 7);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn with_lock<T>(
-        &self,
-        resource: impl Into<String>,
-        ttl: Duration,
-        work: impl AsyncFnOnce(&LockGuard) -> T,
-    ) -> Result<T, LockError> {
-        self.lock(resource, ttl).run(work).await
-    }
-
-    /// Asks for the locks on all `resources` at once. Await the returned request to get one guard for all of them.
+    /// Asks for the locks on all `names` at once. Await the returned request to get one guard for all of them.
     ///
     /// You get all or none. The order of the names does not matter. Callers that want some of the same names cannot
     /// deadlock, unless a task that already has a guard waits for a name that sorts before the one it holds. The
     /// request first tries all names at once. If one is taken, it keeps the names that sort before that one, and waits
     /// for the rest one by one, in order.
     ///
-    /// A single attempt ([`try_once`](LockRequest::try_once)) that gets the first name waits up to two `node_timeout`s
-    /// for the others, so that one of several simultaneous attempts wins. It holds the earlier names meanwhile.
-    ///
     /// `ttl`, and for how long the request waits, are as for [`lock`](Self::lock). The 12 s without moving forward
-    /// apply to each name in turn. Without any name you get an empty guard at once, which is never lost.
+    /// apply to each name in turn. A request without any name is refused. The guard has one
+    /// [fencing token](LockGuard::fencing_token), which is good for each of the names.
     ///
     /// # Examples
     ///
@@ -269,22 +156,20 @@ impl FifoRedlock {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// # async fn transfer(_: Option<u64>, _: Option<u64>) {}
+    /// # async fn transfer(_: u64) {}
     /// redlock
     ///     .lock_all(["account:7", "account:3"], Duration::from_secs(10))
-    ///     .run(async |accounts| {
-    ///         transfer(accounts.fencing_token("account:7"), accounts.fencing_token("account:3")).await
-    ///     })
+    ///     .run(|lease| transfer(lease.fencing_token()))
     ///     .await?;
     /// # Ok(())
     /// # }
     /// ```
     pub fn lock_all(
         &self,
-        resources: impl IntoIterator<Item = impl AsRef<str>>,
+        names: impl IntoIterator<Item = impl AsRef<str>>,
         ttl: Duration,
-    ) -> LockRequest<MultiGuard> {
-        let names = resources.into_iter().map(|name| name.as_ref().to_owned());
+    ) -> LockRequest {
+        let names = names.into_iter().map(|name| name.as_ref().to_owned());
         let mut names: Vec<String> = names.collect();
         names.sort_unstable();
         names.dedup();
@@ -315,108 +200,48 @@ impl FifoRedlock {
         Semaphore::new(self.client.clone(), name.into(), permits)
     }
 
-    /// Leader election: runs `work` in one process at a time. If that process fails, another one takes over.
+    /// Whether locks can be had now, and the state of each node. This does no I/O, so a health check can call it often.
     ///
-    /// Waits until this client leads, however long that takes, and runs `work`. If the lease is lost, `work` is dropped
-    /// at its next await, and this client stands for election again. So `work` may run several times. When `work`
-    /// returns, this call returns its value, and the next candidate leads. To resign, drop this future. Do so before
-    /// [`drain`](Self::drain), which would otherwise wait for `work` to return.
-    ///
-    /// The fencing token is the term. It rises with every leader; see [`LockGuard::fencing_token`]. The builder's
-    /// `max_hold`, if set, ends each term.
-    ///
-    /// To spawn this future, make `work` an `async move` closure that owns what it captures. If it captures a
-    /// reference, the compiler cannot prove that the future is `Send`.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping this future drops `work`, and the next candidate leads.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::ShutDown`]; [`LockError::Stopped`]; [`LockError::Argument`]. While too few nodes answer, this
-    /// call keeps trying.
+    /// The client checks each node every 2 s, also while it is idle. A node that has closed its connection shows at once,
+    /// one that refuses writes within 2 s, and one that hangs within about 6 s. All recover by themselves.
     ///
     /// # Examples
     ///
     /// ```
-    /// # use std::time::Duration;
     /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn main() {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// # async fn schedule_jobs(_: u64) {}
-    /// let leads = redlock.lead("scheduler", Duration::from_secs(10), async |guard| {
-    ///     schedule_jobs(guard.fencing_token()).await
-    /// });
-    /// leads.await?;
-    /// # Ok(())
+    /// let health = redlock.health();
+    /// let status = if health.is_ready() { 200 } else { 503 };
+    /// println!("{status} {health}");
+    /// # assert_eq!(status, 200);
     /// # }
     /// ```
-    pub async fn lead<T>(
-        &self,
-        resource: impl Into<String>,
-        ttl: Duration,
-        mut work: impl AsyncFnMut(&LockGuard) -> T,
-    ) -> Result<T, LockError> {
-        let (resource, table) = (resource.into(), &self.client.table);
-        loop {
-            match self.lock(&resource, ttl).wait_forever().auto_extend(true).await {
-                Ok(guard) => {
-                    if let Ok(value) = while_held(&guard, work(&guard)).await {
-                        // The work is done even if the release fails.
-                        let _ = guard.release().await;
-                        return Ok(value);
-                    }
-                }
-                Err(LockError::NoQuorum(_)) => table.pause(table.settings.timing.retry(ttl)).await,
-                Err(error) => return Err(error),
-            }
-        }
+    pub fn health(&self) -> Health {
+        self.client.table.health()
     }
 
-    /// Gives up every place in line. Then it waits until a quorum of the nodes has confirmed all earlier drops, leaves
-    /// and releases, or until everything has expired. It then waits for the remaining nodes, for at most
-    /// two `node_timeout`s.
+    /// Shuts this client and all its clones down, and gives the work under its locks up to `limit` to finish. Await this
+    /// before the process ends, so that its locks are free at once.
     ///
-    /// New and waiting requests get [`LockError::ShutDown`]. Guards that are still held stay valid, and can be
-    /// released or dropped later. Await this on SIGTERM, so that the places and locks of this process are free at
-    /// once. Without a quorum it takes about as long as the longest ttl, or a little longer. To set a limit, or to
-    /// wait for the guards as well, use [`drain`](Self::drain).
+    /// Waiting and new requests fail with [`ErrorKind::ShutDown`](crate::ErrorKind::ShutDown). Guards are renewed as
+    /// before. The work of [`run`](LockRequest::run), [`lead`](LockRequest::lead) and
+    /// [`while_held`](LockGuard::while_held) can still take further locks, so that it can finish. That does not extend to
+    /// a task that the work spawns, or to code that merely holds a guard.
     ///
-    /// # Cancel safety
-    ///
-    /// If this future is dropped, the client stays shut down and the clean-up goes on; call again to wait for it.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// drop(redlock.lock("report", Duration::from_secs(10)).await?);
-    /// redlock.shutdown().await; // now the lock is free on all nodes
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn shutdown(&self) {
-        self.client.table.shut_down().await;
-    }
-
-    /// Shuts the client down, and gives the work under its locks up to `limit` to finish.
-    ///
-    /// New and waiting requests get [`LockError::ShutDown`] at once. Guards stay valid, and are renewed as before,
-    /// until they are dropped. Returns `true` as soon as no lease is held, and each release has been confirmed by a
-    /// quorum of the nodes or has expired. Unlike [`shutdown`](Self::shutdown), it does not wait for the other nodes.
-    ///
-    /// Returns `false` if `limit` ends first. Guards that are still held then report
-    /// [`LeaseLost::Drained`](crate::LeaseLost::Drained). Their locks are not released, since the work may still be
-    /// running: they expire within their ttl.
+    /// Returns once all guards are gone and a quorum of the nodes has confirmed each release. Within `limit`, it waits
+    /// up to two `node_timeout`s more for the other nodes.
     ///
     /// # Cancel safety
     ///
     /// If this future is dropped, the client stays shut down and the clean-up goes on, but `limit` no longer applies.
     ///
+    /// # Errors
+    ///
+    /// [`StillHeld`] if `limit` ends first. Guards that are still held then report
+    /// [`LeaseLost::ShutDown`](crate::LeaseLost::ShutDown). Their locks are not released, since the work may still be
+    /// running: they expire within their ttl.
+    ///
     /// # Examples
     ///
     /// ```
@@ -424,19 +249,49 @@ impl FifoRedlock {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// # async fn write_report() {}
     /// let guard = redlock.lock("report", Duration::from_secs(10)).await?;
-    /// let work = async move {
-    ///     // … finish the work, then:
-    ///     drop(guard);
-    /// };
+    /// tokio::spawn(guard.run(|_| write_report()));
     /// // On SIGTERM:
-    /// let (in_time, ()) = tokio::join!(redlock.drain(Duration::from_secs(25)), work);
-    /// assert!(in_time);
+    /// redlock.shutdown(Duration::from_secs(25)).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn drain(&self, limit: Duration) -> bool {
-        self.client.table.drain(limit).await
+    pub async fn shutdown(&self, limit: Duration) -> Result<(), StillHeld> {
+        self.client.table.shut_down(limit).await
+    }
+
+    /// The calls that list, inspect, watch and revoke the locks of all clients.
+    pub fn admin(&self) -> Admin {
+        Admin { client: self.client.clone() }
+    }
+
+    /// A builder, for other settings and other connections.
+    pub fn builder() -> Builder {
+        Builder::default()
+    }
+
+    /// A client on a fresh [`MemoryCluster`] of `nodes` nodes, for tests and examples.
+    ///
+    /// # Panics
+    ///
+    /// If `nodes` is zero, or if called outside a Tokio runtime.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// let guard = redlock.lock("a", std::time::Duration::from_secs(1)).await?;
+    /// # drop(guard);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[cfg(feature = "test-util")]
+    pub fn in_memory(nodes: usize) -> Self {
+        assert!(nodes > 0, "a lock needs at least one node");
+        Opened::in_memory(&[MemoryCluster::new(nodes)], Settings::default()).start_lazily()
     }
 }
 

@@ -1,323 +1,219 @@
 //! Every error the crate returns.
 //!
-//! Each kind of call has its own enum. No error holds a password, nor does its `Debug`: nodes are named by address, and
-//! only the code of a server's error is kept.
+//! No error holds a password, nor does its `Debug`: nodes are named by address, and only the code of a server's error is
+//! kept.
 
 use std::{fmt, time::Duration};
 
-/// Why a [`FifoRedlock`](crate::FifoRedlock) could not be built.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum BuildError {
-    /// No node was given.
-    #[error("no nodes were given")]
-    NoNodes,
-    /// Two of the URLs lead to one address; a quorum needs independent servers.
-    #[error("nodes {first} and {second} have the same address, {address}")]
-    SameAddress {
-        /// The zero-based index of the first URL.
-        first: usize,
-        /// The zero-based index of the second URL.
-        second: usize,
-        /// The address, without credentials.
-        address: String,
-    },
-    /// A URL could not be read. The URL itself is left out, as it may hold a password.
-    #[error("the URL of node {node} is invalid: {reason}")]
-    InvalidUrl {
-        /// Index in the list, from 0.
-        node: usize,
-        /// What is wrong with the URL.
-        reason: &'static str,
-    },
-    /// Memory nodes were mixed with real ones. The two kinds use different clocks.
-    #[error("memory nodes and real nodes cannot be mixed")]
-    #[cfg(feature = "test-util")]
-    MixedNodes,
-    /// A setting is out of its range or contradicts another.
-    #[error("setting `{setting}` {reason}")]
-    InvalidSetting {
-        /// The setting's name in the builder.
-        setting: &'static str,
-        /// What is wrong with the value.
-        reason: &'static str,
-    },
-    /// A server answered, but cannot be used as a node.
-    #[error("node {node} cannot be used: {problem}")]
-    WrongServer {
-        /// The server's address, without credentials.
-        node: String,
-        /// Why the server cannot be used.
-        problem: WrongServer,
-    },
-    /// Fewer than a quorum of the nodes could be reached.
-    #[error("not enough nodes could be reached: {0}")]
-    NoQuorum(NoQuorum),
+/// Why a call on a lock failed: acquiring, extending, releasing or inspecting it.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// use redlock_fifo::ErrorKind;
+///
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), redlock_fifo::Error> {
+/// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+/// let ttl = Duration::from_secs(10);
+/// let _guard = redlock.lock("deploy", ttl).await?;
+/// let error = redlock.lock("deploy", ttl).wait_timeout(Duration::from_secs(1)).await.unwrap_err();
+/// assert!(matches!(error.kind(), ErrorKind::TimedOut { .. }));
+/// assert_eq!((error.name(), error.is_retryable()), (Some("deploy"), true));
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}{kind}", about(name.as_deref()))]
+pub struct Error {
+    name: Option<Box<str>>,
+    kind: ErrorKind,
 }
 
-/// An argument that was refused before anything was sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ArgumentError {
-    /// The name of the resource is empty.
-    #[error("the resource name is empty")]
-    EmptyResource,
-    /// The name of the resource is too long.
-    #[error("the resource name is {length} bytes long; the maximum is {most}")]
-    ResourceTooLong {
-        /// Its length in bytes, `key_prefix` included.
-        length: usize,
-        /// The most that is allowed.
-        most: usize,
-    },
-    /// The name has a brace, but no hash tag: its keys could not share a cluster slot.
-    #[error(
-        "the resource name has a brace but no hash tag; remove the brace, or put some text between a pair of braces"
-    )]
-    ResourceBraces,
-    /// The whole name, including the prefix, is in braces. `{R}` would share the queue of `R`.
-    #[error(
-        "the resource name consists only of a hash tag; remove the braces, or add text outside them"
-    )]
-    ResourceBraced,
-    /// The name ends like a key that the crate keeps for another resource.
-    #[error("the resource name ends in a reserved suffix, such as `:redlock-fifo:queue`")]
-    ResourceReserved,
-    /// The ttl is too short: most leases would expire before they could be extended.
-    #[error("a ttl of {} ms is too short; the minimum is {} ms", ttl.as_millis(), least.as_millis())]
-    TtlTooShort {
-        /// The ttl that was asked for.
-        ttl: Duration,
-        /// The least that is allowed.
-        least: Duration,
-    },
-    /// The ttl is too long for a server to represent.
-    #[error("the ttl is longer than {} days", most.as_secs() / 86_400)]
-    TtlTooLong {
-        /// The most that is allowed.
-        most: Duration,
-    },
-    /// An interval of zero.
-    #[error("the interval is zero")]
-    ZeroInterval,
-    /// The interval is so long that the lease would end before a renewal could be answered.
-    #[error("an interval of {every:?} is too long for this ttl; the maximum is {most:?}")]
-    IntervalTooLong {
-        /// The interval that was asked for.
-        every: Duration,
-        /// The longest allowed interval: two thirds of the ttl's validity.
-        most: Duration,
-    },
-    /// A `max_hold` of zero: the lease would be lost at once.
-    #[error("max_hold is zero")]
-    ZeroMaxHold,
-    /// A semaphore without permits, or a request for none.
-    #[error("a semaphore, and a request to it, needs at least one permit")]
-    NoPermits,
-    /// A semaphore with more than 1,000 permits, or a request for more permits than the semaphore has.
-    #[error("too many permits; the maximum is {most}")]
-    TooManyPermits {
-        /// The most that is allowed.
-        most: u32,
-    },
+impl Error {
+    /// What went wrong.
+    pub fn kind(&self) -> &ErrorKind {
+        &self.kind
+    }
+
+    /// The name of the lock or semaphore; `None` if the call was not about one. For a request of several names, this is
+    /// the name that failed.
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
+    }
+
+    /// Whether the same call may succeed later, without a change to the program or the servers' setup.
+    ///
+    /// This is true if the lock was busy or nodes were away. It is false for a wrong password or argument, and after a
+    /// shutdown. It is also false for a lost lease: that lease does not come back, and its work may be half done.
+    pub fn is_retryable(&self) -> bool {
+        match &self.kind {
+            ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,
+            ErrorKind::NoQuorum { nodes, needed, failures, .. } => {
+                needed + failures.iter().filter(|(_, error)| error.is_lasting()).count() <= *nodes
+            }
+            ErrorKind::Lost(_)
+            | ErrorKind::ShutDown
+            | ErrorKind::Stopped
+            | ErrorKind::InvalidArgument(_) => false,
+        }
+    }
 }
 
-/// Why a lock was not acquired.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+impl From<ErrorKind> for Error {
+    fn from(kind: ErrorKind) -> Self {
+        Self { name: None, kind }
+    }
+}
+
+/// The kinds of [`Error`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum LockError {
-    /// The request timed out before its turn, and lost its place in line. By default this happens after 12 s without
+pub enum ErrorKind {
+    /// The request gave up before its turn, and lost its place in line. By default this happens after 12 s without
     /// moving forward; see [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
-    #[error("timed out {} (waited for {waited:.1?}; see wait_timeout and wait_forever)", waiting(*position, *holder_ttl))]
+    #[error("timed out after {waited:.1?} {}; see wait_timeout and wait_forever", waiting(*position, *holder_ttl))]
+    #[non_exhaustive]
     TimedOut {
         /// How many waiters were still ahead, as last reported by the nodes.
         position: u64,
-        /// The time left on the holder's lease, as last reported; `None` if no node reported a holder. For a reader
-        /// blocked by a waiting writer, this is at most the time left on that writer's place.
+        /// The time left on the lease that was in the way, as last reported; `None` if no node reported one. For a
+        /// reader blocked by a waiting writer, this is at most the time left on that writer's place.
         holder_ttl: Option<Duration>,
         /// How long ago the request was made.
         waited: Duration,
     },
     /// [`enqueue`](crate::LockRequest::enqueue) found `fifo_queue_length` waiters ahead, and left the line.
-    #[error("the queue is full: {waiting} are waiting (see fifo_queue_length)")]
+    #[error("the queue is full, with {waiting} waiting; see fifo_queue_length")]
+    #[non_exhaustive]
     QueueFull {
         /// How many waiters were ahead.
         waiting: u64,
     },
-    /// Too few nodes answered to decide the outcome.
-    #[error("no quorum: {0}")]
-    NoQuorum(NoQuorum),
-    /// The lease ended while the work was running.
+    /// Too few nodes answered to decide the outcome. A lease keeps the time that it has left, and a release goes on in
+    /// the background.
+    #[error("no quorum: {answered} of {nodes} nodes answered, {needed} needed{}", causes(failures))]
+    #[non_exhaustive]
+    NoQuorum {
+        /// How many nodes the client has.
+        nodes: usize,
+        /// How many nodes make a quorum.
+        needed: usize,
+        /// How many nodes had given an answer that counts. The client stops waiting once no quorum is left.
+        answered: usize,
+        /// The nodes that had failed by then, each with its cause. A node's name is its address, without credentials.
+        failures: Vec<(String, NodeError)>,
+    },
+    /// The lease had ended, so work under it may have overlapped another holder's. It does not come back.
     #[error("the lease was lost: {0}")]
-    LeaseLost(LeaseLost),
-    /// The ticket has already returned a guard, timed out or left the line, or the request was already polled.
-    #[error("the ticket has already been used")]
-    TicketSpent,
-    /// [`FifoRedlock::shutdown`](crate::FifoRedlock::shutdown) or [`drain`](crate::FifoRedlock::drain) was called.
+    Lost(LeaseLost),
+    /// [`shutdown`](crate::FifoRedlock::shutdown) was called.
     #[error("the client is shut down")]
     ShutDown,
-    /// The client's background task has ended, so the client can no longer reach the nodes.
-    #[error("the client can no longer be used: {0}")]
-    Stopped(ClientStopped),
-    /// An argument was refused.
-    #[error(transparent)]
-    Argument(#[from] ArgumentError),
+    /// The client's background task has ended, usually with the runtime on which the client was made. Leases and places
+    /// expire on their own. Make a new client, on a runtime that lasts.
+    #[error("the client has stopped: its runtime has ended, or its background task has panicked")]
+    Stopped,
+    /// An argument was refused before anything was sent. The text says why.
+    #[error("{0}")]
+    InvalidArgument(String),
 }
 
-/// Why a lease was not extended.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ExtendError {
-    /// The lease had ended. It does not come back.
-    #[error("the lease was lost: {0}")]
-    Lost(LeaseLost),
-    /// Too few nodes answered to decide the outcome. The lease keeps its remaining validity.
-    #[error("no quorum: {0}")]
-    NoQuorum(NoQuorum),
-    /// The client's background task has ended. The lease keeps its remaining validity.
-    #[error("the client can no longer be used: {0}")]
-    Stopped(ClientStopped),
-    /// The guard is already being extended in the background.
-    #[error("auto-extension is already running")]
-    AutoExtendRunning,
-    /// An argument was refused.
-    #[error(transparent)]
-    Argument(#[from] ArgumentError),
-}
+impl ErrorKind {
+    pub(crate) fn invalid(reason: impl Into<String>) -> Self {
+        Self::InvalidArgument(reason.into())
+    }
 
-/// Why a release or a leave was not clean.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ReleaseError {
-    /// The lease had already ended, so the work may have overlapped another holder's.
-    #[error("the lease was lost before the release: {0}")]
-    Lost(LeaseLost),
-    /// No quorum confirmed. The clean-up goes on in the background.
-    #[error("the release was not confirmed: {0}")]
-    Unconfirmed(NoQuorum),
-    /// The client's background task has ended. Nothing is released; leases and places expire on their own.
-    #[error("the client can no longer be used: {0}")]
-    Stopped(ClientStopped),
-}
-
-/// Why a client no longer works. Connect a new one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
-#[non_exhaustive]
-pub enum ClientStopped {
-    /// The runtime on which the client was connected has ended. A client lives on the runtime of its `connect`. A
-    /// client that is used from several runtimes, as in a `static` of a test binary, needs a runtime that lasts.
-    #[error("the runtime on which it was connected has ended")]
-    RuntimeEnded,
-    /// The client's background task has panicked.
-    #[error("its background task has panicked")]
-    Panicked,
+    /// The error of a call on the lock `name`.
+    pub(crate) fn about(self, name: &str) -> Error {
+        Error { name: Some(name.into()), kind: self }
+    }
 }
 
 /// Why a lease ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseLost {
-    /// The lease's validity ran out before it was extended.
-    #[error("its validity ran out")]
+    /// The lease ran out before it was extended.
+    #[error("it ran out before it was extended")]
     Expired,
     /// Fewer than a quorum of the nodes still have the lease: keys were deleted, or servers lost their data.
     #[error("a quorum of the nodes no longer has it")]
     QuorumLost,
-    /// An operator took the lock away; see [`take_away`](crate::FifoRedlock::take_away).
+    /// An operator called [`revoke`](crate::admin::Admin::revoke).
     #[error("an operator revoked it")]
     Revoked,
     /// The lease was held for `max_hold`.
     #[error("it reached the max_hold limit")]
     MaxHold,
-    /// The lease was still held when [`drain`](crate::FifoRedlock::drain) reached its limit.
-    #[error("it was still held when drain ran out of time")]
-    Drained,
+    /// The lease was still held when [`shutdown`](crate::FifoRedlock::shutdown) reached its limit.
+    #[error("it was still held when the shutdown ran out of time")]
+    ShutDown,
     /// The guard was released or dropped.
     #[error("its guard was released")]
     Released,
 }
 
-/// Describes a request's position and the time left on the holder's lease.
-fn waiting(position: u64, holder_ttl: Option<Duration>) -> String {
-    let place = match position {
-        0 => "while next in line".to_owned(),
-        1 => "with 1 waiter ahead".to_owned(),
-        _ => format!("with {position} waiters ahead"),
-    };
-    match holder_ttl {
-        Some(left) => format!("{place}; the holder's lease had {left:.1?} left, if not renewed"),
-        None if position == 0 => {
-            "at the request's own limit, before any node reported a holder".to_owned()
-        }
-        None => format!("{place}; no node reported a holder"),
+/// [`shutdown`](crate::FifoRedlock::shutdown) reached its limit with locks still held, or their release unconfirmed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the shutdown ended before these locks were released; they will expire: {names:?}")]
+pub struct StillHeld {
+    pub(crate) names: Vec<String>,
+}
+
+impl StillHeld {
+    /// The names of those locks, sorted.
+    pub fn names(&self) -> &[String] {
+        &self.names
     }
 }
 
-/// Why a server cannot be a node with its present setup.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
+/// Why a [`FifoRedlock`](crate::FifoRedlock) could not be built.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum WrongServer {
-    /// The server does not speak the Redis protocol.
-    #[error("this is not a Redis server")]
-    NotRedis,
-    /// The server's version is below 6.2.
-    #[error("the server is too old: {version} (6.2 or later is required)")]
-    TooOld {
-        /// The reported version, or `unknown`.
-        version: String,
-    },
-    /// The user lacks permission to run a command.
-    #[error("the user lacks permission for `{right}`")]
-    MissingRights {
-        /// The command that was refused.
-        right: String,
-    },
-    /// A required command is missing: it was renamed, or a proxy does not forward it.
-    #[error("the server, or a proxy in front of it, does not support `{command}`")]
-    MissingCommand {
-        /// The command that was refused.
-        command: String,
-    },
-    /// The server cannot run Lua scripts. It may be a proxy, or Valkey without its Lua module.
-    #[error("the server does not support Lua scripts")]
-    NoScripts,
-    /// A script was missing right after loading: a proxy or balancer spreads one connection over several servers.
-    #[error("the address leads to several servers")]
-    SeveralServers,
-    /// The password is missing or wrong.
-    #[error("authentication failed or is required")]
-    NeedsAuthentication,
-    /// The TLS handshake failed, for example because the server's certificate is untrusted, expired or for another host.
-    /// This occurs only with the feature `tls`.
-    #[error("the TLS handshake failed: {reason}")]
-    Tls {
-        /// What is wrong, in the words of rustls.
+pub enum BuildError {
+    /// A setting is out of its range or contradicts another. This includes the list of `nodes`; a URL is never quoted,
+    /// as it may hold a password.
+    #[error("setting `{setting}` {reason}")]
+    #[non_exhaustive]
+    InvalidSetting {
+        /// The setting's name in the builder.
+        setting: &'static str,
+        /// What is wrong with the value.
         reason: String,
     },
-    /// The database in the URL does not exist.
-    #[error("the server has no such database")]
-    NoDatabase,
-    /// The server is a replica; a lock needs masters.
-    #[error("the server is a read-only replica")]
-    Replica,
-    /// The server is part of a Redis Cluster, which is not supported. Each node must be a standalone server.
-    #[error("the server is part of a cluster (use a standalone server)")]
-    ClusterNode,
-    /// The server behind a supplied connection reports no run id, so the connection could hide a restart.
+    /// A server answered, but cannot be used as a node.
+    #[error("node {node} cannot be used: {problem}")]
+    #[non_exhaustive]
+    WrongServer {
+        /// The server's address, without credentials.
+        node: String,
+        /// Why the server cannot be used.
+        problem: WrongServer,
+    },
+    /// Fewer than a quorum of the nodes could be reached within `connect_timeout`.
     #[error(
-        "the server reports no run id, which a supplied connection needs (pass its URL instead)"
+        "no quorum of the nodes could be reached in {waited:.1?}{}; see connect_timeout and connect_lazy",
+        causes(failures)
     )]
-    NoRunId,
-    /// Another node already uses this server.
-    #[error("the server is the same as node {other}, at a different address")]
-    SameServer {
-        /// The other node's address.
-        other: String,
+    #[non_exhaustive]
+    Unreachable {
+        /// How long the client tried.
+        waited: Duration,
+        /// The nodes that were not reached, each with the cause of its last attempt.
+        failures: Vec<(String, NodeError)>,
     },
 }
 
-/// Why one node gave no usable answer.
+impl BuildError {
+    pub(crate) fn invalid(setting: &'static str, reason: impl Into<String>) -> Self {
+        Self::InvalidSetting { setting, reason: reason.into() }
+    }
+}
+
+/// Why one node cannot vote, or gave no usable answer.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
@@ -330,11 +226,11 @@ pub enum NodeError {
     /// The connection broke with the request in flight. The request may have run.
     #[error("the connection broke")]
     Broken,
-    /// The server answered with an error.
-    #[error("the server rejected the command with {0}")]
+    /// The server answered with this error code, such as `OOM` when it is out of memory.
+    #[error("the server refuses commands with {0}{meaning}", meaning = meaning(.0))]
     Refused(String),
     /// The lock's key, or a key that the crate keeps beside it, has no expiry or the wrong type. So it belongs to
-    /// another application. Use [`key_prefix`](crate::FifoRedlockBuilder::key_prefix) to keep the names apart.
+    /// another application. Use [`key_prefix`](crate::Builder::key_prefix) to keep the names apart.
     #[error(
         "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another application (set key_prefix)"
     )]
@@ -349,12 +245,13 @@ pub enum NodeError {
     #[error("the request arrived too late")]
     Late,
     /// The node restarted less than `restart_grace` ago, so its vote does not count yet.
-    #[error("started recently, can vote in {} ms", left.as_millis())]
+    #[error("started recently, can vote in {left:.1?}")]
+    #[non_exhaustive]
     RestartGrace {
         /// The time until the node's vote counts again.
         left: Duration,
     },
-    /// The server can never be a node.
+    /// The server cannot be a node until somebody changes the setup.
     #[error(transparent)]
     WrongServer(#[from] WrongServer),
 }
@@ -370,75 +267,55 @@ impl NodeError {
     }
 }
 
-/// Fewer than a quorum of the nodes answered. Holds the nodes that had failed by then, each with its cause.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NoQuorum {
-    /// The resource that the nodes were asked about, for the message.
-    resource: Option<Box<str>>,
-    needed: usize,
-    answered: usize,
-    failures: Vec<NodeFailure>,
+/// Why a server cannot be a node with its present setup.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
+#[non_exhaustive]
+pub enum WrongServer {
+    /// The password is missing or wrong.
+    #[error("the password is missing or wrong")]
+    NeedsAuthentication,
+    /// The user lacks permission to run this command.
+    #[error("the user lacks permission for `{0}`")]
+    MissingRights(String),
+    /// The TLS handshake failed for this reason, such as a certificate that is untrusted, expired or for another host.
+    #[error("the TLS handshake failed: {0}")]
+    Tls(String),
+    /// The server is unsuitable for this reason: it is not Redis, is too old, lacks a command, and the like.
+    #[error("{0}")]
+    Unsupported(String),
 }
 
-impl NoQuorum {
-    pub(crate) fn new(needed: usize, answered: usize, failures: Vec<NodeFailure>) -> Self {
-        Self { resource: None, needed, answered, failures }
-    }
-
-    /// Names the resource in the message, because a node's error does not say which key it is about.
-    pub(crate) fn about(self, resource: &str) -> Self {
-        Self { resource: Some(resource.into()), ..self }
-    }
-
-    /// How many nodes make a quorum.
-    pub fn needed(&self) -> usize {
-        self.needed
-    }
-
-    /// How many nodes gave an answer that counts.
-    pub fn answered(&self) -> usize {
-        self.answered
-    }
-
-    /// The nodes that have failed so far, each with its cause. The client did not wait for the remaining nodes, since
-    /// they could not have made a quorum.
-    pub fn failures(&self) -> &[NodeFailure] {
-        &self.failures
-    }
+/// The beginning of a message about the lock `name`. A name may be long, and may hold line breaks.
+fn about(name: Option<&str>) -> String {
+    name.map_or_else(String::new, |name| {
+        format!("lock `{:.200}`: ", name.escape_debug().to_string())
+    })
 }
 
-impl fmt::Display for NoQuorum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} answers needed, {} so far", self.needed, self.answered)?;
-        if let Some(resource) = &self.resource {
-            write!(f, ", for `{resource}`")?;
-        }
-        for failure in &self.failures {
-            write!(f, "; {}: {}", failure.node, failure.error)?;
-        }
-        Ok(())
+/// Describes a request's position and the time left on the lease in its way.
+fn waiting(position: u64, holder_ttl: Option<Duration>) -> String {
+    let place = match position {
+        0 => "while next in line".to_owned(),
+        1 => "with 1 waiter ahead".to_owned(),
+        _ => format!("with {position} waiters ahead"),
+    };
+    match holder_ttl {
+        Some(left) => format!("{place} (the lease in the way had {left:.1?} left, unless renewed)"),
+        None if position == 0 => "before any node reported a holder".to_owned(),
+        None => place,
     }
 }
 
-/// One node that failed, and how.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NodeFailure {
-    node: String,
-    error: NodeError,
+fn causes(failures: &[(String, impl fmt::Display)]) -> String {
+    failures.iter().map(|(node, error)| format!("; {node}: {error}")).collect()
 }
 
-impl NodeFailure {
-    pub(crate) fn new(node: impl Into<String>, error: NodeError) -> Self {
-        Self { node: node.into(), error }
-    }
-
-    /// The node's address, without credentials.
-    pub fn node(&self) -> &str {
-        &self.node
-    }
-
-    /// What went wrong.
-    pub fn error(&self) -> &NodeError {
-        &self.error
+fn meaning(code: &str) -> &'static str {
+    match code {
+        "OOM" => " (out of memory)",
+        "MISCONF" => " (it cannot write to its disk)",
+        "NOREPLICAS" => " (too few replicas)",
+        "NOPERM" => " (the user may not access the keys)",
+        _ => "",
     }
 }

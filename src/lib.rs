@@ -13,7 +13,7 @@
 //! # }
 //! let invoice = redlock.lock("invoice:42", Duration::from_secs(10));
 //! // Waits in line, and stops the work if the lock is lost.
-//! invoice.run(async |guard| send_invoice(guard.fencing_token()).await).await??;
+//! invoice.run(|lease| send_invoice(lease.fencing_token())).await??;
 //! # async fn send_invoice(_: u64) -> Result<(), std::io::Error> { Ok(()) }
 //! # Ok(())
 //! # }
@@ -26,10 +26,12 @@
 //! | a place in line and its position | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
-//! | many readers, one writer | [`lock(name, ttl).shared()`](LockRequest#method.shared) for the readers |
+//! | many readers, one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
 //! | at most *n* at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
-//! | one leader | [`lead`](FifoRedlock::lead) |
-//! | to see the holder and the waiters | [`inspect`](FifoRedlock::inspect) |
+//! | one leader | [`lock(name, ttl).lead(work)`](LockRequest::lead) |
+//! | to see the holders and the waiters, or find the leader | [`admin`](FifoRedlock::admin) |
+//! | to start while Redis is down | [`connect_lazy`](Builder::connect_lazy), and [`health`](FifoRedlock::health) for `/healthz` |
+//! | to stop on SIGTERM | [`shutdown`](FifoRedlock::shutdown) |
 //!
 //! By default, a request gives up after 12 s at the same position in line. If the holder may work for longer, add
 //! [`.wait_forever()`](LockRequest::wait_forever) or [`.wait_timeout(d)`](LockRequest::wait_timeout) to the request.
@@ -61,13 +63,14 @@
 //!
 //! - `cli` (off by default) builds `redlock-fifo`, a [tool for operators](docs::operating).
 //! - `metrics` (off by default) reports [metrics](docs::observability) through the `metrics` facade.
+//! - `serde` (off by default) adds `Config`, which reads the settings from a file or the environment.
 //! - `test-util` (off by default) adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C compiler.
 //! - `tls` (off by default) enables [`rediss://` URLs](docs::tuning#tls), using rustls.
 //!
 //! # Runtimes
 //!
 //! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled, and I/O for real
-//! servers. After that runtime has ended, every call fails with an error that says so ([`ClientStopped`]). The client's
+//! servers. After that runtime has ended, every call fails with an error that says so ([`ErrorKind::Stopped`]). The client's
 //! futures may be polled on any Tokio runtime that has time enabled. Like `tokio::time::sleep`, they panic outside of
 //! one; see [`docs::tuning`].
 
@@ -75,12 +78,15 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod acquisition;
-mod admin;
+pub mod admin;
 mod builder;
 mod client;
+#[cfg(feature = "serde")]
+mod config;
 mod driver;
 mod error;
 mod guard;
+mod health;
 mod lock;
 #[cfg(feature = "test-util")]
 mod memory;
@@ -96,20 +102,22 @@ mod waiter;
 #[cfg(test)]
 mod tests;
 
-pub use acquisition::MultiGuard;
-pub use admin::{Holder, Inspection, NodeInspection, Resources, TakeAway, TakenAway, Waiter};
-pub use builder::FifoRedlockBuilder;
+pub use builder::Builder;
 pub use client::FifoRedlock;
-pub use error::{
-    ArgumentError, BuildError, ClientStopped, ExtendError, LeaseLost, LockError, NoQuorum,
-    NodeError, NodeFailure, ReleaseError, WrongServer,
-};
-pub use guard::{LockGuard, Lost, Permit};
-pub use lock::{Guard, LockRequest};
-#[cfg(feature = "test-util")]
-pub use memory::{MemoryCluster, MemoryNode};
+#[cfg(feature = "serde")]
+pub use config::Config;
+pub use error::{BuildError, Error, ErrorKind, LeaseLost, NodeError, StillHeld, WrongServer};
+pub use guard::{Lease, LockGuard, Lost};
+pub use health::{Health, NodeHealth};
+pub use lock::LockRequest;
 pub use semaphore::Semaphore;
 pub use ticket::{Positions, Ticket};
+
+/// Nodes in this process and their faults, for your tests. See the [manual](docs::testing).
+#[cfg(feature = "test-util")]
+pub mod testing {
+    pub use crate::memory::{MemoryCluster, MemoryNode};
+}
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file links at the end of
 // the page, which are for reading the repository.

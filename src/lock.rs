@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -11,187 +11,116 @@ use std::{
 use futures::future::BoxFuture;
 
 use crate::{
-    acquisition::{self, MultiGuard},
+    acquisition::Acquisition,
     driver::Client,
-    error::{LeaseLost, LockError, ReleaseError},
-    guard::{LockGuard, Lost, Permit},
+    error::{Error, ErrorKind},
+    guard::{Lease, LockGuard},
     proto::id::Kind,
-    ticket::{Queued, Ticket},
+    ticket::Ticket,
     waiter::{Options, Wait},
 };
 
-/// A request for a lock, with its options. Returned by [`FifoRedlock::lock`](crate::FifoRedlock::lock),
-/// [`FifoRedlock::lock_all`](crate::FifoRedlock::lock_all) and [`Semaphore::acquire`](crate::Semaphore::acquire).
+/// A request for a lock, for several locks or for permits, with its options. Returned by
+/// [`FifoRedlock::lock`](crate::FifoRedlock::lock), [`FifoRedlock::lock_all`](crate::FifoRedlock::lock_all) and
+/// [`Semaphore::acquire`](crate::Semaphore::acquire).
 ///
-/// Await it to get the guard. Instead, you can make a single attempt ([`try_once`](Self::try_once)) or run work under
-/// the lock ([`run`](Self::run)). For a single lock or a permit, you can also take a ticket
-/// ([`enqueue`](LockRequest::enqueue)).
+/// | to | end it with |
+/// |---|---|
+/// | wait for a guard | `.await` |
+/// | wait, and run work that stops if the lease is lost | [`run`](Self::run) |
+/// | get a guard only if it is free | [`try_acquire`](Self::try_acquire) |
+/// | take a place in line now, and wait later | [`enqueue`](Self::enqueue) |
+/// | run work as the leader, again after each lost lease | [`lead`](Self::lead) |
 ///
-/// Nothing is sent and no place is taken before the first poll. After that poll, setters have no effect. The future
-/// owns what it needs, so you can spawn it or join it. You can also poll it as `&mut lock` in each turn of a loop, and
-/// it keeps its place in line. When its turn comes, poll it within one `fifo_ephemeral_ttl`, or within the ttl if that
-/// is shorter. Otherwise the turn passes to the next request, and this request is first again once it is polled.
+/// Nothing is sent and no place is taken before the first poll. After that poll, setters have no effect, and the other
+/// ways to end it fail. The future owns what it needs, so you can spawn it or join it. You can also poll it as
+/// `&mut lock` in each turn of a loop, and it keeps its place in line. When its turn comes, poll it within one
+/// `fifo_ephemeral_ttl`, or within the ttl if that is shorter. Otherwise the turn passes to the next request, and this
+/// request is first again once it is polled.
 ///
 /// # Cancel safety
 ///
 /// Dropping this future leaves no ticket and no lock behind, but loses the place in line; use
-/// [`FifoRedlock::enqueue`](crate::FifoRedlock::enqueue) to keep it.
+/// [`enqueue`](Self::enqueue) to keep it.
 ///
 /// # Errors
 ///
-/// [`LockError::TimedOut`] when the time to wait is over; [`LockError::NoQuorum`] if too few nodes could vote
-/// by then, or at once if a majority refuses the password, the user's rights or the key; [`LockError::ShutDown`];
-/// [`LockError::Stopped`] if the client's runtime has ended; [`LockError::Argument`] before anything is sent.
+/// - [`ErrorKind::TimedOut`] when the time to wait is over.
+/// - [`ErrorKind::NoQuorum`] if too few nodes could vote by then, or at once if a majority refuses the password, the
+///   user's rights or the key.
+/// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
 ///
 /// # Examples
 ///
 /// ```
 /// # use std::time::Duration;
 /// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+/// # async fn main() -> Result<(), redlock_fifo::Error> {
+/// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
 /// let guard = redlock
 ///     .lock("report", Duration::from_secs(30))
 ///     .wait_timeout(Duration::from_secs(60))
 ///     .max_hold(Duration::from_secs(3600))
+///     .label("job 1207")
 ///     .await?;
 /// guard.release().await?;
 /// # Ok(())
 /// # }
 /// ```
 #[must_use = "futures do nothing unless awaited"]
-pub struct LockRequest<G: Guard = LockGuard> {
+pub struct LockRequest {
     /// `None` after the first poll.
     options: Option<Options>,
-    running: Option<BoxFuture<'static, Result<G, LockError>>>,
+    running: Option<BoxFuture<'static, Result<LockGuard, Error>>>,
 }
 
-impl<G: Guard> LockRequest<G> {
+impl LockRequest {
     pub(crate) fn new(client: Arc<Client>, names: Vec<String>, kind: Kind, ttl: Duration) -> Self {
         Self { options: Some(Options::new(client, names, kind, ttl)), running: None }
     }
 
-    /// Waits for at most `patience` in total, even if the line is moving. The round trips to the nodes count, and so does a
+    /// Waits for at most `limit` in total, even if the line is moving. The round trips to the nodes count, and so does a
     /// restart grace. A limit below one round trip therefore fails even on a free lock. Zero is different: it means one
-    /// attempt, as in [`try_once`](Self::try_once).
+    /// attempt, as in [`try_acquire`](Self::try_acquire).
     ///
     /// Defaults to the builder's `wait_timeout`, if that is set. Otherwise the builder's `fifo_retry_count` decides:
     /// the request gives up after 12 s without moving forward, as in Python.
-    #[must_use = "futures do nothing unless awaited"]
-    pub fn wait_timeout(self, patience: Duration) -> Self {
-        self.set(|options| options.wait = Wait::AtMost(patience))
+    pub fn wait_timeout(self, limit: Duration) -> Self {
+        self.set(|options| options.wait = Some(Wait::AtMost(limit)))
     }
 
     /// Waits as long as it takes. Use this if a holder may work for minutes. The request also waits for nodes
     /// that are away.
-    #[must_use = "futures do nothing unless awaited"]
     pub fn wait_forever(self) -> Self {
-        self.set(|options| options.wait = Wait::WhileMoving(None))
+        self.set(|options| options.wait = Some(Wait::FOREVER))
     }
 
-    /// Whether the guard is extended in the background until it is dropped.
+    /// Whether the lease is extended in the background until the guard is dropped.
     ///
-    /// Defaults to the builder's `auto_extend`, which defaults to true, because work often takes longer than planned.
-    #[must_use = "futures do nothing unless awaited"]
+    /// Defaults to true, because work often takes longer than planned.
     pub fn auto_extend(self, auto_extend: bool) -> Self {
         self.set(|options| options.hold.auto_extend = auto_extend)
     }
 
-    /// Ends the lease after `max_hold`, even if the guard is still held.
+    /// Ends the lease after `max_hold`, even if the guard is still held; `None` means never.
     ///
     /// Defaults to the builder's `max_hold`, which defaults to none, because only you know how long the work may
     /// take.
-    #[must_use = "futures do nothing unless awaited"]
-    pub fn max_hold(self, max_hold: Duration) -> Self {
-        self.set(|options| options.hold.max_hold = Some(max_hold))
+    pub fn max_hold(self, max_hold: impl Into<Option<Duration>>) -> Self {
+        self.set(|options| options.hold.max_hold = max_hold.into())
     }
 
-    /// Takes the lock if it is free and nobody waits for it; returns `None` if not.
+    /// Text that other clients see with this request in [`inspect`](crate::admin::Admin::inspect) and
+    /// [`watch`](crate::admin::Admin::watch), such as a job id or the leader's address. It may have 1 to 256 bytes, and
+    /// no control characters. It also appears in the log, so it must not be a secret.
     ///
-    /// If the request is for several locks, it takes all or none. A held lock gives `None`, never an error. An error
-    /// means that the attempt could not be decided. If several clients try at once, the nodes settle which of them is
-    /// first. That takes at most two `node_timeout`s. A request for several locks that has got its first name waits as
-    /// long for the others.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping this future leaves nothing behind.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`enqueue`](LockRequest::enqueue), except `QueueFull`.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let report = redlock.lock("report", Duration::from_secs(10)).max_hold(Duration::from_secs(600));
-    /// if let Some(guard) = report.try_once().await? {
-    ///     guard.release().await?;
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn try_once(self) -> Result<Option<G>, LockError> {
-        let options = self.options.ok_or(LockError::TicketSpent)?;
-        let attempt = async {
-            match options.with_retries(|| G::acquire(&options, true)).await {
-                Err(LockError::TimedOut { .. }) => Ok(None),
-                outcome => outcome.map(Some),
-            }
-        };
-        options.instrument(G::CALLS[1], attempt, |guard| guard.as_ref()?.token()).await
+    /// Defaults to none.
+    pub fn label(self, label: impl Into<String>) -> Self {
+        self.set(|options| options.label = Some(label.into()))
     }
 
-    /// Waits for the lock, runs `work` under it, and stops `work` when the lease is lost.
-    ///
-    /// When the lease is lost, `work` is dropped at its next await. The timer for this belongs to the runtime that
-    /// polls this future. If `work` finishes under the lease but its release is not confirmed, you still get the
-    /// value, and the clean-up goes on in the background.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping this future drops `work` and releases the lock in the background.
-    ///
-    /// # Errors
-    ///
-    /// Those of the request itself, and [`LockError::LeaseLost`] if the lease ended before the work did.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let total = redlock
-    ///     .lock("billing", Duration::from_secs(10))
-    ///     .wait_forever()
-    ///     .run(async |guard| bill(guard.fencing_token()).await)
-    ///     .await?;
-    /// # async fn bill(_: u64) -> u64 { 7 }
-    /// # assert_eq!(total, 7);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn run<T>(self, work: impl AsyncFnOnce(&G) -> T) -> Result<T, LockError> {
-        run_under(self.await?, work).await
-    }
-
-    fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
-        if let Some(options) = &mut self.options {
-            set(options);
-        }
-        self
-    }
-}
-
-impl LockRequest {
     /// Asks for a shared lease, the read half of a read/write lock. Any number of readers can hold the lock together,
-    /// but never beside an exclusive holder.
+    /// but never beside an exclusive holder. Permits are shared by nature, so this does not change a request for them.
     ///
     /// Readers and writers wait in one line, so neither can starve the other. A reader that arrives behind a waiting
     /// writer waits for that writer, and readers that stand next to each other are admitted together.
@@ -207,7 +136,7 @@ impl LockRequest {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
     /// let ttl = Duration::from_secs(10);
     /// let first = redlock.lock("config", ttl).shared().await?;
@@ -219,59 +148,23 @@ impl LockRequest {
     /// # Ok(())
     /// # }
     /// ```
-    #[must_use = "futures do nothing unless awaited"]
     pub fn shared(self) -> Self {
-        self.set(|options| options.kind = Kind::Shared)
+        self.set(|options| {
+            if options.kind == Kind::Exclusive {
+                options.kind = Kind::Shared;
+            }
+        })
     }
-}
 
-impl LockRequest<MultiGuard> {
-    /// Asks for a shared lease on each of the names: other readers may hold them at the same time, but no writer.
-    #[must_use = "futures do nothing unless awaited"]
-    pub fn shared(self) -> Self {
-        self.set(|options| options.kind = Kind::Shared)
-    }
-}
-
-/// For a single lock, or a permit.
-impl<G: Guard + Queued> LockRequest<G> {
-    /// Takes a place in line, and returns a ticket once a quorum of the nodes has recorded it. Requests that are made
-    /// after that are served later. The ticket's [`acquire`](Ticket::acquire) has the options of this request.
+    /// Waits for the lock, runs `work` under it, and releases it. If the lease is lost, `work` is dropped at its next
+    /// await.
     ///
-    /// # Cancel safety
+    /// You get the work's value if it ended while the lease was held. If the release then fails, or finds that the nodes
+    /// had lost the lease, that is only logged. To learn of it, use [`LockGuard::while_held`] and
+    /// [`LockGuard::release`].
     ///
-    /// Dropping this future leaves nothing behind.
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::QueueFull`] if `fifo_queue_length` waiters are ahead; [`LockError::NoQuorum`] if too few nodes
-    /// answered; [`LockError::TicketSpent`] if the request was polled before; [`LockError::ShutDown`];
-    /// [`LockError::Stopped`]; [`LockError::Argument`].
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// let deploy = redlock.lock("deploy", Duration::from_secs(10)).wait_forever();
-    /// let mut ticket = deploy.enqueue().await?;
-    /// println!("{} ahead", ticket.position());
-    /// let guard = ticket.acquire().await?;
-    /// # guard.release().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn enqueue(self) -> Result<Ticket<G>, LockError> {
-        Ticket::enqueue(self.options.ok_or(LockError::TicketSpent)?).await
-    }
-}
-
-impl LockGuard {
-    /// Runs `work` under this guard, stops `work` when the lease is lost, and releases the lock.
-    ///
-    /// This is [`LockRequest::run`] for a guard that you already have, from a ticket or `try_lock`.
+    /// If the work can fail, the value is a `Result` of its own: the first `?` is for the lock, and the second for the
+    /// work. As in any async block that uses `?`, name the work's error type, for example with `Ok::<_, MyError>(value)`.
     ///
     /// # Cancel safety
     ///
@@ -279,7 +172,7 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`LockError::LeaseLost`] if the lease ended before the work did.
+    /// Those of the request itself, and [`ErrorKind::Lost`] if the lease ended before the work did.
     ///
     /// # Examples
     ///
@@ -288,48 +181,190 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// if let Some(guard) = redlock.try_lock("cache", Duration::from_secs(10)).await? {
-    ///     guard.run(async |guard| refresh(guard.fencing_token()).await).await?;
-    /// }
-    /// # async fn refresh(_: u64) {}
+    /// let total = redlock
+    ///     .lock("billing", Duration::from_secs(10))
+    ///     .run(|lease| async move {
+    ///         let total = bill(lease.fencing_token()).await?;
+    ///         Ok::<_, std::io::Error>(total)
+    ///     })
+    ///     .await??;
+    /// # async fn bill(_: u64) -> std::io::Result<u64> { Ok(7) }
+    /// # assert_eq!(total, 7);
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> Result<T, LockError> {
-        run_under(self, work).await
+    pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, Error> {
+        self.await?.run(work).await
+    }
+
+    /// Takes the lock if it is free and nobody waits for it; returns `None` if not.
+    ///
+    /// A held lock gives `None`, never an error. An error means that the attempt could not be decided. If several
+    /// clients try at once, the nodes settle which of them is first, which takes at most two `node_timeout`s. A request
+    /// for several names that has got the first waits as long for the others. On a client that is still making its
+    /// first connections, the attempt waits for them, for at most `connect_timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping this future leaves nothing behind.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NoQuorum`] if too few nodes answered in `retry_count` attempts, or if they have restarted too
+    /// recently to vote. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// let vendor = redlock.semaphore("vendor", 3);
+    /// if let Some(permit) = vendor.acquire(Duration::from_secs(10)).try_acquire().await? {
+    ///     permit.release().await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
+        let options = Options { wait: Some(Wait::ONE_ATTEMPT), ..self.into_options()? };
+        let attempt = async {
+            match acquire(&options).await {
+                Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => Ok(None),
+                outcome => outcome.map(Some),
+            }
+        };
+        let token = |guard: &Option<LockGuard>| guard.as_ref().map(LockGuard::fencing_token);
+        options.trace("try_lock").run(attempt, token).await
+    }
+
+    /// Takes a place in line, and returns a ticket once a quorum of the nodes has recorded it. Requests that are made
+    /// after that are served later. The ticket's [`acquire`](Ticket::acquire) has the options of this request, and the
+    /// time to wait runs from this call.
+    ///
+    /// A request for several names takes a place for the first, in sorted order. `acquire` then gets the others.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping this future leaves nothing behind.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request itself except
+    /// `TimedOut`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// let mut ticket = redlock.lock("deploy", Duration::from_secs(10)).wait_forever().enqueue().await?;
+    /// println!("{} ahead", ticket.position());
+    /// let guard = ticket.acquire().await?;
+    /// # guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn enqueue(self) -> Result<Ticket, Error> {
+        let options = self.into_options()?;
+        let enqueue =
+            options.attempts(|| async { Acquisition::new(options.clone())?.enqueue().await });
+        options.trace("enqueue").run(enqueue, |_| None).await.map(Ticket::new)
+    }
+
+    /// Leader election: runs `work` in one process at a time. If that process fails, another one takes over.
+    ///
+    /// This is [`run`](Self::run) in a loop. If the lease is lost, `work` is dropped at its next await, and this client
+    /// stands for election again. Each term calls a fresh clone of `work`, so a counter that was moved into the closure
+    /// starts again. When the work returns, this call returns its value, and the next candidate leads.
+    ///
+    /// The request waits forever, also while too few nodes answer, unless it has a [`wait_timeout`](Self::wait_timeout)
+    /// of its own. A `max_hold` ends each term; call `max_hold(None)` to lift the builder's. The fencing token numbers
+    /// the term. A [`label`](Self::label) tells the followers who leads.
+    ///
+    /// To resign between two steps, let the work return; see the [recipe](crate::docs::recipes#one-leader).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping this future drops `work`, and the next candidate leads.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Lost`] if the work blocked past the end of its lease and then returned. [`ErrorKind::TimedOut`] and
+    /// [`ErrorKind::NoQuorum`] only with a `wait_timeout`. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
+    /// [`ErrorKind::InvalidArgument`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// # async fn schedule_jobs(_: u64) {}
+    /// let election = redlock.lock("scheduler", Duration::from_secs(10)).label("10.0.3.7:8080");
+    /// election.lead(|lease| schedule_jobs(lease.fencing_token())).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn lead<F: Future>(
+        self,
+        work: impl FnOnce(Lease) -> F + Clone,
+    ) -> Result<F::Output, Error> {
+        let mut options = self.into_options()?;
+        let is_patient = *options.wait.get_or_insert(Wait::FOREVER) == Wait::FOREVER;
+        let table = &options.client.table;
+        loop {
+            let guard = match lock(&options).await {
+                Err(error) if is_patient && matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
+                    table.pause(table.settings.timing.retry(options.ttl), options.is_nested).await;
+                    continue;
+                }
+                outcome => outcome?,
+            };
+            let (work, mut has_returned) = (work.clone(), false);
+            let term = guard.run(|lease| async {
+                let value = work(lease).await;
+                has_returned = true;
+                value
+            });
+            match term.await {
+                Err(_) if !has_returned => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
+        if let Some(options) = &mut self.options {
+            set(options);
+        }
+        self
+    }
+
+    fn into_options(self) -> Result<Options, Error> {
+        self.options.ok_or_else(|| ErrorKind::invalid("the request has already been polled").into())
     }
 }
 
-async fn run_under<G: Guard, T>(guard: G, work: impl AsyncFnOnce(&G) -> T) -> Result<T, LockError> {
-    let value = while_held(&guard, work(&guard)).await.map_err(LockError::LeaseLost)?;
-    match guard.release().await {
-        Err(ReleaseError::Lost(why)) => Err(LockError::LeaseLost(why)),
-        _ => Ok(value),
-    }
+/// Waits for the guard, in a span of its own.
+async fn lock(options: &Options) -> Result<LockGuard, Error> {
+    options.trace("lock").run(acquire(options), |guard| Some(guard.fencing_token())).await
 }
 
-/// Runs `work` until `guard` is lost.
-pub(crate) async fn while_held<T>(
-    guard: &impl Guard,
-    work: impl Future<Output = T>,
-) -> Result<T, LeaseLost> {
-    let mut work = pin!(work);
-    tokio::select! {
-        biased;
-        why = guard.lost() => Err(why),
-        value = &mut work => Ok(value),
-    }
+async fn acquire(options: &Options) -> Result<LockGuard, Error> {
+    options.attempts(|| async { Acquisition::new(options.clone())?.guard().await }).await
 }
 
-impl<G: Guard> Future for LockRequest<G> {
-    type Output = Result<G, LockError>;
+impl Future for LockRequest {
+    type Output = Result<LockGuard, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(options) = self.options.take() {
-            self.running = Some(Box::pin(async move {
-                let is_try = options.wait == Wait::AtMost(Duration::ZERO);
-                options.instrument(G::CALLS[0], G::acquire(&options, is_try), G::token).await
-            }));
+            self.running = Some(Box::pin(async move { lock(&options).await }));
         }
         match &mut self.running {
             Some(running) => running.as_mut().poll(cx),
@@ -338,7 +373,7 @@ impl<G: Guard> Future for LockRequest<G> {
     }
 }
 
-impl<G: Guard> fmt::Debug for LockRequest<G> {
+impl fmt::Debug for LockRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.options {
             Some(options) => write!(f, "LockRequest({:?})", options.names),
@@ -346,82 +381,3 @@ impl<G: Guard> fmt::Debug for LockRequest<G> {
         }
     }
 }
-
-/// The result of a [`LockRequest`]: a [`LockGuard`], a [`MultiGuard`] or a [`Permit`].
-///
-/// No other type can implement it.
-pub trait Guard: Acquire {
-    /// Completes with the reason when the lock is lost.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe: a lost lease stays lost.
-    fn lost(&self) -> Lost;
-
-    /// Releases the lock, and waits until a quorum of the nodes has confirmed.
-    ///
-    /// # Cancel safety
-    ///
-    /// If this future is dropped, the release goes on in the background.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`LockGuard::release`].
-    fn release(self) -> impl Future<Output = Result<(), ReleaseError>> + Send;
-}
-
-/// How to acquire a kind of guard.
-pub trait Acquire: Sized + Send + Sync + 'static {
-    /// The names of the waiting call and of the try, for the log.
-    const CALLS: [&str; 2];
-
-    /// A try fails with `TimedOut` if another request is in its way.
-    fn acquire(
-        options: &Options,
-        is_try: bool,
-    ) -> impl Future<Output = Result<Self, LockError>> + Send;
-
-    fn token(&self) -> Option<u64>;
-}
-
-impl<G: Queued> Acquire for G {
-    const CALLS: [&str; 2] = G::NAMES;
-
-    async fn acquire(options: &Options, is_try: bool) -> Result<Self, LockError> {
-        let limit = options.limit(is_try);
-        options.ask_for_one(is_try)?.guard(limit, options.hold).await.map(G::wrap)
-    }
-
-    fn token(&self) -> Option<u64> {
-        Some(self.inner().fencing_token())
-    }
-}
-
-impl Acquire for MultiGuard {
-    const CALLS: [&str; 2] = ["lock_all", "try_lock_all"];
-
-    async fn acquire(options: &Options, is_try: bool) -> Result<Self, LockError> {
-        acquisition::lock_all(options, is_try).await
-    }
-
-    fn token(&self) -> Option<u64> {
-        None
-    }
-}
-
-/// Implements `Guard` by forwarding to each type's inherent methods.
-macro_rules! guards {
-    ($($guard:ty),*) => {$(
-        impl Guard for $guard {
-            fn lost(&self) -> Lost {
-                self.lost()
-            }
-
-            async fn release(self) -> Result<(), ReleaseError> {
-                self.release().await
-            }
-        }
-    )*};
-}
-
-guards!(LockGuard, MultiGuard, Permit);

@@ -3,10 +3,9 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    admin::{self, Holder},
+    admin::{self, Mode},
     driver::Client,
-    error::LockError,
-    guard::Permit,
+    error::Error,
     lock::LockRequest,
     proto::id::Kind,
     waiter::resource,
@@ -34,7 +33,7 @@ use crate::{
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
 /// let vendor = redlock.semaphore("vendor", 3);
-/// let answer = vendor.acquire(Duration::from_secs(10)).run(async |_| call_vendor().await).await?;
+/// let answer = vendor.acquire(Duration::from_secs(10)).run(|_| call_vendor()).await?;
 /// # async fn call_vendor() -> u8 { 7 }
 /// # assert_eq!(answer, 7);
 /// # Ok(())
@@ -52,22 +51,12 @@ impl Semaphore {
         Self { client, name, permits }
     }
 
-    /// The semaphore's name.
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// The total number of permits.
-    pub fn permits(&self) -> u32 {
-        self.permits
-    }
-
-    /// Asks for a permit, in order of arrival. Await the returned request to get it.
+    /// Asks for a permit, in order of arrival. Await the returned request to get its guard.
     ///
     /// `ttl` is how long the permit lasts if this process dies. See [`FifoRedlock::lock`](crate::FifoRedlock::lock) for
-    /// how to choose it, and for how long the request waits. [`try_once`](LockRequest::try_once) returns `None` if no
+    /// how to choose it, and for how long the request waits. [`try_acquire`](LockRequest::try_acquire) returns `None` if no
     /// permit is free. [`enqueue`](LockRequest::enqueue) returns a ticket that reports its position in line.
-    pub fn acquire(&self, ttl: Duration) -> LockRequest<Permit> {
+    pub fn acquire(&self, ttl: Duration) -> LockRequest {
         self.acquire_many(1, ttl)
     }
 
@@ -75,7 +64,7 @@ impl Semaphore {
     ///
     /// The request gets all of them or none, so two jobs that each need most of the permits cannot block each other.
     /// Later requests wait behind it, even if there is room for them, so it does not starve. It fails with
-    /// [`LockError::Argument`] if `permits` is zero, or more than the semaphore has.
+    /// [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) if `permits` is zero, or more than the semaphore has.
     ///
     /// # Examples
     ///
@@ -91,7 +80,7 @@ impl Semaphore {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn acquire_many(&self, permits: u32, ttl: Duration) -> LockRequest<Permit> {
+    pub fn acquire_many(&self, permits: u32, ttl: Duration) -> LockRequest {
         let kind = Kind::Permit { weight: permits, limit: self.permits };
         LockRequest::new(self.client.clone(), vec![self.name.clone()], kind, ttl)
     }
@@ -105,15 +94,19 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Those of [`FifoRedlock::inspect`](crate::FifoRedlock::inspect), and [`LockError::Argument`] for a name or a
+    /// Those of [`inspect`](crate::admin::Admin::inspect), and [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) for a name or a
     /// number of permits that [`acquire`](Self::acquire) refuses.
-    pub async fn available(&self) -> Result<u32, LockError> {
+    pub async fn available(&self) -> Result<u32, Error> {
         let table = &self.client.table;
         let kind = Kind::Permit { weight: 1, limit: self.permits };
         let semaphore = resource(&table.settings.key_prefix, &self.name, kind)?;
-        let inspection = admin::inspect(table, [semaphore]).await?;
-        let used: u32 =
-            inspection.permits().iter().filter_map(Holder::permits).fold(0, u32::saturating_add);
+        let inspection =
+            admin::inspect(table, &[semaphore]).await.map_err(|it| it.about(&self.name))?;
+        let permits = inspection.holders().iter().map(|holder| match holder.mode() {
+            Mode::Permits { count, .. } => count,
+            Mode::Exclusive | Mode::Shared => 0,
+        });
+        let used = permits.fold(0, u32::saturating_add);
         Ok(self.permits.saturating_sub(used))
     }
 }

@@ -3,12 +3,11 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    error::{ArgumentError, BuildError},
+    error::BuildError,
     proto::{
+        id::is_printable,
         resource,
-        timing::{
-            LEAST_INTERVAL, MAX_TTL, MAX_WAITER_TTL, MIN_GRACE, MIN_NODE_TIMEOUT, MIN_TTL, Timing,
-        },
+        timing::{MAX_TTL, MAX_WAITER_TTL, MIN_GRACE, MIN_NODE_TIMEOUT, MIN_TTL, Timing},
     },
 };
 
@@ -23,10 +22,10 @@ pub(crate) struct Settings {
     /// `None`: waiters never give up.
     pub(crate) fifo_retry_count: Option<u32>,
     /// `None`: any number of waiters.
-    pub(crate) fifo_queue_length: Option<u64>,
+    pub(crate) fifo_queue_length: Option<u32>,
     pub(crate) wait_timeout: Option<Duration>,
+    pub(crate) connect_timeout: Duration,
     pub(crate) key_prefix: String,
-    pub(crate) auto_extend: bool,
     pub(crate) max_hold: Option<Duration>,
     /// `None`: host name and process id.
     pub(crate) client_name: Option<String>,
@@ -65,8 +64,8 @@ impl Default for Settings {
             fifo_retry_count: Some(30),
             fifo_queue_length: Some(64),
             wait_timeout: None,
+            connect_timeout: Duration::from_secs(10),
             key_prefix: String::new(),
-            auto_extend: true,
             max_hold: None,
             client_name: None,
             credentials: None,
@@ -79,7 +78,7 @@ impl Default for Settings {
 impl Settings {
     /// Refuses settings that are out of range or contradict each other.
     pub(crate) fn validate(&self) -> Result<(), BuildError> {
-        let refuse = |setting, reason| Err(BuildError::InvalidSetting { setting, reason });
+        let refuse = |setting, reason: &str| Err(BuildError::invalid(setting, reason));
         if !(0.0..=0.5).contains(&self.timing.clock_drift_factor) {
             return refuse("clock_drift_factor", "must be between 0 and 0.5");
         }
@@ -104,6 +103,9 @@ impl Settings {
         if self.max_hold == Some(Duration::ZERO) {
             return refuse("max_hold", "must not be zero");
         }
+        if self.connect_timeout.is_zero() {
+            return refuse("connect_timeout", "must not be zero; see connect_lazy");
+        }
         let spans = [
             ("retry_delay", self.timing.retry_delay),
             ("fifo_retry_delay", self.timing.fifo_retry_delay),
@@ -125,32 +127,10 @@ impl Settings {
         if self.key_prefix.contains(['{', '}']) && !resource::has_tag(&self.key_prefix) {
             return refuse("key_prefix", "has a brace but no hash tag");
         }
-        match &self.client_name {
-            Some(name) if name.is_empty() || name.len() > MAX_CLIENT_NAME => {
-                refuse("client_name", "must be between 1 and 128 bytes long")
-            }
-            Some(name) if name.chars().any(char::is_control) => {
-                refuse("client_name", "must not contain control characters")
-            }
-            _ => Ok(()),
+        if self.client_name.as_ref().is_some_and(|name| !is_printable(name, MAX_CLIENT_NAME)) {
+            return refuse("client_name", "must have 1 to 128 bytes, and no control characters");
         }
-    }
-
-    /// Validates the renewal interval `every` for a lease of `ttl`. Rejects an interval that leaves no time for an
-    /// answer, and raises one that is needlessly short.
-    pub(crate) fn interval(
-        &self,
-        every: Duration,
-        ttl: Duration,
-    ) -> Result<Duration, ArgumentError> {
-        if every.is_zero() {
-            return Err(ArgumentError::ZeroInterval);
-        }
-        let most = self.timing.longest_interval(ttl);
-        if every > most {
-            return Err(ArgumentError::IntervalTooLong { every, most });
-        }
-        Ok(every.max(LEAST_INTERVAL))
+        Ok(())
     }
 
     /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll takes `retry_delay`

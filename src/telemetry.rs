@@ -15,12 +15,13 @@ use std::{
     time::Duration,
 };
 
-use tracing::{Instrument, debug, debug_span, error, field::Empty, info, warn};
+use tracing::{Instrument, Span, debug, debug_span, error, field::Empty, info, warn};
 
 use crate::{
-    error::{ClientStopped, LeaseLost, LockError, NodeError, WrongServer},
+    error::{Error, ErrorKind, LeaseLost, NodeError, WrongServer},
     proto::{
         event::{EventKind, Subject},
+        id::Kind,
         time::Time,
         timing::as_millis as millis,
     },
@@ -54,10 +55,10 @@ pub(crate) fn change(gauge: &'static str, by: i32) {
 }
 
 /// The client's background task has ended with leases, waiters or releases outstanding.
-pub(crate) fn stopped(cause: ClientStopped) {
+pub(crate) fn stopped(cause: &str) {
     let help = "this client no longer renews or releases locks: await shutdown() before its runtime ends; to \
                 continue, connect a new client on a long-lived runtime";
-    error!(target: TARGET, %cause, help, "client stopped");
+    error!(target: TARGET, cause, help, "client stopped");
 }
 
 /// Lets one warning a minute through, and counts the others.
@@ -100,51 +101,69 @@ impl Limit {
 
 // ---- Calls
 
-/// The span fields of a public call.
-pub(crate) struct Call<'a> {
-    pub(crate) name: &'static str,
-    pub(crate) resource: &'a str,
-    pub(crate) shared: bool,
+/// A public call that may wait. It runs in its own span.
+pub(crate) struct Call {
+    span: Span,
+    limits: Arc<Limits>,
+    clock: Clock,
 }
 
-/// Runs a call that may wait in its own span. `token` extracts the fencing token from the result.
-pub(crate) async fn within<T>(
-    Call { name: call, resource, shared }: Call<'_>,
-    limits: &Limits,
-    clock: Clock,
-    carry_out: impl Future<Output = Result<T, LockError>>,
-    token: impl Fn(&T) -> Option<u64>,
-) -> Result<T, LockError> {
-    let span = debug_span!(target: TARGET, "lock", call, resource, shared, fencing_token = Empty);
-    let outcome = carry_out.instrument(span.clone()).await;
-    match &outcome {
-        Ok(value) => {
-            span.record("fencing_token", token(value));
-        }
-        Err(error) => span.in_scope(|| refused(resource, error, limits, clock.now())),
+impl Call {
+    pub(crate) fn new(
+        call: &'static str,
+        names: &[String],
+        kind: Kind,
+        limits: Arc<Limits>,
+        clock: Clock,
+    ) -> Self {
+        let mode = match kind {
+            Kind::Exclusive => "exclusive",
+            Kind::Shared => "shared",
+            Kind::Permit { .. } => "permits",
+        };
+        let (lock, names) = (names.first(), names.len());
+        let span =
+            debug_span!(target: TARGET, "lock", call, lock, names, mode, fencing_token = Empty);
+        Self { span, limits, clock }
     }
-    outcome
+
+    /// Runs the call. `token` extracts the fencing token from the result.
+    pub(crate) async fn run<T>(
+        self,
+        call: impl Future<Output = Result<T, Error>>,
+        token: impl Fn(&T) -> Option<u64>,
+    ) -> Result<T, Error> {
+        let outcome = call.instrument(self.span.clone()).await;
+        match &outcome {
+            Ok(value) => {
+                self.span.record("fencing_token", token(value));
+            }
+            Err(error) => self.span.in_scope(|| refused(error, &self.limits, self.clock.now())),
+        }
+        outcome
+    }
 }
 
 /// Reports a call that ended without a guard.
-fn refused(resource: &str, error: &LockError, limits: &Limits, now: Time) {
-    let reason = match error {
-        LockError::TimedOut { .. } => Some("timed_out"),
-        LockError::QueueFull { .. } => Some("queue_full"),
-        LockError::NoQuorum(_) => Some("no_quorum"),
-        LockError::ShutDown => Some("shut_down"),
-        LockError::Stopped(_) => Some("stopped"),
-        LockError::LeaseLost(_) | LockError::TicketSpent | LockError::Argument(_) => None,
+fn refused(error: &Error, limits: &Limits, now: Time) {
+    let reason = match error.kind() {
+        ErrorKind::TimedOut { .. } => Some("timed_out"),
+        ErrorKind::QueueFull { .. } => Some("queue_full"),
+        ErrorKind::NoQuorum { .. } => Some("no_quorum"),
+        ErrorKind::ShutDown => Some("shut_down"),
+        ErrorKind::Stopped => Some("stopped"),
+        ErrorKind::Lost(_) | ErrorKind::InvalidArgument(_) => None,
     };
     if let Some(reason) = reason {
         meter::count(meter::REFUSALS, Some(("reason", reason)));
     }
-    let unanswered = matches!(error, LockError::NoQuorum(_));
+    let (lock, error) = (error.name(), error.kind());
+    let unanswered = matches!(error, ErrorKind::NoQuorum { .. });
     if let Some(suppressed) = limits.unanswered.pass_if(unanswered, now) {
         let help = "no lock is granted until a majority of the nodes answers and may vote; `error` has the cause for each node";
-        warn!(target: TARGET, resource, %error, suppressed, help, "no quorum");
+        warn!(target: TARGET, lock, %error, suppressed, help, "no quorum");
     } else {
-        debug!(target: TARGET, resource, %error, "no lock");
+        debug!(target: TARGET, lock, %error, "no lock");
     }
 }
 
@@ -155,7 +174,7 @@ macro_rules! tell {
     ($level:ident, $subject:expr, $($rest:tt)*) => {
         $level!(
             target: TARGET,
-            resource = $subject.resource.name(),
+            lock = $subject.resource.name(),
             holder_id = &*$subject.holder_id,
             ticket = $subject.ticket,
             $($rest)*
@@ -277,8 +296,10 @@ fn lost(
     loss(why);
     let help = match why {
         LeaseLost::MaxHold => "the work is stuck, or max_hold is too short for it",
-        LeaseLost::Drained => "the work is stuck, or the drain limit is too short for it",
-        LeaseLost::Revoked => "ask the operator who took the lock away",
+        LeaseLost::ShutDown => {
+            "the work is stuck, or the limit of the shutdown is too short for it"
+        }
+        LeaseLost::Revoked => "ask the operator who revoked the lease",
         LeaseLost::QuorumLost => {
             "keys were deleted or evicted, or servers lost their data: check their logs and maxmemory-policy"
         }
@@ -355,7 +376,7 @@ fn loss(why: LeaseLost) {
         LeaseLost::QuorumLost => "quorum_lost",
         LeaseLost::Revoked => "revoked",
         LeaseLost::MaxHold => "max_hold",
-        LeaseLost::Drained => "drained",
+        LeaseLost::ShutDown => "shut_down",
         LeaseLost::Released => return,
     };
     meter::count(meter::LOST, Some(("cause", cause)));
@@ -442,10 +463,20 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
     }
 }
 
-/// The server at a node's address does not let the client listen.
-pub(crate) fn polled(node: &str) {
-    let help = "the node refuses HELLO or SUBSCRIBE, so waiters poll it every fifo_retry_delay: grant the user \
-                both commands and the channels redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling";
+/// A client has two nodes.
+pub(crate) fn two_nodes() {
+    let help = "a quorum needs both nodes, so locks stop when either fails: use one node or three";
+    warn!(target: TARGET, help, "two nodes are less available than one");
+}
+
+/// A node cannot push: its server does not let the client listen, or the user has supplied its connection.
+pub(crate) fn polled(node: &str, is_supplied: bool) {
+    let help = if is_supplied {
+        "a supplied connection cannot receive notifications, so handoffs are slower: pass the node's URL instead"
+    } else {
+        "the node refuses HELLO or SUBSCRIBE, so handoffs are slower: grant the user both commands and the channels \
+         redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling"
+    };
     warn!(target: TARGET, node, help, "node is polled");
 }
 

@@ -2,7 +2,6 @@
 
 use std::{
     fmt,
-    marker::PhantomData,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -13,15 +12,15 @@ use futures::{
 };
 
 use crate::{
+    acquisition::Acquisition,
     driver::{Entry, Watch},
-    error::{LockError, ReleaseError},
-    guard::{LockGuard, Permit, release},
-    waiter::{Limit, Options, Waiter},
+    error::{Error, ErrorKind},
+    guard::LockGuard,
 };
 
 /// A place in line, kept until it is used, left or dropped.
 ///
-/// [`FifoRedlock::enqueue`](crate::FifoRedlock::enqueue) returns a ticket once a quorum has recorded it. Requests
+/// [`LockRequest::enqueue`](crate::LockRequest::enqueue) returns a ticket once a quorum has recorded it. Requests
 /// that are made after that are served later. The place is kept in the background, whether or not
 /// [`acquire`](Self::acquire) is being awaited.
 ///
@@ -29,7 +28,8 @@ use crate::{
 /// shorter, the turn passes to the next in line. The ticket keeps its number, and is first again once `acquire` is
 /// awaited.
 ///
-/// A `Ticket<Permit>` is a place in the line of a [`Semaphore`](crate::Semaphore).
+/// A ticket for several names waits in one line at a time, and its position is that in the present line. If `acquire`
+/// is not awaited for the time above, the ticket gives up the names that it has got, and later asks for them anew.
 ///
 /// # Examples
 ///
@@ -39,8 +39,8 @@ use crate::{
 /// # use std::time::Duration;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-/// let mut ticket = redlock.enqueue("deploy", Duration::from_secs(10)).await?;
+/// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+/// let mut ticket = redlock.lock("deploy", Duration::from_secs(10)).enqueue().await?;
 /// let mut tick = tokio::time::interval(Duration::from_secs(1));
 /// let guard = loop {
 ///     tokio::select! {
@@ -53,25 +53,20 @@ use crate::{
 /// # }
 /// ```
 #[must_use = "the place in line is given up when the ticket is dropped"]
-pub struct Ticket<G: Queued = LockGuard> {
+pub struct Ticket {
     /// `None` once the ticket is spent.
-    waiting: Option<(Waiter, Options)>,
-    limit: Limit,
+    acquisition: Option<Box<Acquisition>>,
     /// The last known position, which a spent ticket keeps reporting.
     last: u64,
-    guard: PhantomData<fn() -> G>,
 }
 
-impl<G: Queued> Ticket<G> {
-    pub(crate) async fn enqueue(options: Options) -> Result<Self, LockError> {
-        let limit = options.limit(false);
-        let attempt = || async { options.ask_for_one(false)?.recorded(options.limit(true)).await };
-        let waiter = options.instrument("enqueue", options.with_retries(attempt), |_| None).await?;
-        Ok(Self { waiting: Some((waiter, options)), limit, last: 0, guard: PhantomData })
+impl Ticket {
+    pub(crate) fn new(acquisition: Acquisition) -> Self {
+        Self { acquisition: Some(Box::new(acquisition)), last: 0 }
     }
 
     fn entry(&self) -> Option<&Entry> {
-        self.waiting.as_ref().map(|(waiter, _)| &waiter.entry)
+        self.acquisition.as_ref()?.waiting()
     }
 
     /// Waits for the turn.
@@ -85,21 +80,16 @@ impl<G: Queued> Ticket<G> {
     ///
     /// # Errors
     ///
-    /// [`LockError::TimedOut`] when the time to wait is over, [`LockError::NoQuorum`] if too few nodes can be reached
-    /// by then, [`LockError::ShutDown`] when the client is shut down, and [`LockError::TicketSpent`] if the ticket has
-    /// already returned a guard or an error. Every call returns [`LockError::Stopped`] once the client's runtime has
-    /// ended.
-    pub async fn acquire(&mut self) -> Result<G, LockError> {
-        let (waiter, options) = self.waiting.as_ref().ok_or(LockError::TicketSpent)?;
-        let turn = waiter.turn(self.limit, options.hold);
-        let token = match options.instrument("acquire", turn, |token| Some(*token)).await {
-            // A stopped client cannot release the place. Keep it, so that later calls report `Stopped` too.
-            Err(stopped @ LockError::Stopped(_)) => return Err(stopped),
-            outcome => outcome,
-        };
+    /// Those of the [request](crate::LockRequest#errors). Once the ticket has returned a guard or an error, it is spent,
+    /// and further calls fail with [`ErrorKind::InvalidArgument`].
+    pub async fn acquire(&mut self) -> Result<LockGuard, Error> {
+        let spent = || ErrorKind::invalid("the ticket has already been used");
+        let acquisition = self.acquisition.as_mut().ok_or_else(spent)?;
+        let call = acquisition.options().trace("acquire");
+        let outcome = call.run(acquisition.guard(), |guard| Some(guard.fencing_token())).await;
         self.last = self.position();
-        let (waiter, _) = self.waiting.take().ok_or(LockError::TicketSpent)?;
-        Ok(G::wrap(LockGuard::new(waiter.entry, token?)))
+        self.acquisition = None;
+        outcome
     }
 
     /// How many waiters are ahead, as last reported by the nodes; 0 means next.
@@ -128,21 +118,12 @@ impl<G: Queued> Ticket<G> {
     ///
     /// # Errors
     ///
-    /// [`ReleaseError::Unconfirmed`] if no quorum answered; the clean-up goes on all the same.
-    /// [`ReleaseError::Stopped`] if the client's runtime has ended.
-    pub async fn leave(self) -> Result<(), ReleaseError> {
-        let Some(entry) = self.entry() else { return Ok(()) };
-        release(entry).await.map(drop)
-    }
-
-    /// Whether [`acquire`](Self::acquire) returns at once: the turn has come, or the ticket is no longer usable, as
-    /// after a `shutdown`. The turn passes to the next in line if `acquire` is not called in time. This
-    /// then returns false until `acquire` is called, which brings the ticket back.
-    pub fn is_ready(&self) -> bool {
-        self.entry().is_none_or(|entry| {
-            let is_ready = entry.look(|request, _| request.is_granted() || !request.waits());
-            is_ready || entry.table().stopped().is_some()
-        })
+    /// [`ErrorKind::NoQuorum`] if too few nodes confirmed; the clean-up goes on all the same. [`ErrorKind::Stopped`].
+    pub async fn leave(self) -> Result<(), Error> {
+        match self.acquisition {
+            Some(acquisition) => acquisition.leave().await,
+            None => Ok(()),
+        }
     }
 }
 
@@ -152,11 +133,11 @@ async fn next_position((watch, last): (Watch, Option<u64>)) -> Option<(u64, (Wat
     Some((position, (watch, Some(position))))
 }
 
-impl<G: Queued> fmt::Debug for Ticket<G> {
+impl fmt::Debug for Ticket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Ticket")
             .field("position", &self.position())
-            .field("spent", &self.waiting.is_none())
+            .field("spent", &self.acquisition.is_none())
             .finish()
     }
 }
@@ -179,40 +160,6 @@ impl fmt::Debug for Positions {
     }
 }
 
-/// A guard of a single request, which can therefore have a ticket.
-pub trait Queued: Sized + Send + Sync + 'static {
-    /// The names of the waiting call and of the try, for the log.
-    const NAMES: [&str; 2];
-
-    fn wrap(guard: LockGuard) -> Self;
-
-    fn inner(&self) -> &LockGuard;
-}
-
-impl Queued for LockGuard {
-    const NAMES: [&str; 2] = ["lock", "try_lock"];
-
-    fn wrap(guard: LockGuard) -> Self {
-        guard
-    }
-
-    fn inner(&self) -> &LockGuard {
-        self
-    }
-}
-
-impl Queued for Permit {
-    const NAMES: [&str; 2] = ["semaphore", "try_semaphore"];
-
-    fn wrap(guard: LockGuard) -> Self {
-        Self { guard }
-    }
-
-    fn inner(&self) -> &LockGuard {
-        &self.guard
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -224,11 +171,11 @@ mod tests {
     async fn a_spent_ticket_keeps_nothing_of_the_client() {
         let redlock = FifoRedlock::in_memory(1);
         let nodes = std::sync::Arc::downgrade(&redlock.client.table);
-        let mut ticket = redlock.enqueue("r", Duration::from_secs(10)).await.unwrap();
+        let mut ticket = redlock.lock("r", Duration::from_secs(10)).enqueue().await.unwrap();
         let guard = ticket.acquire().await.unwrap();
         assert_eq!((ticket.position(), ticket.positions().next().await), (0, None));
         guard.release().await.unwrap();
-        redlock.shutdown().await;
+        redlock.shutdown(Duration::MAX).await.unwrap();
         drop(redlock);
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(nodes.upgrade().is_none());

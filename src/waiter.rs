@@ -7,31 +7,39 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     driver::{Client, Entry, Step},
-    error::{ArgumentError, LockError, NodeError},
-    guard::LockGuard,
+    error::{Error, ErrorKind, NodeError},
+    guard::is_under_lease,
     proto::{
-        id::Kind,
-        request::{Cx, End, Hold, Request, Tally},
+        id::{HolderId, Kind, is_printable},
+        request::{Cx, End, Hold, Request},
         resource::Resource,
         time::Time,
         timing::{PAUSE, valid_ttl},
     },
+    runtime::Rng,
     telemetry,
 };
 
 /// The most permits of a semaphore. A scan lists all holders, so its cost grows with their number.
 const MOST_PERMITS: u32 = 1000;
 
+/// The longest label, in bytes. Every command of the request carries it.
+const MAX_LABEL: usize = 256;
+
 /// What to lock, and with which options.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub(crate) struct Options {
     pub(crate) client: Arc<Client>,
     /// Sorted, without duplicates. Only `lock_all` has other than one.
     pub(crate) names: Vec<String>,
     pub(crate) kind: Kind,
     pub(crate) ttl: Duration,
-    pub(crate) wait: Wait,
+    /// `None`: as the client's settings say.
+    pub(crate) wait: Option<Wait>,
     pub(crate) hold: Hold,
+    pub(crate) label: Option<String>,
+    /// Whether the request was made by work under another lease.
+    pub(crate) is_nested: bool,
 }
 
 /// How long a request waits.
@@ -43,54 +51,89 @@ pub(crate) enum Wait {
     WhileMoving(Option<Duration>),
 }
 
+impl Wait {
+    pub(crate) const FOREVER: Self = Self::WhileMoving(None);
+    pub(crate) const ONE_ATTEMPT: Self = Self::AtMost(Duration::ZERO);
+}
+
 impl Options {
     pub(crate) fn new(client: Arc<Client>, names: Vec<String>, kind: Kind, ttl: Duration) -> Self {
-        let settings = &client.table.settings;
-        let wait =
-            settings.wait_timeout.map_or(Wait::WhileMoving(settings.patience()), Wait::AtMost);
-        let hold = Hold { auto_extend: settings.auto_extend, max_hold: settings.max_hold };
-        Self { client, names, kind, ttl, wait, hold }
-    }
-
-    /// The limit of a wait that begins now. An attempt does not wait in line, so it needs one only in case the driver is
-    /// blocked.
-    pub(crate) fn limit(&self, is_attempt: bool) -> Limit {
-        let table = &self.client.table;
-        let wait =
-            if is_attempt { Wait::WhileMoving(table.settings.patience()) } else { self.wait };
-        Limit { wait, since: table.clock.now() }
-    }
-
-    /// Validates the options for the name `name`.
-    pub(crate) fn resource(&self, name: &str) -> Result<Arc<Resource>, ArgumentError> {
-        valid_ttl(self.ttl)?;
-        if self.hold.max_hold == Some(Duration::ZERO) {
-            return Err(ArgumentError::ZeroMaxHold);
+        let hold = Hold { auto_extend: true, max_hold: client.table.settings.max_hold };
+        Self {
+            client,
+            names,
+            kind,
+            ttl,
+            wait: None,
+            hold,
+            label: None,
+            is_nested: is_under_lease(),
         }
-        resource(&self.client.table.settings.key_prefix, name, self.kind).map(Arc::new)
+    }
+
+    fn wait(&self) -> Wait {
+        let settings = &self.client.table.settings;
+        let usual =
+            || settings.wait_timeout.map_or(Wait::WhileMoving(settings.patience()), Wait::AtMost);
+        self.wait.unwrap_or_else(usual)
+    }
+
+    /// The limit of a wait that begins now. A single attempt does not wait in line, so it needs one only in case the
+    /// driver is blocked.
+    pub(crate) fn limit(&self) -> Limit {
+        let (table, is_attempt) = (&self.client.table, self.wait() == Wait::ONE_ATTEMPT);
+        let wait =
+            if is_attempt { Wait::WhileMoving(table.settings.patience()) } else { self.wait() };
+        Limit { wait, since: table.clock.now(), is_attempt }
+    }
+
+    /// Validates the options, and returns the resource of each name.
+    pub(crate) fn resources(&self) -> Result<Vec<Arc<Resource>>, Error> {
+        self.validate().map_err(|kind| self.error(kind))?;
+        let prefix = &self.client.table.settings.key_prefix;
+        self.names.iter().map(|name| resource(prefix, name, self.kind).map(Arc::new)).collect()
+    }
+
+    fn validate(&self) -> Result<(), ErrorKind> {
+        valid_ttl(self.ttl)?;
+        let refuse = |reason| Err(ErrorKind::invalid(reason));
+        if self.names.is_empty() {
+            return refuse("lock_all needs at least one name");
+        }
+        if self.hold.max_hold == Some(Duration::ZERO) {
+            return refuse("max_hold must not be zero");
+        }
+        if self.label.as_ref().is_some_and(|label| !is_printable(label, MAX_LABEL)) {
+            return refuse("a label must have 1 to 256 bytes, and no control characters");
+        }
+        Ok(())
     }
 
     /// Sends a request for `resource`.
-    pub(crate) fn ask(&self, resource: Arc<Resource>, is_try: bool) -> Result<Waiter, LockError> {
-        let entry = self.client.request(resource, self.kind, valid_ttl(self.ttl)?, is_try)?;
-        Ok(Waiter { entry })
+    pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Waiter, Error> {
+        let (client, ttl) = (&self.client, valid_ttl(self.ttl)?);
+        let (span, now) =
+            (client.table.settings.timing.span(ttl), client.table.clock.unix_millis());
+        let id = HolderId::new(Rng.uuid(), &client.id, self.label.as_deref(), self.kind, span, now);
+        let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
+        Ok(Waiter { entry: client.request(resource, self.is_nested, request)? })
     }
 
-    /// Sends a request for the only name.
-    pub(crate) fn ask_for_one(&self, is_try: bool) -> Result<Waiter, LockError> {
-        self.ask(self.resource(self.name())?, is_try)
-    }
-
-    /// Makes up to `retry_count` attempts, as long as too few nodes answer.
-    pub(crate) async fn with_retries<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, LockError>
+    /// Runs `attempt` once if the call waits anyway. Otherwise makes up to `retry_count` attempts, as long as too few nodes
+    /// answer, and first gives a client that has only just been made the time to connect.
+    pub(crate) async fn attempts<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
     where
-        F: Future<Output = Result<T, LockError>>,
+        F: Future<Output = Result<T, Error>>,
     {
         let table = &self.client.table;
+        if self.wait() != Wait::ONE_ATTEMPT {
+            return attempt().await;
+        }
+        table.started().await;
         for _ in 1..table.settings.retry_count {
             match attempt().await {
-                Err(LockError::NoQuorum(_)) => {
-                    table.pause(table.settings.timing.retry_delay.max(PAUSE)).await
+                Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
+                    table.pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
                 }
                 outcome => return outcome,
             }
@@ -98,43 +141,33 @@ impl Options {
         attempt().await
     }
 
-    /// Runs a call that may wait in its own tracing span.
-    pub(crate) async fn instrument<T>(
-        &self,
-        name: &'static str,
-        call: impl Future<Output = Result<T, LockError>>,
-        token: impl Fn(&T) -> Option<u64>,
-    ) -> Result<T, LockError> {
-        let several;
-        let resource = match self.names.len() {
-            0 | 1 => self.name(),
-            count => {
-                several = format!("{} (and {} more)", self.name(), count - 1);
-                &several
-            }
-        };
-        let fields = telemetry::Call { name, resource, shared: self.kind == Kind::Shared };
+    /// The span of a public call with these options.
+    pub(crate) fn trace(&self, method: &'static str) -> telemetry::Call {
         let table = &self.client.table;
-        telemetry::within(fields, &table.limits, table.clock, call, token).await
+        telemetry::Call::new(method, &self.names, self.kind, table.limits.clone(), table.clock)
     }
 
-    fn name(&self) -> &str {
-        self.names.first().map_or("", String::as_str)
+    pub(crate) fn error(&self, kind: ErrorKind) -> Error {
+        match self.names.first() {
+            Some(name) => kind.about(name),
+            None => kind.into(),
+        }
     }
 }
 
 /// Validates a name, and the permits that are asked of it.
-pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource, ArgumentError> {
-    let Kind::Permit { weight, limit } = kind else {
-        return Resource::lock(prefix, name);
+pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource, Error> {
+    let resource = match kind {
+        Kind::Permit { limit, .. } if !(1..=MOST_PERMITS).contains(&limit) => {
+            Err(ErrorKind::invalid(format!("a semaphore must have 1 to {MOST_PERMITS} permits")))
+        }
+        Kind::Permit { weight, limit } if !(1..=limit).contains(&weight) => {
+            Err(ErrorKind::invalid(format!("a request must ask for 1 to {limit} permits")))
+        }
+        Kind::Permit { .. } => Resource::semaphore(prefix, name),
+        Kind::Exclusive | Kind::Shared => Resource::lock(prefix, name),
     };
-    let resource = Resource::semaphore(prefix, name)?;
-    match (weight, limit) {
-        (0, _) | (_, 0) => Err(ArgumentError::NoPermits),
-        _ if limit > MOST_PERMITS => Err(ArgumentError::TooManyPermits { most: MOST_PERMITS }),
-        _ if weight > limit => Err(ArgumentError::TooManyPermits { most: limit }),
-        _ => Ok(resource),
-    }
+    resource.map_err(|kind| kind.about(name))
 }
 
 /// The one limit on a wait, whatever is in the way.
@@ -142,13 +175,16 @@ pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource,
 pub(crate) struct Limit {
     pub(crate) wait: Wait,
     pub(crate) since: Time,
+    /// Whether the call ends as soon as something is surely in its way.
+    pub(crate) is_attempt: bool,
 }
 
 impl Limit {
-    fn end(self, request: &Request, cx: Cx<'_>) -> Time {
+    /// When the wait ends, if the request last made progress at `moved`.
+    pub(crate) fn end(self, moved: Time) -> Time {
         match self.wait {
             Wait::AtMost(duration) => self.since.plus(duration),
-            Wait::WhileMoving(Some(duration)) => request.progress(cx).plus(duration),
+            Wait::WhileMoving(Some(duration)) => moved.plus(duration),
             Wait::WhileMoving(None) => Time::NEVER,
         }
     }
@@ -161,14 +197,9 @@ pub(crate) struct Waiter {
 }
 
 impl Waiter {
-    /// Waits for the turn, and returns the guard. A try fails with `TimedOut` if another request is in its way.
-    pub(crate) async fn guard(self, limit: Limit, hold: Hold) -> Result<LockGuard, LockError> {
-        let token = self.turn(limit, hold).await?;
-        Ok(LockGuard::new(self.entry, token))
-    }
-
-    /// Waits for the turn, and returns the fencing token. The request is the holder then.
-    pub(crate) async fn turn(&self, limit: Limit, hold: Hold) -> Result<u64, LockError> {
+    /// Waits for the turn, and returns the fencing token. The request is the holder then. A try fails with `TimedOut` if
+    /// another request is in its way.
+    pub(crate) async fn turn(&self, limit: Limit, hold: Hold) -> Result<u64, Error> {
         let look = |request: &mut Request, cx: Cx<'_>| {
             request.attend(cx.now);
             if let Some(token) = request.take(hold, cx) {
@@ -176,21 +207,21 @@ impl Waiter {
             }
             let end = match (limit.wait, request.try_limit(cx)) {
                 (Wait::WhileMoving(_), Some(end)) => end,
-                (_, end) => limit.end(request, cx).min(end.unwrap_or(Time::NEVER)),
+                (_, end) => limit.end(request.progress(cx)).min(end.unwrap_or(Time::NEVER)),
             };
             self.failure(request, cx, limit.since, end)
                 .map_or(Step::Until(end), |error| Step::Ready(Err(error)))
         };
-        self.entry.wait(look).await.map_err(LockError::Stopped)?
+        self.entry.wait(look).await
     }
 
     /// Why a call that began at `since` cannot be served by `end`, if that is certain.
-    fn failure(&self, request: &Request, cx: Cx<'_>, since: Time, end: Time) -> Option<LockError> {
+    fn failure(&self, request: &Request, cx: Cx<'_>, since: Time, end: Time) -> Option<ErrorKind> {
         let (position, holder_ttl) = (request.position(), request.blocked_for(cx.now));
-        let timed_out = LockError::TimedOut { position, holder_ttl, waited: cx.now.since(since) };
+        let timed_out = ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(since) };
         match request.ended() {
             Some(End::NotFree) => return Some(timed_out),
-            Some(_) => return Some(LockError::ShutDown),
+            Some(_) => return Some(ErrorKind::ShutDown),
             None => {}
         }
         let obstacles = request.obstacles(cx);
@@ -201,31 +232,28 @@ impl Waiter {
         let is_unknown =
             request.is_try() && holder_ttl.is_none() && obstacles.agreed < quorum.size();
         if !quorum.possible_without(fatal) || end <= cx.now && is_unknown {
-            return Some(self.no_quorum(obstacles));
+            return Some(self.entry.table().no_quorum(obstacles));
         }
         (end <= cx.now).then_some(timed_out)
     }
 
     /// Waits until a quorum has recorded the ticket. Fails if too many waiters are ahead, or too few nodes answer.
-    pub(crate) async fn recorded(self, limit: Limit) -> Result<Self, LockError> {
-        let most = self.entry.table().settings.fifo_queue_length.unwrap_or(u64::MAX);
+    pub(crate) async fn recorded(&self, limit: Limit) -> Result<(), Error> {
+        let table = self.entry.table();
+        let most = table.settings.fifo_queue_length.map_or(u64::MAX, u64::from);
         let look = |request: &mut Request, cx: Cx<'_>| {
             request.attend(cx.now);
-            let end = limit.end(request, cx);
+            let (end, tally) = (limit.end(request.progress(cx)), request.record_tally(cx));
+            let fatal = tally.failures.iter().filter(|(_, it)| limit.is_attempt || it.is_lasting());
+            let is_hopeless = !cx.nodes.quorum().possible_without(fatal.count());
             Step::Ready(match request.recorded() {
-                _ if request.ended().is_some() => Err(LockError::ShutDown),
-                Some(waiting) if waiting >= most => Err(LockError::QueueFull { waiting }),
+                _ if request.ended().is_some() => Err(ErrorKind::ShutDown),
+                Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }),
                 Some(_) => Ok(()),
-                None if request.is_cut_off(cx) || end <= cx.now => {
-                    Err(self.no_quorum(request.record_tally(cx)))
-                }
+                None if is_hopeless || end <= cx.now => Err(table.no_quorum(tally)),
                 None => return Step::Until(end),
             })
         };
-        self.entry.wait(look).await.map_err(LockError::Stopped)?.map(|()| self)
-    }
-
-    fn no_quorum(&self, tally: Tally) -> LockError {
-        LockError::NoQuorum(self.entry.table().no_quorum(tally).about(self.entry.name()))
+        self.entry.wait(look).await
     }
 }

@@ -29,22 +29,22 @@ use self::{
     table::{Signal, wait},
 };
 use crate::{
-    error::{ClientStopped, LeaseLost, LockError, NodeError},
+    error::{Error, ErrorKind, LeaseLost, NodeError},
     node::{
         Context, Node, Pushed,
         wire::{self, Invocation},
     },
     proto::{
-        id::{ClientId, HolderId, Kind},
+        id::ClientId,
         message::{Command, Reply},
         nodes::Nodes,
         quorum::NodeIndex,
-        request::{Cx, Request},
+        request::{Cx, End, Request},
         resource::Resource,
         time::Time,
         timing::LONGEST_SLEEP,
     },
-    runtime::{Clock, Owned, Rng, spawn},
+    runtime::{Clock, Owned, spawn},
     telemetry,
 };
 
@@ -58,7 +58,7 @@ type Key = u64;
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) table: Arc<Table>,
-    id: ClientId,
+    pub(crate) id: ClientId,
     runtime: Handle,
 }
 
@@ -78,7 +78,7 @@ impl Client {
         let stop = StopOnDrop(table.clone());
         spawn(async move {
             if let Err(panic) = AssertUnwindSafe(drive(&stop.0, pushes)).catch_unwind().await {
-                stop.0.stop(ClientStopped::Panicked);
+                stop.0.stop("its background task has panicked");
                 resume_unwind(panic);
             }
             drop(stop);
@@ -86,21 +86,21 @@ impl Client {
         Self { table, id, runtime: Handle::current() }
     }
 
-    /// Makes a request, which the driver sends at once. `ttl` must be valid.
+    /// Adds a request for `resource`, which the driver sends at once. `is_nested` tells that work under a lease has made it.
     pub(crate) fn request(
         self: &Arc<Self>,
-        resource: Arc<Resource>,
-        kind: Kind,
-        ttl: Duration,
-        is_try: bool,
-    ) -> Result<Entry, LockError> {
-        let table = &self.table;
-        let span = table.settings.timing.span(ttl);
-        let id = HolderId::new(Rng.uuid(), &self.id, kind, span, table.clock.unix_millis());
-        let added = table.add(|cx| Request::new(resource.clone(), id, ttl, is_try, cx));
-        let (key, signal) = added.ok_or(LockError::ShutDown)?;
-        let entry = Entry { client: self.clone(), resource, key, signal };
-        table.stopped().map_or(Ok(entry), |cause| Err(LockError::Stopped(cause)))
+        resource: &Arc<Resource>,
+        is_nested: bool,
+        request: impl FnOnce(Cx<'_>) -> Request,
+    ) -> Result<Entry, Error> {
+        let added = self.table.add(is_nested, request);
+        let (key, signal) = added.ok_or_else(|| ErrorKind::ShutDown.about(resource.name()))?;
+        let entry = Entry { client: self.clone(), resource: resource.clone(), key, signal };
+        if self.table.is_stopped() {
+            Err(ErrorKind::Stopped.about(entry.name()))
+        } else {
+            Ok(entry)
+        }
     }
 
     /// Runs `task` beside the driver, until the returned handle is dropped.
@@ -121,7 +121,7 @@ struct StopOnDrop(Arc<Table>);
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
-        self.0.stop(ClientStopped::RuntimeEnded);
+        self.0.stop("the runtime on which it was made has ended");
     }
 }
 
@@ -234,19 +234,23 @@ impl Entry {
         self.table().look(self.key, look).unwrap_or_default()
     }
 
+    /// How much longer the lease can be trusted; zero unless the request is the holder.
+    pub(crate) fn remaining(&self) -> Duration {
+        self.table().remaining(self.key)
+    }
+
     /// Calls `look` until it is ready. Fails if the driver has stopped before then.
     pub(crate) async fn wait<T>(
         &self,
-        look: impl Fn(&mut Request, Cx<'_>) -> Step<T>,
-    ) -> Result<T, ClientStopped> {
+        look: impl Fn(&mut Request, Cx<'_>) -> Step<Result<T, ErrorKind>>,
+    ) -> Result<T, Error> {
         let table = self.table();
-        let look = || match (table.update(self.key, &look), table.stopped()) {
-            (Some(Step::Ready(done)), _) => Step::Ready(Ok(done)),
-            (_, Some(cause)) => Step::Ready(Err(cause)),
-            (Some(Step::Until(time)), None) => Step::Until(time),
-            (None, None) => Step::Until(Time::NEVER),
+        let look = || match table.update(self.key, &look) {
+            Some(done @ Step::Ready(_)) => done,
+            _ if table.is_stopped() => Step::Ready(Err(ErrorKind::Stopped)),
+            until => until.unwrap_or(Step::Until(Time::NEVER)),
         };
-        wait(&self.signal.changed, table.clock, look).await
+        wait(&self.signal.changed, table.clock, look).await.map_err(|kind| kind.about(self.name()))
     }
 
     pub(crate) fn watch(&self) -> Watch {
@@ -276,6 +280,18 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
+    /// See [`Entry::remaining`].
+    pub(crate) fn remaining(&self) -> Duration {
+        self.table.upgrade().map_or(Duration::ZERO, |table| table.remaining(self.key))
+    }
+
+    /// Ends the request, as if its owner had released it.
+    pub(crate) fn release(&self) {
+        if let Some(table) = self.table.upgrade() {
+            table.update(self.key, |request, cx| request.end(End::Done, cx));
+        }
+    }
+
     /// Waits for the lease to end, and returns the reason (S3).
     pub(crate) async fn lost(self) -> LeaseLost {
         let valid_until =
@@ -292,7 +308,7 @@ impl Watch {
     /// stops waiting or the driver stops.
     pub(crate) async fn next_position(&self, last: Option<u64>) -> Option<u64> {
         let position = || {
-            let table = self.table.upgrade().filter(|table| table.stopped().is_none())?;
+            let table = self.table.upgrade().filter(|table| !table.is_stopped())?;
             table.look(self.key, |request, _| request.waits().then(|| request.position()))?
         };
         let look = || match position() {

@@ -18,7 +18,8 @@ use uuid::Uuid;
 
 use super::{Batch, Key, queues::Queues};
 use crate::{
-    error::{ClientStopped, LeaseLost, NoQuorum, NodeError, NodeFailure},
+    error::{ErrorKind, LeaseLost, NodeError, StillHeld},
+    health::{Health, NodeHealth},
     node::{Node, Pushed},
     proto::{
         event::{EventKind, Subject},
@@ -47,14 +48,16 @@ pub(crate) struct Table {
     pub(crate) nodes: Vec<Arc<dyn Node>>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) clock: Clock,
-    pub(crate) limits: Limits,
+    pub(crate) limits: Arc<Limits>,
+    /// When the client was made.
+    made: Time,
     state: Mutex<State>,
     /// Wakes the driver.
     pub(super) bell: Arc<Notify>,
-    /// Wakes the callers that wait for a shutdown to begin or to make progress.
-    shutdown_changed: Notify,
+    /// Wakes the callers that wait for the client as a whole: for its first connections, or for a shutdown.
+    changed: Notify,
     /// Why the driver stopped.
-    stopped: OnceLock<ClientStopped>,
+    stopped: OnceLock<&'static str>,
 }
 
 /// The state that the mutex guards.
@@ -73,15 +76,32 @@ struct State {
     /// When the driver last ran, and until when it sleeps; `None` while it is awake.
     driver_ran: Time,
     asleep_until: Option<Time>,
-    /// Whether new requests are refused, and whether the last handle on the client is gone.
-    is_shut_down: bool,
+    admits: Admits,
+    /// Whether the last handle on the client is gone.
     has_no_handles: bool,
     effects: Effects,
+}
+
+/// Which requests a client serves. A shutdown goes through these stages in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Admits {
+    All,
+    /// Those of work under a lease, which has to finish.
+    Nested,
+    None,
+}
+
+impl Admits {
+    fn request(self, is_nested: bool) -> bool {
+        self == Self::All || self == Self::Nested && is_nested
+    }
 }
 
 #[derive(Debug)]
 struct Row {
     request: Request,
+    /// Whether work under a lease has made the request.
+    is_nested: bool,
     signal: Arc<Signal>,
     /// Whether the request's [`Entry`](super::Entry) still exists.
     is_owned: bool,
@@ -108,7 +128,7 @@ struct Effects {
     events: SmallVec<[(Subject, Vec<EventKind>); 1]>,
     gauges: [i32; 2],
     wakes_driver: bool,
-    wakes_shutdown: bool,
+    wakes_client: bool,
 }
 
 impl Table {
@@ -130,19 +150,20 @@ impl Table {
             queues: nodes.iter().map(|_| Queues::default()).collect(),
             driver_ran: Time::ORIGIN,
             asleep_until: None,
-            is_shut_down: false,
+            admits: Admits::All,
             has_no_handles: false,
             effects: Effects::default(),
         };
-        let (limits, shutdown_changed, stopped) = Default::default();
+        let (limits, changed, stopped) = Default::default();
         Self {
             nodes,
             settings,
             clock,
             limits,
+            made: clock.now(),
             state: Mutex::new(state),
             bell,
-            shutdown_changed,
+            changed,
             stopped,
         }
     }
@@ -152,19 +173,20 @@ impl Table {
     }
 
     /// The error for a question that too few nodes have agreed to. Silent nodes are named only if they matter.
-    pub(crate) fn no_quorum(&self, Tally { agreed, mut failures, open }: Tally) -> NoQuorum {
+    pub(crate) fn no_quorum(&self, Tally { agreed, mut failures, open }: Tally) -> ErrorKind {
         if self.quorum().possible_without(failures.len()) {
             failures.extend(open.into_iter().map(|node| (node, NodeError::TimedOut)));
             failures.sort_by_key(|(node, _)| *node);
         }
-        let named =
-            |(node, error): (NodeIndex, _)| NodeFailure::new(self.nodes[node].name(), error);
-        NoQuorum::new(self.quorum().size(), agreed, failures.into_iter().map(named).collect())
+        let named = |(node, error): (NodeIndex, _)| (self.nodes[node].name().to_owned(), error);
+        let (nodes, needed) = (self.nodes.len(), self.quorum().size());
+        let failures = failures.into_iter().map(named).collect();
+        ErrorKind::NoQuorum { nodes, needed, answered: agreed, failures }
     }
 
-    /// Why the driver stopped, if it has.
-    pub(crate) fn stopped(&self) -> Option<ClientStopped> {
-        self.stopped.get().copied()
+    /// Whether the driver has stopped.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stopped.get().is_some()
     }
 
     // ---- For the owners of requests
@@ -172,11 +194,12 @@ impl Table {
     /// Inserts a request; `None` if the client is shut down.
     pub(super) fn add(
         &self,
+        is_nested: bool,
         request: impl FnOnce(Cx<'_>) -> Request,
     ) -> Option<(Key, Arc<Signal>)> {
         self.with_state(|state| {
             state.sync(&self.nodes);
-            if state.is_shut_down {
+            if !state.admits.request(is_nested) {
                 return None;
             }
             state.last_key += 1;
@@ -185,6 +208,7 @@ impl Table {
             state.keys.insert(request.id().uuid(), key);
             let row = Row {
                 request,
+                is_nested,
                 signal: signal.clone(),
                 is_owned: true,
                 timer: None,
@@ -214,6 +238,10 @@ impl Table {
         self.with_state(|state| Some(look(&state.rows.get(&key)?.request, state.cx())))
     }
 
+    pub(super) fn remaining(&self, key: Key) -> Duration {
+        self.look(key, |request, cx| request.validity(cx.now)).flatten().unwrap_or_default()
+    }
+
     /// Ends a request whose owner is gone.
     pub(super) fn disown(&self, key: Key) {
         self.with_state(|state| {
@@ -222,7 +250,7 @@ impl Table {
             }
             state.update(key, |request, cx| request.end(End::Done, cx));
             // Without a driver nothing can be released, so the votes and places are left to expire.
-            if self.stopped().is_some() {
+            if self.is_stopped() {
                 state.remove(key);
             }
         });
@@ -292,15 +320,15 @@ impl Table {
     }
 
     /// Records that the driver has stopped, and wakes all waiting callers.
-    pub(super) fn stop(&self, cause: ClientStopped) {
+    pub(super) fn stop(&self, cause: &'static str) {
         if self.stopped.set(cause).is_err() {
             return;
         }
         let was_needed = self.with_state(|state| {
             state.effects.signals.extend(state.rows.values().map(|row| row.signal.clone()));
-            state.effects.wakes_shutdown = true;
+            state.effects.wakes_client = true;
             let blocks = |row: &Row| !row.request.blocks_nobody(state.cx());
-            !(state.has_no_handles || state.is_shut_down)
+            !state.has_no_handles && state.admits == Admits::All
                 || state.rows.values().any(|row| blocks(row))
         });
         if was_needed {
@@ -316,55 +344,87 @@ impl Table {
         self.bell.notify_one();
     }
 
-    /// Ends all waiting and future requests, and waits until every ended request is released.
-    pub(crate) async fn shut_down(&self) {
-        self.refuse_requests();
-        let is_over = |request: &Request| request.ended().is_none() || self.stopped().is_some();
-        self.wait_for_all(|request, cx| is_over(request) || request.blocks_nobody(cx), Time::NEVER)
-            .await;
-        // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
-        let limit = self.clock.now().plus(self.settings.timing.linger());
-        self.wait_for_all(|request, cx| is_over(request) || request.is_finished(cx.now), limit)
-            .await;
-    }
-
-    /// Ends all waiting and future requests, and waits until every request is released. If `limit` passes first, stops
-    /// renewing the leases and returns false.
-    pub(crate) async fn drain(&self, limit: Duration) -> bool {
-        self.refuse_requests();
-        let is_drained =
-            self.wait_for_all(Request::blocks_nobody, self.clock.now().plus(limit)).await;
-        if !is_drained {
-            self.with_state(|state| {
-                state.update_all(|request, cx| request.let_expire(LeaseLost::Drained, cx))
-            });
-        }
-        is_drained
-    }
-
-    /// Sleeps for `duration`, or until the client is shut down.
-    pub(crate) async fn pause(&self, duration: Duration) {
-        let until = self.clock.now().plus(duration);
-        let look = || match self.lock().is_shut_down || self.clock.now() >= until {
-            true => Step::Ready(()),
-            false => Step::Until(until),
-        };
-        wait(&self.shutdown_changed, self.clock, look).await;
-    }
-
-    fn refuse_requests(&self) {
+    pub(crate) fn health(&self) -> Health {
         self.with_state(|state| {
-            (state.is_shut_down, state.effects.wakes_shutdown) = (true, true);
-            state.update_all(|request, cx| {
-                if request.waits() {
-                    request.end(End::ShutDown, cx);
-                }
-            });
+            state.sync(&self.nodes);
+            let node = |(index, node): (NodeIndex, &Arc<dyn Node>)| NodeHealth {
+                name: node.name().to_owned(),
+                problem: state.known.obstacle(index, state.now).or_else(|| node.refusal()),
+                is_polled: state.known.link(index).is_ok_and(|link| !link.pushes),
+            };
+            let shut_down = (state.admits != Admits::All).then_some(ErrorKind::ShutDown);
+            let closed = shut_down.or(self.is_stopped().then_some(ErrorKind::Stopped));
+            Health { closed, nodes: self.nodes.iter().enumerate().map(node).collect() }
+        })
+    }
+
+    /// Waits until a new client knows whether a quorum of its nodes can vote, for at most `connect_timeout`.
+    pub(crate) async fn started(&self) {
+        let is_over = |state: &State| {
+            self.is_stopped() || !state.known.is_starting(state.now, &self.settings.timing)
+        };
+        self.wait_until(self.made.plus(self.settings.connect_timeout), false, is_over).await;
+    }
+
+    /// Sleeps for `duration`, or until the client would refuse the caller's next request.
+    pub(crate) async fn pause(&self, duration: Duration, is_nested: bool) {
+        self.wait_until(self.clock.now().plus(duration), is_nested, |_| false).await;
+    }
+
+    async fn wait_until(&self, limit: Time, is_nested: bool, is_over: impl Fn(&State) -> bool) {
+        let look = |state: &mut State| match state.now >= limit
+            || !state.admits.request(is_nested)
+            || is_over(state)
+        {
+            true => Step::Ready(()),
+            false => Step::Until(limit),
+        };
+        wait(&self.changed, self.clock, || self.with_state(look)).await;
+    }
+
+    pub(crate) fn is_shut_down(&self) -> bool {
+        self.lock().admits != Admits::All
+    }
+
+    /// Ends the waiting requests and refuses new ones, except those of running work. Then waits until every request is
+    /// released. If `limit` passes first, stops renewing the leases.
+    pub(crate) async fn shut_down(&self, limit: Duration) -> Result<(), StillHeld> {
+        let limit = self.clock.now().plus(limit);
+        // Without a driver, nothing more can be released.
+        let is_final = |request: &Request| self.is_stopped() && request.ended().is_some();
+        self.admit(Admits::Nested);
+        self.wait_for_all(|request, cx| is_final(request) || request.blocks_nobody(cx), limit)
+            .await;
+        let names: BTreeSet<String> = self.with_state(|state| {
+            let requests = state.rows.values().map(|row| &row.request);
+            let blocking = requests.filter(|it| !it.waits() && !it.blocks_nobody(state.cx()));
+            blocking.map(|request| request.resource().name().to_owned()).collect()
+        });
+        self.admit(Admits::None);
+        // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
+        let limit = limit.min(self.clock.now().plus(self.settings.timing.linger()));
+        self.wait_for_all(|request, cx| is_final(request) || request.is_finished(cx.now), limit)
+            .await;
+        if names.is_empty() { Ok(()) } else { Err(StillHeld { names: Vec::from_iter(names) }) }
+    }
+
+    /// Ends the requests that the client no longer serves.
+    fn admit(&self, admits: Admits) {
+        self.with_state(|state| {
+            (state.admits, state.effects.wakes_client) = (state.admits.max(admits), true);
+            let refused = state.rows.iter().filter(|(_, row)| !admits.request(row.is_nested));
+            for key in refused.map(|(key, _)| *key).collect::<Vec<_>>() {
+                state.update(key, |request, cx| match admits {
+                    _ if request.waits() => request.end(End::ShutDown, cx),
+                    Admits::None => request.let_expire(LeaseLost::ShutDown, cx),
+                    Admits::All | Admits::Nested => {}
+                });
+            }
         });
     }
 
-    /// Waits until every request `is_done`. Returns false if `limit` comes first.
-    async fn wait_for_all(&self, is_done: impl Fn(&Request, Cx<'_>) -> bool, limit: Time) -> bool {
+    /// Waits until every request `is_done`, or until `limit`.
+    async fn wait_for_all(&self, is_done: impl Fn(&Request, Cx<'_>) -> bool, limit: Time) {
         // Scanning the table after every release would take quadratic time, so each scan begins where the last ended.
         let mut from = 0;
         let look = || {
@@ -372,7 +432,7 @@ impl Table {
                 let mut all = state.rows.range(from..).chain(state.rows.range(..from));
                 let Some((key, row)) = all.find(|(_, row)| !is_done(&row.request, state.cx()))
                 else {
-                    return Step::Ready(true);
+                    return Step::Ready(());
                 };
                 from = *key;
                 // The driver may be blocked, so the request's time is watched here, too.
@@ -381,10 +441,10 @@ impl Table {
                 if row.request.ended().is_none() {
                     state.change(from, Request::advance);
                 }
-                if state.now >= limit { Step::Ready(false) } else { Step::Until(timer.min(limit)) }
+                if state.now >= limit { Step::Ready(()) } else { Step::Until(timer.min(limit)) }
             })
         };
-        wait(&self.shutdown_changed, self.clock, look).await
+        wait(&self.changed, self.clock, look).await;
     }
 
     /// Runs `change` with the table locked, and applies its effects once the table is unlocked.
@@ -401,8 +461,8 @@ impl Table {
             self.bell.notify_one();
         }
         effects.signals.iter().for_each(|signal| signal.changed.notify_waiters());
-        if effects.wakes_shutdown {
-            self.shutdown_changed.notify_waiters();
+        if effects.wakes_client {
+            self.changed.notify_waiters();
         }
         telemetry::change(meter::WAITERS, effects.gauges[0]);
         telemetry::change(meter::BARE, effects.gauges[1]);
@@ -475,7 +535,7 @@ impl State {
             *sum += i32::from(new) - i32::from(std::mem::replace(old, new));
         }
         effects.events.extend(request.take_events());
-        effects.wakes_shutdown |= self.is_shut_down && request.ended().is_some();
+        effects.wakes_client |= self.admits != Admits::All && request.ended().is_some();
         if is_over {
             self.remove(key);
         }
@@ -521,6 +581,7 @@ impl State {
         };
         let (before, refusing) = (state(&self.known), lasting(&self.known));
         self.known.update(nodes.iter().map(|node| node.status()).collect(), &self.settings.timing);
+        self.effects.wakes_client = true;
         let after = state(&self.known);
         if before == after && refusing == lasting(&self.known) {
             return;

@@ -15,11 +15,8 @@ use self::{
     store::Store,
 };
 use crate::{
-    node::{Context, Node},
-    proto::{
-        resource::{self, SEMAPHORE},
-        timing::{MAX_TTL, whole_millis_up},
-    },
+    node::{Context, Node, wire},
+    proto::resource::{self, Resource, SEMAPHORE},
     runtime::Clock,
 };
 
@@ -34,7 +31,7 @@ use crate::{
 ///
 /// ```
 /// # use std::time::Duration;
-/// use redlock_fifo::{FifoRedlock, MemoryCluster};
+/// use redlock_fifo::{FifoRedlock, testing::MemoryCluster};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -63,16 +60,6 @@ impl MemoryCluster {
         Self { clock, servers: (0..nodes).map(server).collect() }
     }
 
-    /// How many nodes there are.
-    pub fn len(&self) -> usize {
-        self.servers.len()
-    }
-
-    /// Whether there are no nodes at all.
-    pub fn is_empty(&self) -> bool {
-        self.servers.is_empty()
-    }
-
     /// A handle on the node `index`, from 0.
     ///
     /// # Panics
@@ -83,7 +70,7 @@ impl MemoryCluster {
     }
 
     /// Handles on all nodes.
-    pub fn nodes(&self) -> impl Iterator<Item = MemoryNode> + '_ {
+    pub fn nodes(&self) -> impl ExactSizeIterator<Item = MemoryNode> + '_ {
         self.servers.iter().cloned().map(MemoryNode)
     }
 
@@ -105,7 +92,7 @@ impl MemoryCluster {
 ///
 /// ```
 /// # use std::time::Duration;
-/// use redlock_fifo::{FifoRedlock, LeaseLost, MemoryCluster};
+/// use redlock_fifo::{FifoRedlock, LeaseLost, testing::MemoryCluster};
 ///
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -121,11 +108,6 @@ impl MemoryCluster {
 pub struct MemoryNode(Arc<Server>);
 
 impl MemoryNode {
-    /// The node's name in errors.
-    pub(crate) fn name(&self) -> &str {
-        &self.0.name
-    }
-
     /// A client's connection to this node.
     pub(crate) fn link(&self, context: Context) -> Arc<dyn Node> {
         Arc::new(MemoryLink::open(self.0.clone(), context))
@@ -174,9 +156,23 @@ impl MemoryNode {
         }
     }
 
-    /// Forgets all keys on a running node, as `FLUSHALL` does.
-    pub fn flush(&self) {
-        self.0.state().store = Store::default();
+    /// Forgets the holders and the waiters of the lock and the semaphore `name`, as an eviction would. A lease is lost once
+    /// a quorum of the nodes has forgotten it. `name` is the lock's name, without a client's `key_prefix`.
+    pub fn forget(&self, name: &str) {
+        let state = &mut *self.0.state();
+        for prefix in state.clients.iter().map(|client| &client.settings.key_prefix) {
+            let resources = [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
+            resources
+                .iter()
+                .flatten()
+                .flat_map(Resource::keys)
+                .for_each(|key| state.store.delete(key));
+        }
+    }
+
+    /// Whether the node refuses all writes, as a server does whose disk is full. Defaults to false.
+    pub fn refuse_writes(&self, refuse: bool) {
+        self.0.state().refuses_writes = refuse;
     }
 
     /// Makes each call take `latency`, half of it on the way to the node. Defaults to none.
@@ -195,36 +191,21 @@ impl MemoryNode {
         state.step = state.step.saturating_add((seconds * 1e6) as i64);
     }
 
-    /// `SET resource value NX PX ttl`, the bare command of other Redlock clients. True if it was set.
-    pub fn set_nx(&self, resource: &str, value: &str, ttl: Duration) -> bool {
-        let set = [
-            "SET",
-            resource,
-            value,
-            "NX",
-            "PX",
-            &whole_millis_up(ttl.min(MAX_TTL)).as_millis().to_string(),
-        ];
-        self.with_store(|store, now| store.command(now, &set) == Ok(redis::Value::Okay))
+    /// Runs a command on the node's keys, as another program would: `FLUSHALL`, `GET`, `DEL`, `PTTL`, or `SET` with `PX`.
+    /// Returns the reply as text, or `None` for nil.
+    ///
+    /// # Errors
+    ///
+    /// The message of the error reply, also for a command that memory nodes do not support.
+    pub fn command(&self, words: &[&str]) -> Result<Option<String>, &'static str> {
+        self.with_store(|store, now| store.command(now, words)).map(|reply| match reply {
+            redis::Value::Okay => Some("OK".to_owned()),
+            redis::Value::Int(number) => Some(number.to_string()),
+            reply => wire::text(&reply).map(str::to_owned),
+        })
     }
 
-    /// The value of the key `resource`: the holder id of the request that has this node's vote.
-    pub fn get(&self, resource: &str) -> Option<String> {
-        self.with_store(|store, now| store.get(now, resource).ok()?.map(str::to_owned))
-    }
-
-    /// The time until the key `resource` expires; `None` if there is no such key.
-    pub fn ttl(&self, resource: &str) -> Option<Duration> {
-        let left = self.with_store(|store, now| store.ttl(now, resource));
-        left.try_into().ok().map(Duration::from_millis)
-    }
-
-    /// `DEL resource`.
-    pub fn delete(&self, resource: &str) {
-        self.with_store(|store, _| store.delete(resource));
-    }
-
-    /// The resources that are locked or waited for on this node.
+    /// The keys of the locks and semaphores that are held or waited for on this node. Empty if nothing was left behind.
     pub fn used(&self) -> Vec<String> {
         self.with_store(|store, now| locks_in_use(store, now))
     }

@@ -13,7 +13,7 @@ use super::{lua, store::Store};
 use crate::{
     error::NodeError,
     node::{
-        Call, Context, Node, SILENCE, SharedClock, timeout_at,
+        Call, Context, HEARTBEAT, Node, SharedClock, timeout_at,
         wire::{self, Invocation, Script},
     },
     proto::{
@@ -39,8 +39,9 @@ pub(super) struct State {
     pub(super) step: i64,
     pub(super) latency: Duration,
     pub(super) deaf: bool,
+    pub(super) refuses_writes: bool,
     pub(super) calls: u64,
-    clients: Vec<Context>,
+    pub(super) clients: Vec<Context>,
     /// The calls that came while the node was paused.
     pub(super) held_back: Vec<Job>,
 }
@@ -69,6 +70,7 @@ impl Server {
                 step: 0,
                 latency: Duration::ZERO,
                 deaf: false,
+                refuses_writes: false,
                 calls: 0,
                 clients: Vec::new(),
                 held_back: Vec::new(),
@@ -176,15 +178,20 @@ impl Node for MemoryLink {
             // An attempt to connect would fail whenever it was made.
             return Status { link: Err(stopped()), attempt: Some(Time::NEVER) };
         }
-        // A real client reads the clock with a heartbeat when the node has been silent.
+        // A real client reads the clock with each heartbeat.
         let now = self.context.clock.now();
-        if state.condition == Condition::Running && now.since(self.node_clock.get().at) > SILENCE {
+        if state.condition == Condition::Running && now.since(self.node_clock.get().at) > HEARTBEAT
+        {
             self.node_clock.learn(state.micros(self.server.clock) / 1000, now, now);
         }
         let started = state.started.plus(self.lag());
         let run = Run { id: state.run, earliest_start: started, latest_start: started };
         let link = Link { epoch: state.epoch, run, clock: self.node_clock.get(), pushes: true };
         Status { link: Ok(link), attempt: Some(started) }
+    }
+
+    fn refusal(&self) -> Option<NodeError> {
+        self.server.state().refuses_writes.then(refused)
     }
 
     fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call {
@@ -196,8 +203,14 @@ impl Node for MemoryLink {
         Box::pin(timeout_at(clock, deadline, async move {
             let (sent, invocation) = (clock.now(), Arc::new(invocation));
             let (run, latency) = match &*server.state() {
-                state if state.epoch == epoch => (state.run, state.latency),
-                _ => return Err(NodeError::Broken),
+                state if state.epoch != epoch => return Err(NodeError::Broken),
+                state
+                    if state.refuses_writes
+                        && matches!(invocation.script, Script::Batch | Script::Revoke) =>
+                {
+                    return Err(refused());
+                }
+                state => (state.run, state.latency),
             };
             let (answer, answered) = oneshot::channel();
             let call = invocation.clone();
@@ -255,6 +268,10 @@ impl Wire {
             let _ = arrived.send(());
         });
     }
+}
+
+fn refused() -> NodeError {
+    NodeError::Refused("MISCONF".into())
 }
 
 fn stopped() -> NodeError {

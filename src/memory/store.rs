@@ -58,6 +58,10 @@ impl Store {
                 self.delete(key);
                 Value::Int(existed.into())
             }
+            ["FLUSHALL"] => {
+                self.keys.clear();
+                Value::Okay
+            }
             ["PTTL", key] => Value::Int(self.ttl(now, key)),
             ["PEXPIRE", key, span] => {
                 let expires = now.checked_add(integer(span)?).ok_or(BAD_EXPIRY)?;

@@ -1,6 +1,6 @@
 //! Where a node is: a parsed URL, and a name for it that holds no credentials.
 
-use std::fmt;
+use std::{fmt, net::IpAddr};
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, parse_redis_url};
 
@@ -17,7 +17,9 @@ pub(crate) struct Address {
 impl Address {
     /// Parses the URL of node `index`.
     pub(crate) fn parse(index: usize, url: &str) -> Result<Self, BuildError> {
-        let refuse = |reason| BuildError::InvalidUrl { node: index, reason };
+        let refuse = |reason: &str| {
+            BuildError::invalid("nodes", format!("has an invalid URL for node {index}: {reason}"))
+        };
         let url = parse_redis_url(url).ok_or_else(|| {
             let scheme = url.split_once("://").map(|(scheme, _)| scheme);
             let known =
@@ -81,6 +83,16 @@ impl Address {
     /// Identifies the server. The database is left out, because all databases of a server fail together.
     pub(crate) fn server(&self) -> &str {
         &self.server
+    }
+
+    /// The host name and port, unless the URL has an IP address or a path.
+    pub(super) fn host_name(&self) -> Option<(&str, u16)> {
+        match self.info.addr() {
+            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+                host.parse::<IpAddr>().is_err().then_some((host, *port))
+            }
+            _ => None,
+        }
     }
 
     pub(super) fn info(&self) -> &ConnectionInfo {

@@ -15,10 +15,11 @@ use redis::{
 use tokio::sync::Notify;
 
 use super::{
+    fault,
     handshake::{info, is_from_run},
     wire::Invocation,
 };
-use crate::{error::WrongServer, proto::time::Time};
+use crate::{error::NodeError, proto::time::Time};
 
 /// A connection that many calls share.
 #[derive(Clone)]
@@ -40,9 +41,10 @@ impl Connection {
     }
 
     /// Ties the connection to the run that the handshake found. The crate's own connection ends with that run anyway.
-    pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), WrongServer> {
+    pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), NodeError> {
         if let Self::Supplied { run_id, .. } = self {
-            *run_id = Some(found.ok_or(WrongServer::NoRunId)?.into());
+            let missing = "the server reports no run id, which a supplied connection needs (pass its URL instead)";
+            *run_id = Some(found.ok_or_else(|| fault::unsupported(missing))?.into());
         }
         Ok(())
     }
@@ -121,14 +123,14 @@ const SETUP: Duration = Duration::from_millis(2);
 
 /// Tracks a session's liveness and why it ended. Shared with the push handler.
 #[derive(Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct Liveness {
     lost: OnceLock<&'static str>,
     notify: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
 }
 
-impl Health {
+impl Liveness {
     /// Ends the session. Only the first cause is kept.
     pub(crate) fn lose(&self, cause: &'static str) {
         if self.lost.set(cause).is_ok() {
@@ -187,60 +189,60 @@ mod tests {
 
     #[test]
     fn only_timeouts_in_a_row_end_a_session() {
-        let (health, sent) = (Health::default(), Time::default());
-        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        health.heard(sent);
-        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        assert_eq!(health.cause(), None);
-        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        assert_eq!(health.cause(), Some("no answer in time"));
+        let (liveness, sent) = (Liveness::default(), Time::default());
+        liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        liveness.heard(sent);
+        liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        assert_eq!(liveness.cause(), None);
+        liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        assert_eq!(liveness.cause(), Some("no answer in time"));
     }
 
     #[test]
     fn l6_short_timeouts_end_a_session_only_together_with_a_full_one() {
-        let (health, sent) = (Health::default(), Time::default());
+        let (liveness, sent) = (Liveness::default(), Time::default());
         for _ in 0..10 {
-            health.unanswered(sent, FULL_WAIT / 2, FULL_WAIT);
+            liveness.unanswered(sent, FULL_WAIT / 2, FULL_WAIT);
         }
-        assert_eq!(health.cause(), None);
-        health.unanswered(sent, FULL_WAIT, FULL_WAIT);
-        assert_eq!(health.cause(), Some("no answer in time"));
+        assert_eq!(liveness.cause(), None);
+        liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
+        assert_eq!(liveness.cause(), Some("no answer in time"));
     }
 
     #[test]
     fn a_server_that_answers_other_calls_is_slow_and_not_gone() {
-        let (health, sent) = (Health::default(), Time::default());
+        let (liveness, sent) = (Liveness::default(), Time::default());
         let later = sent.plus(Duration::from_millis(1));
-        health.heard(later);
+        liveness.heard(later);
         for _ in 0..10 {
-            health.unanswered(sent, FULL_WAIT, FULL_WAIT);
+            liveness.unanswered(sent, FULL_WAIT, FULL_WAIT);
         }
-        assert_eq!(health.cause(), None);
+        assert_eq!(liveness.cause(), None);
         for _ in 0..3 {
-            health.unanswered(later, FULL_WAIT, FULL_WAIT);
+            liveness.unanswered(later, FULL_WAIT, FULL_WAIT);
         }
-        assert_eq!(health.cause(), Some("no answer in time"));
+        assert_eq!(liveness.cause(), Some("no answer in time"));
     }
 
     #[test]
     fn the_first_cause_stands_and_wakes_the_supervisor() {
-        let health = Health::default();
-        let mut lost = tokio_test::task::spawn(health.lost());
+        let liveness = Liveness::default();
+        let mut lost = tokio_test::task::spawn(liveness.lost());
         tokio_test::assert_pending!(lost.poll());
-        health.lose("first");
-        health.lose("second");
+        liveness.lose("first");
+        liveness.lose("second");
         assert!(lost.is_woken());
         assert_eq!(tokio_test::assert_ready!(lost.poll()), "first");
     }
 
     #[test]
     fn signs_of_life_that_arrive_out_of_order_do_not_age_it() {
-        let health = Health::default();
+        let liveness = Liveness::default();
         let later = Time::default().plus(Duration::from_secs(1));
-        health.heard(later);
-        health.heard(Time::default());
-        assert_eq!(health.last(), later);
+        liveness.heard(later);
+        liveness.heard(Time::default());
+        assert_eq!(liveness.last(), later);
     }
 }

@@ -1,19 +1,20 @@
 //! Opening a connection.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, Client, ProtocolVersion, PushInfo, PushKind, RedisResult,
+    AsyncConnectionConfig, Client, ProtocolVersion, PushInfo, PushKind, RedisFuture, RedisResult,
     aio::{ConnectionManager, MultiplexedConnection, SendError},
-    io::tcp::TcpSettings,
+    io::{AsyncDNSResolver, tcp::TcpSettings},
 };
+use tokio::net::lookup_host;
 
 #[cfg(feature = "tls")]
 use super::tls;
 use super::{
     Context,
     address::Address,
-    connection::{Connection, Health},
+    connection::{Connection, Liveness},
     fault, wire,
 };
 use crate::error::NodeError;
@@ -29,6 +30,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const CONNECT: Duration = Duration::from_secs(1);
 
 /// Where connections come from.
+#[derive(Clone)]
 pub(crate) enum Source {
     Address(Box<Address>),
     Supplied(ConnectionManager),
@@ -38,12 +40,37 @@ pub(crate) enum Source {
 pub(super) struct Dialled {
     pub(super) connection: Connection,
     /// Records when the connection ends.
-    pub(super) health: Arc<Health>,
+    pub(super) liveness: Arc<Liveness>,
     /// Whether the connection can carry pushes.
     pub(super) listens: bool,
 }
 
+/// What a host name stood for when it was looked up.
+#[derive(Clone)]
+pub(super) struct Resolved(Vec<SocketAddr>);
+
+impl AsyncDNSResolver for Resolved {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        _: &'b str,
+        _: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        Box::pin(ready(Ok(Box::new(self.0.iter().copied()) as Box<_>)))
+    }
+}
+
 impl Source {
+    /// Looks the host name up, if there is one. This is apart from dialling, whose timeout is made for round trips: a
+    /// resolver may take seconds, and has timeouts of its own.
+    pub(super) async fn resolve(&self) -> Result<Option<Resolved>, NodeError> {
+        let Self::Address(address) = self else { return Ok(None) };
+        let Some(host) = address.host_name() else { return Ok(None) };
+        match lookup_host(host).await {
+            Ok(found) => Ok(Some(Resolved(found.collect()))),
+            Err(error) => Err(NodeError::Down(format!("DNS: {error}"))),
+        }
+    }
+
     /// The name of the node, which has this `index` in the client's list.
     pub(crate) fn name(&self, index: usize) -> String {
         match self {
@@ -75,6 +102,7 @@ impl Source {
     pub(super) async fn dial(
         &self,
         context: &Context,
+        resolved: Option<&Resolved>,
         epoch: u64,
         listen: bool,
     ) -> Result<Option<Dialled>, NodeError> {
@@ -82,16 +110,16 @@ impl Source {
             Self::Address(address) => address,
             Self::Supplied(manager) => {
                 let connection = Connection::Supplied { manager: manager.clone(), run_id: None };
-                return Ok(Some(Dialled { connection, health: Arc::default(), listens: false }));
+                return Ok(Some(Dialled { connection, liveness: Arc::default(), listens: false }));
             }
         };
         let login = address.info().redis_settings();
         let wanted = login.protocol();
         let protocol = if listen { wanted } else { ProtocolVersion::RESP2 };
         let listens = protocol.supports_resp3();
-        let health = Arc::default();
-        match open(address, protocol, context, epoch, &health).await? {
-            Ok(own) => Ok(Some(Dialled { connection: Connection::Own(own), health, listens })),
+        let liveness = Arc::default();
+        match open(address, resolved, protocol, context, epoch, &liveness).await? {
+            Ok(own) => Ok(Some(Dialled { connection: Connection::Own(own), liveness, listens })),
             Err(error) if listens && fault::refuses_pushes(&error) => Ok(None),
             Err(error) => Err(fault::no_connection(&error)),
         }
@@ -101,10 +129,11 @@ impl Source {
 /// Connects once. The inner error is redis-rs's, and connecting with another protocol version may avoid it.
 async fn open(
     address: &Address,
+    resolved: Option<&Resolved>,
     protocol: ProtocolVersion,
     context: &Context,
     epoch: u64,
-    health: &Arc<Health>,
+    liveness: &Arc<Liveness>,
 ) -> Result<RedisResult<MultiplexedConnection>, NodeError> {
     // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection attempt.
     let config = AsyncConnectionConfig::new()
@@ -112,9 +141,13 @@ async fn open(
         .set_response_timeout(None)
         .set_pipeline_buffer_size(SLOTS);
     let config = if protocol.supports_resp3() {
-        config.set_push_sender(listener(context.clone(), epoch, health.clone()))
+        config.set_push_sender(listener(context.clone(), epoch, liveness.clone()))
     } else {
         config
+    };
+    let config = match resolved {
+        Some(resolved) => config.set_dns_resolver(resolved.clone()),
+        None => config,
     };
     let client = client(address, protocol, context)?;
     let opened = client.get_multiplexed_async_connection_with_config(&config).await;
@@ -163,11 +196,11 @@ fn tcp_settings() -> TcpSettings {
 fn listener(
     context: Context,
     epoch: u64,
-    health: Arc<Health>,
+    liveness: Arc<Liveness>,
 ) -> impl Fn(PushInfo) -> Result<(), SendError> + Send + Sync + 'static {
     move |push| {
         match push.kind {
-            PushKind::Disconnection => health.lose("the connection broke"),
+            PushKind::Disconnection => liveness.lose("the connection broke"),
             PushKind::Message => {
                 if let Some(push) = message(&context.channel, &push).and_then(wire::push) {
                     context.inbox.push((context.index, epoch, push));

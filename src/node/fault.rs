@@ -58,7 +58,7 @@ pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
 /// Like [`failure`], but a garbled answer in a handshake means that the server is not Redis.
 pub(super) fn in_handshake(error: &RedisError) -> NodeError {
     match failure(error) {
-        NodeError::Garbled => WrongServer::NotRedis.into(),
+        NodeError::Garbled => not_redis(),
         other => other,
     }
 }
@@ -66,8 +66,10 @@ pub(super) fn in_handshake(error: &RedisError) -> NodeError {
 /// The error for a server that lacks `command`.
 pub(super) fn unknown(command: &str) -> NodeError {
     match command {
-        "script|load" | "evalsha" => WrongServer::NoScripts.into(),
-        _ => WrongServer::MissingCommand { command: command.to_owned() }.into(),
+        "script|load" | "evalsha" => unsupported("the server does not support Lua scripts"),
+        _ => unsupported(format!(
+            "the server, or a proxy in front of it, does not support `{command}`"
+        )),
     }
 }
 
@@ -88,18 +90,41 @@ pub(super) fn refuses_pushes(error: &RedisError) -> bool {
 
 /// The error for a user without permission to run the command `right`.
 pub(super) fn lacking(right: &str) -> NodeError {
-    NodeError::WrongServer(WrongServer::MissingRights { right: right.to_owned() })
+    WrongServer::MissingRights(right.to_owned()).into()
+}
+
+/// The error for a server that cannot be a node.
+pub(super) fn unsupported(reason: impl Into<String>) -> NodeError {
+    WrongServer::Unsupported(reason.into()).into()
+}
+
+pub(super) fn not_redis() -> NodeError {
+    unsupported("this is not a Redis server")
+}
+
+pub(super) fn replica() -> NodeError {
+    unsupported("the server is a read-only replica")
+}
+
+pub(super) fn cluster_node() -> NodeError {
+    unsupported("the server is part of a cluster (use a standalone server)")
+}
+
+pub(super) fn several_servers() -> NodeError {
+    unsupported("the address leads to several servers")
 }
 
 fn refusal(code: &str, detail: &str) -> NodeError {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
-        "READONLY" => WrongServer::Replica.into(),
+        "READONLY" => replica(),
         // The script was just loaded, so a different server must have answered.
-        "NOSCRIPT" => WrongServer::SeveralServers.into(),
-        "ERR" if detail.starts_with("DB index is out of range") => WrongServer::NoDatabase.into(),
+        "NOSCRIPT" => several_servers(),
+        "ERR" if detail.starts_with("DB index is out of range") => {
+            unsupported("the server has no such database")
+        }
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
-        "MOVED" | "ASK" | "CROSSSLOT" | "CLUSTERDOWN" => WrongServer::ClusterNode.into(),
+        "MOVED" | "ASK" | "CROSSSLOT" | "CLUSTERDOWN" => cluster_node(),
         "WRONGTYPE" => NodeError::NotALock,
         _ => NodeError::Refused(clean(code).to_owned()),
     }
@@ -138,15 +163,15 @@ mod tests {
             ("WRONGTYPE Operation against", NodeError::NotALock),
             ("NOAUTH Authentication required.", wrong(WrongServer::NeedsAuthentication)),
             ("WRONGPASS invalid pair", wrong(WrongServer::NeedsAuthentication)),
-            ("READONLY You can't write", wrong(WrongServer::Replica)),
-            ("ERR DB index is out of range", wrong(WrongServer::NoDatabase)),
+            ("READONLY You can't write", replica()),
+            ("ERR DB index is out of range", unsupported("the server has no such database")),
             (
                 "NOPERM this user has no permissions to run the 'evalsha' command",
                 lacking("evalsha"),
             ),
             ("NOPERM No permissions to access a key", code("NOPERM")),
-            ("MOVED 1 a:1", wrong(WrongServer::ClusterNode)),
-            ("CROSSSLOT keys", wrong(WrongServer::ClusterNode)),
+            ("MOVED 1 a:1", cluster_node()),
+            ("CROSSSLOT keys", cluster_node()),
         ];
         for (line, expected) in cases {
             assert_eq!(failure(&refused(line)), expected, "{line}");

@@ -12,7 +12,7 @@ use super::{
     wire::{self, Invocation, Script, digest},
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::NodeError,
     proto::{
         nodes::{NodeClock, Run},
         time::Time,
@@ -32,6 +32,8 @@ pub(super) struct ServerInfo {
     pub(super) eviction: Option<Eviction>,
     /// Whether the client is subscribed to its channel.
     pub(super) listens: bool,
+    /// Why the server refuses writes at present, if it does.
+    pub(super) refusal: Option<NodeError>,
 }
 
 /// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips.
@@ -40,7 +42,8 @@ pub(super) async fn shake(
     context: &Context,
     listen: bool,
 ) -> Result<ServerInfo, NodeError> {
-    let first = [info("server"), info("replication"), info("memory"), cmd("TIME")];
+    let first =
+        [info("server"), info("replication"), info("memory"), cmd("TIME"), empty_write(context)];
     let mut cmds: Vec<_> = first.into_iter().chain(Script::ALL.map(Script::load)).collect();
     if !connection.is_supplied() {
         cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
@@ -50,15 +53,15 @@ pub(super) async fn shake(
         connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error))?;
     let received = context.clock.now();
     // Only operators read the name, so the server may refuse it.
-    replies.truncate(4 + Script::ALL.len());
-    let Ok([server, replication, memory, time, loads @ ..]) =
-        <[_; 4 + Script::ALL.len()]>::try_from(replies)
+    replies.truncate(5 + Script::ALL.len());
+    let Ok([server, replication, memory, time, write, loads @ ..]) =
+        <[_; 5 + Script::ALL.len()]>::try_from(replies)
     else {
-        return Err(WrongServer::NotRedis.into());
+        return Err(fault::not_redis());
     };
 
     let identity = Identity::of(server, replication)?;
-    let millis = wire::time(&has(time, "time")?).ok_or(WrongServer::NotRedis)?;
+    let millis = wire::time(&has(time, "time")?).ok_or_else(fault::not_redis)?;
     let into = Duration::from_millis(millis % 1000);
     for load in loads {
         has(load, "script|load")?;
@@ -74,14 +77,27 @@ pub(super) async fn shake(
         latest_start: identity.up_since(received, into),
     };
     let clock = NodeClock { micros: millis * 1000, at: received };
-    Ok(ServerInfo { run_id: identity.run_id, run, clock, eviction: Eviction::of(memory), listens })
+    let (eviction, refusal) = (Eviction::of(memory), refusal(write));
+    Ok(ServerInfo { run_id: identity.run_id, run, clock, eviction, listens, refusal })
+}
+
+/// A write that changes nothing, since its key never exists. A server that is full or cannot persist refuses it.
+pub(super) fn empty_write(context: &Context) -> Cmd {
+    let mut write = cmd("SET");
+    write.arg(format!("{}{{{}}}", context.settings.key_prefix, context.channel)).arg(&["", "XX"]);
+    write
+}
+
+/// Why the server refused an [`empty_write`]. A user who may not access its key may still access the real lock keys.
+pub(super) fn refusal(reply: RedisResult<Value>) -> Option<NodeError> {
+    reply.err().filter(|error| error.code() != Some("NOPERM")).as_ref().map(fault::failure)
 }
 
 /// Fetches the server's run id over a connection that the crate opened. This is far cheaper than a handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
     let replies = connection.requests(vec![info("server"), info("replication")]).await;
     let replies = replies.map_err(|error| fault::in_handshake(&error))?;
-    let [server, replication] = replies.try_into().map_err(|_| WrongServer::NotRedis)?;
+    let [server, replication] = replies.try_into().map_err(|_| fault::not_redis())?;
     Ok(Identity::of(server, replication)?.run_id)
 }
 
@@ -107,7 +123,7 @@ pub(super) async fn probe(connection: &Connection, context: &Context) -> Result<
             let command = command.to_ascii_lowercase();
             Err(if why == "unknown" { fault::unknown(&command) } else { fault::lacking(&command) })
         }
-        _ => Err(WrongServer::NotRedis.into()),
+        _ => Err(fault::not_redis()),
     }
 }
 
@@ -182,21 +198,21 @@ impl Identity {
         let server = info_text(&has(server, "info")?)?;
         let replication = info_text(&has(replication, "info")?)?;
         let server = |key| field(&server, key);
-        let version = server("redis_version").ok_or(WrongServer::NotRedis)?;
+        let version = server("redis_version").ok_or_else(fault::not_redis)?;
         let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
         if !valkey && parse_version(version) < Some(OLDEST) {
             let version = Some(version).filter(|version| is_version(version)).unwrap_or("unknown");
-            return Err(WrongServer::TooOld { version: version.to_owned() }.into());
+            return Err(too_old(version));
         }
         // Valkey 8 renamed this field.
         match server("redis_mode").or_else(|| server("server_mode")) {
-            Some("cluster") => return Err(WrongServer::ClusterNode.into()),
+            Some("cluster") => return Err(fault::cluster_node()),
             // A sentinel speaks the protocol but stores no keys.
-            Some("sentinel") => return Err(WrongServer::NotRedis.into()),
+            Some("sentinel") => return Err(fault::not_redis()),
             _ => {}
         }
         if matches!(field(&replication, "role"), Some("slave" | "replica")) {
-            return Err(WrongServer::Replica.into());
+            return Err(fault::replica());
         }
         let uptime = server("uptime_in_seconds").and_then(|uptime| uptime.parse::<i64>().ok());
         let uptime =
@@ -242,13 +258,17 @@ fn info_text(reply: &Value) -> Result<String, NodeError> {
         // The reply includes the path of the server's binary, which need not be UTF-8.
         Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
         Value::VerbatimString { text, .. } => Ok(text.clone()),
-        _ => Err(WrongServer::NotRedis.into()),
+        _ => Err(fault::not_redis()),
     }
 }
 
 fn field<'a>(info: &'a str, key: &str) -> Option<&'a str> {
     let mut fields = info.lines().filter_map(|line| line.split_once(':'));
     fields.find(|(name, _)| *name == key).map(|(_, value)| value.trim())
+}
+
+fn too_old(version: &str) -> NodeError {
+    fault::unsupported(format!("the server is too old: {version} (6.2 or later is required)"))
 }
 
 fn parse_version(version: &str) -> Option<(u32, u32)> {
@@ -293,10 +313,6 @@ fn is_policy(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn too_old(version: &str) -> NodeError {
-        WrongServer::TooOld { version: version.to_owned() }.into()
-    }
-
     const SERVER: &str = "# Server\r\nredis_version:7.0.15\r\nredis_mode:standalone\r\n\
         run_id:0123abcd\r\nexecutable:/usr/bin/a:b\r\nuptime_in_seconds:31\r\n";
     const MASTER: &str = "# Replication\r\nrole:master\r\n";
@@ -337,10 +353,10 @@ mod tests {
         let cases = [
             (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
             (SERVER.replace("7.0.15", "hunter 2"), MASTER, too_old("unknown")),
-            (SERVER.replace("redis_version", "x"), MASTER, WrongServer::NotRedis.into()),
-            (SERVER.replace("standalone", "cluster"), MASTER, WrongServer::ClusterNode.into()),
-            (SERVER.replace("standalone", "sentinel"), MASTER, WrongServer::NotRedis.into()),
-            (SERVER.to_owned(), "role:slave\r\n", WrongServer::Replica.into()),
+            (SERVER.replace("redis_version", "x"), MASTER, fault::not_redis()),
+            (SERVER.replace("standalone", "cluster"), MASTER, fault::cluster_node()),
+            (SERVER.replace("standalone", "sentinel"), MASTER, fault::not_redis()),
+            (SERVER.to_owned(), "role:slave\r\n", fault::replica()),
         ];
         for (server, replication, expected) in cases {
             assert_eq!(identity(&server, replication), Err(expected), "{server}");
@@ -352,7 +368,7 @@ mod tests {
         let valkey = valkey.replace("redis_mode", "server_mode");
         assert!(identity(&valkey, MASTER).is_ok());
         let cluster = valkey.replace("standalone", "cluster");
-        assert_eq!(identity(&cluster, MASTER), Err(WrongServer::ClusterNode.into()));
+        assert_eq!(identity(&cluster, MASTER), Err(fault::cluster_node()));
     }
 
     fn found(maxmemory: &str, policy: &str) -> Option<Eviction> {

@@ -43,8 +43,8 @@ use crate::{
     settings::Settings,
 };
 
-/// How long a server may be silent before the client sends a heartbeat.
-pub(crate) const SILENCE: Duration = Duration::from_secs(2);
+/// The interval between heartbeats.
+pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// A call in flight, which yields one answer for each command. A dropped call sends nothing more, but commands that
 /// were sent may still run.
@@ -57,6 +57,9 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// The state of the connection. The node calls [`Inbox::changed`] when a connection or an attempt begins or ends.
     fn status(&self) -> Status;
+
+    /// Why a connected node refused the last heartbeat's write, if it did.
+    fn refusal(&self) -> Option<NodeError>;
 
     /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it is first polled, and
     /// fails with [`NodeError::TimedOut`] at `deadline`.

@@ -8,6 +8,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     convert::Infallible,
     fmt,
+    pin::pin,
     sync::{Arc, Mutex, PoisonError, Weak},
     time::Duration,
 };
@@ -18,20 +19,21 @@ use tokio::{
 };
 
 use super::{
-    Call, Context, Node,
-    dial::{CONNECT, Dialled, Source},
+    Call, Context, HEARTBEAT, Node,
+    dial::{CONNECT, Dialled, Resolved, Source},
+    fault,
     handshake::{run_id, shake},
     session::Session,
     wire::Invocation,
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::NodeError,
     proto::{nodes::Status, quorum::NodeIndex, time::Time},
     runtime::{Owned, Rng, spawn},
     telemetry::{self, Connected},
 };
 
-/// The minimum interval between heartbeats.
+/// The interval between heartbeats while the server is silent.
 const LEAST_BEAT: Duration = Duration::from_secs(1);
 
 /// The uncertainty of a start time derived from an uptime.
@@ -111,7 +113,7 @@ impl State {
     /// The session, unless it has just ended.
     fn live(&self) -> Result<&Arc<Session>, NodeError> {
         let session = self.session.as_ref().map_err(Clone::clone)?;
-        session.health.cause().map_or(Ok(session), |cause| Err(NodeError::Down(cause.to_owned())))
+        session.liveness.cause().map_or(Ok(session), |cause| Err(NodeError::Down(cause.to_owned())))
     }
 }
 
@@ -123,6 +125,10 @@ impl Node for RedisNode {
     fn status(&self) -> Status {
         let state = self.state.borrow();
         Status { link: state.live().map(|session| session.link()), attempt: state.attempt }
+    }
+
+    fn refusal(&self) -> Option<NodeError> {
+        self.state.borrow().live().ok()?.refusal()
     }
 
     fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call {
@@ -211,24 +217,48 @@ impl Supervisor {
 
     /// Connects with pushes, or falls back to polling if the server does not let the client subscribe.
     async fn connect(&mut self) -> Result<Session, NodeError> {
-        if let Some(session) = self.try_to_greet(true).await? {
-            return Ok(session);
-        }
-        let session = self.try_to_greet(false).await?.ok_or(NodeError::Broken)?;
-        if !std::mem::replace(&mut self.is_polled, true) {
-            telemetry::polled(&self.name);
+        let resolved = self.resolve().await?;
+        let (session, was_refused) = match self.try_to_greet(resolved.as_ref(), true).await? {
+            Some(session) => (session, false),
+            None => {
+                (self.try_to_greet(resolved.as_ref(), false).await?.ok_or(NodeError::Broken)?, true)
+            }
+        };
+        if (was_refused || session.is_supplied()) && !std::mem::replace(&mut self.is_polled, true) {
+            telemetry::polled(&self.name, session.is_supplied());
         }
         Ok(session)
     }
 
-    async fn try_to_greet(&self, listen: bool) -> Result<Option<Session>, NodeError> {
-        let outcome = timeout(self.source.patience(&self.context), self.greet(listen)).await;
+    /// Looks the host name up. While that takes long, it is the reason why the node is down.
+    async fn resolve(&self) -> Result<Option<Resolved>, NodeError> {
+        let mut lookup = pin!(self.source.resolve());
+        if let Ok(found) = timeout(self.context.settings.timing.node_timeout, &mut lookup).await {
+            return found;
+        }
+        let cause = NodeError::Down("DNS: the lookup is slow".to_owned());
+        self.state.send_modify(|state| state.session = Err(cause));
+        lookup.await
+    }
+
+    async fn try_to_greet(
+        &self,
+        resolved: Option<&Resolved>,
+        listen: bool,
+    ) -> Result<Option<Session>, NodeError> {
+        let outcome =
+            timeout(self.source.patience(&self.context), self.greet(resolved, listen)).await;
         outcome.unwrap_or(Err(NodeError::TimedOut))
     }
 
     /// Opens a session. Returns `None` if the server does not let the client subscribe.
-    async fn greet(&self, listen: bool) -> Result<Option<Session>, NodeError> {
-        let Some(mut dialled) = self.source.dial(&self.context, self.epoch + 1, listen).await?
+    async fn greet(
+        &self,
+        resolved: Option<&Resolved>,
+        listen: bool,
+    ) -> Result<Option<Session>, NodeError> {
+        let Some(mut dialled) =
+            self.source.dial(&self.context, resolved, self.epoch + 1, listen).await?
         else {
             return Ok(None);
         };
@@ -238,7 +268,11 @@ impl Supervisor {
         }
         dialled.connection.tie_to(found.run_id.as_deref())?;
         let claim = self.roster.claim(self.context.index, &self.name, found.run_id.as_deref());
-        claim.map_err(|other| WrongServer::SameServer { other })?;
+        claim.map_err(|other| {
+            fault::unsupported(format!(
+                "the server is the same as node {other}, at a different address"
+            ))
+        })?;
         if let Some(run_id) = &found.run_id {
             // A replacement server has missed its predecessor's commands, whatever its uptime (S5). If both ran at the
             // same time, the predecessor may have served other clients until now.
@@ -253,7 +287,7 @@ impl Supervisor {
                 None => found.run.latest_start,
             };
         }
-        dialled.health.heard(self.context.clock.now());
+        dialled.liveness.heard(self.context.clock.now());
         Ok(Some(Session::new(dialled, found, self.epoch + 1, &self.context)))
     }
 
@@ -279,10 +313,10 @@ impl Supervisor {
             cause = self.watch(&session) => cause,
             cause = checks.run(), if !session.is_supplied() => cause,
         };
-        session.health.lose(cause);
+        session.liveness.lose(cause);
         self.publish(Err(NodeError::Down(cause.to_owned())));
         let now = self.context.clock.now();
-        let (heard, found) = (session.health.last(), &session.found);
+        let (heard, found) = (session.liveness.last(), &session.found);
         let run_id = found.run_id.clone();
         let (up_since, moved) = (found.run.latest_start, cause == MOVED);
         self.former = run_id.map(|run_id| Former { run_id, heard, ended: now, up_since, moved });
@@ -337,22 +371,20 @@ impl Supervisor {
     /// Sends heartbeats until the session ends, and returns the cause.
     async fn watch(&self, session: &Session) -> &'static str {
         let clock = self.context.clock;
-        let mut asked = Time::default();
-        loop {
-            let due = session.next_beat().max(asked.plus(LEAST_BEAT));
-            tokio::select! {
-                biased;
-                cause = session.health.lost() => return cause,
-                () = clock.sleep_until(due) => {}
-            }
-            if session.next_beat() <= clock.now() {
+        let beats = async {
+            let mut pause = HEARTBEAT;
+            let mut asked = clock.now();
+            loop {
+                clock.sleep_until(asked.plus(pause)).await;
                 asked = clock.now();
-                tokio::select! {
-                    biased;
-                    cause = session.health.lost() => return cause,
-                    () = session.beat() => {}
-                }
+                session.beat().await;
+                pause = if session.liveness.last() >= asked { HEARTBEAT } else { LEAST_BEAT };
             }
+        };
+        tokio::select! {
+            biased;
+            cause = session.liveness.lost() => cause,
+            never = beats => never,
         }
     }
 
@@ -433,8 +465,7 @@ impl Checks<'_> {
         let (mut failures, mut warned) = (0, false);
         loop {
             self.pause().await;
-            let trial = timeout(self.source.patience(self.context), self.trial()).await;
-            match trial.unwrap_or(Err(NodeError::TimedOut)) {
+            match self.trial().await {
                 Ok(true) => return,
                 Ok(false) => (failures, warned) = (0, false),
                 Err(cause) => {
@@ -455,8 +486,18 @@ impl Checks<'_> {
 
     /// Whether a new connection reaches another usable server.
     async fn trial(&self) -> Result<bool, NodeError> {
+        let resolved = self.source.resolve().await?;
+        let trial =
+            timeout(self.source.patience(self.context), self.leads_elsewhere(resolved)).await;
+        trial.unwrap_or(Err(NodeError::TimedOut))
+    }
+
+    async fn leads_elsewhere(&self, resolved: Option<Resolved>) -> Result<bool, NodeError> {
         // Use the session's protocol, because a server may accept one version and refuse the other.
-        let dialled = self.source.dial(self.context, 0, self.session.found.listens).await?;
+        let dialled = self
+            .source
+            .dial(self.context, resolved.as_ref(), 0, self.session.found.listens)
+            .await?;
         let Dialled { connection, .. } = dialled.ok_or(NodeError::Broken)?;
         let found = run_id(&connection).await?;
         let is_another = found.is_some_and(|found| self.is_another(&found));

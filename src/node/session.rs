@@ -4,15 +4,18 @@
 //! calls in a row were not answered. The supervisor ([`redis`](super::redis)) then opens another session. Calls in
 //! flight run until their deadlines.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use futures::TryFutureExt;
-use redis::{RedisError, Value, cmd};
+use redis::{Cmd, RedisError, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
-    Context, SILENCE, SharedClock,
-    connection::{Connection, Health},
+    Context, SharedClock,
+    connection::{Connection, Liveness},
     dial::Dialled,
     fault,
     handshake::{self, ServerInfo},
@@ -20,7 +23,7 @@ use super::{
     wire::{self, Invocation},
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::NodeError,
     proto::{nodes::Link, time::Time},
     runtime::Clock,
 };
@@ -33,8 +36,11 @@ pub(super) struct Session {
     connection: Connection,
     pub(super) epoch: u64,
     pub(super) found: ServerInfo,
-    pub(super) health: Arc<Health>,
+    pub(super) liveness: Arc<Liveness>,
     pub(super) node_clock: SharedClock,
+    /// The commands of a heartbeat, and why the server refused the last one's write.
+    beat: Vec<Cmd>,
+    refusal: Mutex<Option<NodeError>>,
     clock: Clock,
     node_timeout: Duration,
 }
@@ -45,8 +51,10 @@ impl Session {
             connection: dialled.connection,
             epoch,
             node_clock: SharedClock::new(found.clock, &context.settings),
+            beat: vec![cmd("TIME"), handshake::empty_write(context)],
+            refusal: Mutex::new(found.refusal.clone()),
             found,
-            health: dialled.health,
+            liveness: dialled.liveness,
             clock: context.clock,
             node_timeout: context.settings.timing.node_timeout,
         }
@@ -77,7 +85,7 @@ impl Session {
             }
         })?;
         let received = self.clock.now();
-        self.health.heard(received);
+        self.liveness.heard(received);
         // A reply of the wrong shape may be another call's, so later replies may be shifted too.
         let answers = invocation.answers(reply, &self.node_clock, sent, received);
         let answers = answers.inspect_err(|error| self.judge(error))?;
@@ -85,25 +93,32 @@ impl Session {
         Ok(answers)
     }
 
-    /// Sends a heartbeat, which also reads the server's clock.
+    /// Sends a heartbeat, which reads the server's clock and finds out whether the server accepts writes.
     pub(super) async fn beat(&self) {
         let sent = self.clock.now();
-        let time = cmd("TIME");
-        match timeout(self.node_timeout, self.connection.request(&time)).await {
-            Err(_) => self.unanswered(sent),
-            // A user-supplied connection may time out sooner, and then no call can wait for longer.
-            Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
-                self.health.unanswered(sent, self.node_timeout, self.node_timeout);
-            }
-            Ok(Err(_)) => {}
-            Ok(Ok(time)) => {
-                let now = self.clock.now();
-                self.health.heard(now);
-                if let Some(millis) = wire::time(&time) {
-                    self.node_clock.learn(millis, sent, now);
+        let mut replies =
+            match timeout(self.node_timeout, self.connection.requests(self.beat.clone())).await {
+                Ok(Ok(replies)) => replies.into_iter(),
+                // A user-supplied connection may time out sooner, and then no call can wait for longer.
+                Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
+                    return self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
                 }
-            }
+                Ok(Err(_)) => return,
+                Err(_) => return self.unanswered(sent),
+            };
+        let now = self.clock.now();
+        self.liveness.heard(now);
+        if let Some(millis) = replies.next().and_then(|time| wire::time(&time.ok()?)) {
+            self.node_clock.learn(millis, sent, now);
         }
+        let refusal = replies.next().and_then(handshake::refusal);
+        refusal.iter().for_each(|refusal| self.judge(refusal));
+        *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
+    }
+
+    /// Why the server refused the last heartbeat's write, if it did.
+    pub(super) fn refusal(&self) -> Option<NodeError> {
+        self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Checks again that the user may run every command. Returns `None` if the check is inconclusive.
@@ -116,14 +131,9 @@ impl Session {
         }
     }
 
-    /// When to send the next heartbeat.
-    pub(super) fn next_beat(&self) -> Time {
-        self.health.last().plus(SILENCE)
-    }
-
     fn failed(&self, error: &RedisError) -> NodeError {
         if error.code().is_some() {
-            self.health.heard(self.clock.now());
+            self.liveness.heard(self.clock.now());
         }
         let failure = fault::failure(error);
         self.judge(&failure);
@@ -133,14 +143,14 @@ impl Session {
     /// Ends the session if `failure` shows that its connection is of no more use.
     fn judge(&self, failure: &NodeError) {
         match failure {
-            NodeError::Broken => self.health.lose("the connection broke"),
-            NodeError::Garbled => self.health.lose("an answer was not understood"),
+            NodeError::Broken => self.liveness.lose("the connection broke"),
+            NodeError::Garbled => self.liveness.lose("an answer was not understood"),
             // Name the cause now, because the next handshake may miss it by chance.
-            NodeError::WrongServer(WrongServer::SeveralServers) => {
-                self.health.lose("the address leads to several servers");
+            _ if *failure == fault::several_servers() => {
+                self.liveness.lose("the address leads to several servers");
             }
             // The next handshake will report the details.
-            NodeError::WrongServer(_) => self.health.lose("the server can no longer be used"),
+            NodeError::WrongServer(_) => self.liveness.lose("the server can no longer be used"),
             _ => {}
         }
     }
@@ -149,7 +159,7 @@ impl Session {
         // A timeout that fires late means that this process was busy, so the connection's task may not have run either.
         let waited = self.clock.now().since(started);
         if waited <= self.node_timeout + LATE {
-            self.health.unanswered(started, waited, self.node_timeout);
+            self.liveness.unanswered(started, waited, self.node_timeout);
         }
     }
 }

@@ -26,8 +26,8 @@ pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), Buil
     let unused = "has no effect because no node has a rediss:// URL";
     match settings {
         _ if is_used => current(settings).map(drop),
-        TlsSettings { ca: Some(_), .. } => Err(refuse(CA, unused)),
-        TlsSettings { client: Some(_), .. } => Err(refuse(CLIENT, unused)),
+        TlsSettings { ca: Some(_), .. } => Err(BuildError::invalid(CA, unused)),
+        TlsSettings { client: Some(_), .. } => Err(BuildError::invalid(CLIENT, unused)),
         _ => Ok(()),
     }
 }
@@ -54,14 +54,14 @@ fn current(settings: &TlsSettings) -> Result<TlsCertificates, BuildError> {
     let mut roots = RootCertStore::empty();
     if let Some(pem) = &settings.ca {
         for certificate in certificates(CA, pem)? {
-            roots
-                .add(certificate)
-                .map_err(|_| refuse(CA, "contains a certificate that cannot be parsed"))?;
+            roots.add(certificate).map_err(|_| {
+                BuildError::invalid(CA, "contains a certificate that cannot be parsed")
+            })?;
         }
     }
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(|_| refuse(CA, "cannot be used: no version of TLS is available"))?
+        .map_err(|_| BuildError::invalid(CA, "cannot be used: no version of TLS is available"))?
         .with_root_certificates(roots);
     let root_cert = settings.ca.clone();
     let Some(client) = &settings.client else {
@@ -70,8 +70,10 @@ fn current(settings: &TlsSettings) -> Result<TlsCertificates, BuildError> {
     let (client_cert, client_key) = client.tell();
     let chain = certificates(CLIENT, &client_cert)?;
     let key = PrivateKeyDer::from_pem_slice(&client_key)
-        .map_err(|_| refuse(CLIENT, "contains no private key in PEM format"))?;
-    config.with_client_auth_cert(chain, key).map_err(|error| refuse(CLIENT, unfit(&error)))?;
+        .map_err(|_| BuildError::invalid(CLIENT, "contains no private key in PEM format"))?;
+    config
+        .with_client_auth_cert(chain, key)
+        .map_err(|error| BuildError::invalid(CLIENT, unfit(&error)))?;
     Ok(TlsCertificates { client_tls: Some(ClientTlsConfig { client_cert, client_key }), root_cert })
 }
 
@@ -93,8 +95,7 @@ fn unfit(error: &rustls::Error) -> &'static str {
 }
 
 fn failed(reason: &str) -> NodeError {
-    let reason = reason.to_owned();
-    WrongServer::Tls { reason }.into()
+    WrongServer::Tls(reason.to_owned()).into()
 }
 
 fn certificates(
@@ -104,10 +105,6 @@ fn certificates(
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        _ => Err(refuse(setting, "contains no certificate in PEM format")),
+        _ => Err(BuildError::invalid(setting, "contains no certificate in PEM format")),
     }
-}
-
-fn refuse(setting: &'static str, reason: &'static str) -> BuildError {
-    BuildError::InvalidSetting { setting, reason }
 }

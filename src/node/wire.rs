@@ -30,15 +30,15 @@ const MOST_REPORTED: usize = 1000;
 pub(crate) enum Script {
     Batch,
     Inspect,
-    TakeAway,
-    Resources,
+    Revoke,
+    List,
     Handshake,
 }
 
 impl Script {
     /// All scripts, in the order of the enum: `script as usize` is the index.
     pub(crate) const ALL: [Self; 5] =
-        [Self::Batch, Self::Inspect, Self::TakeAway, Self::Resources, Self::Handshake];
+        [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
     /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
     /// connection on anything longer, instead of saying what it wants.
@@ -57,8 +57,8 @@ impl Script {
                 include_str!("../scripts/batch.lua"),
             ],
             Self::Inspect => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/inspect.lua")],
-            Self::TakeAway => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/revoke.lua")],
-            Self::Resources => &[include_str!("../scripts/list.lua")],
+            Self::Revoke => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/revoke.lua")],
+            Self::List => &[include_str!("../scripts/list.lua")],
             Self::Handshake => &[include_str!("../scripts/handshake.lua")],
         };
         let lines = files.iter().flat_map(|file| file.lines()).map(str::trim_start);
@@ -127,14 +127,14 @@ impl Invocation {
         call
     }
 
-    pub(crate) fn take_away(resource: &Resource, id: &str, at_once: bool) -> Self {
-        let mut call = Self::new(Script::TakeAway, &resource.keys(), 1);
+    pub(crate) fn revoke(resource: &Resource, id: &str, at_once: bool) -> Self {
+        let mut call = Self::new(Script::Revoke, &resource.keys(), 1);
         call.cmd.arg(id).arg(u8::from(at_once)).arg(u8::from(resource.is_semaphore()));
         call
     }
 
-    pub(crate) fn resources(prefix: &str, cursor: u64) -> Self {
-        let mut call = Self::new(Script::Resources, &[], 1);
+    pub(crate) fn list(prefix: &str, cursor: u64) -> Self {
+        let mut call = Self::new(Script::List, &[], 1);
         call.cmd.arg(cursor).arg(prefix);
         call
     }
@@ -276,7 +276,6 @@ pub(crate) struct Report {
     pub(crate) owner: Option<(String, Duration)>,
     /// The same for the shared votes, the longest first.
     pub(crate) shared: Vec<(String, Duration)>,
-    pub(crate) counter: Option<u64>,
     /// The total number of waiters.
     pub(crate) waiting: u64,
     /// The first waiters in order: the id, the number, and the time that the place has left.
@@ -286,7 +285,7 @@ pub(crate) struct Report {
 /// The answer of `inspect.lua`.
 pub(crate) fn report(answers: &[Value]) -> Result<Report, NodeError> {
     only(answers, |word, values| {
-        let ("report", [owner, left, counter, waiting, shared, line]) = (word, values) else {
+        let ("report", [owner, left, waiting, shared, line]) = (word, values) else {
             return None;
         };
         let vote = |vote: &Value| match array(vote)? {
@@ -301,7 +300,6 @@ pub(crate) fn report(answers: &[Value]) -> Result<Report, NodeError> {
         Some(Report {
             owner: (!owner.is_empty()).then_some((owner, left)),
             shared: array(shared)?.iter().map(vote).collect::<Option<_>>()?,
-            counter: Some(number(counter)?).filter(|counter| *counter > 0),
             waiting: number(waiting)?,
             line: array(line)?.iter().map(waiter).collect::<Option<_>>()?,
         })
@@ -321,7 +319,7 @@ pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), Node
 }
 
 /// The answer of `revoke.lua`: whether the holder had the vote.
-pub(crate) fn taken_away(answers: &[Value]) -> Result<bool, NodeError> {
+pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
     only(answers, |word, values| match (word, values) {
         ("released", [found]) => flag(found),
         _ => None,
@@ -351,7 +349,7 @@ pub(super) fn time(reply: &Value) -> Option<u64> {
     (millis < EXACT).then_some(millis)
 }
 
-pub(super) fn text(value: &Value) -> Option<&str> {
+pub(crate) fn text(value: &Value) -> Option<&str> {
     match value {
         Value::BulkString(bytes) => std::str::from_utf8(bytes).ok(),
         Value::SimpleString(text) => Some(text),
@@ -513,7 +511,7 @@ mod tests {
             ("WRONGTYPE Operation against a key holding the wrong kind", NodeError::NotALock),
             ("OOM command not allowed when used memory > 'maxmemory'.", refused("OOM")),
             ("@user_script: 12: -OOM command not allowed when used memory", refused("OOM")),
-            ("@user_script: 12: -READONLY You can't write", WrongServer::Replica.into()),
+            ("@user_script: 12: -READONLY You can't write", fault::replica()),
             ("user_script:40: attempt to compare nil with number", refused("ERR")),
             ("@user_script: 3: The user executing the script can't access SECRET", refused("ERR")),
         ] {
@@ -533,7 +531,7 @@ mod tests {
         let (listed, millis) =
             (report_of(&[0xff], "w 3 4").expect("a report"), Duration::from_millis);
         assert_eq!(listed.owner, Some(("\u{fffd}".to_owned(), millis(8))));
-        assert_eq!((listed.counter, listed.waiting), (None, 1));
+        assert_eq!(listed.waiting, 1);
         assert_eq!(listed.line, [("w".to_owned(), 3, millis(4))]);
         assert_eq!(report_of(b"", "w 3 4").expect("a report").owner, None);
         assert_eq!(report_of(b"h", "w 3"), Err(NodeError::Garbled));
@@ -583,7 +581,7 @@ mod tests {
             let whole = Value::Array(values.clone());
             let _ = (time(&whole), answers(whole), values.iter().filter_map(text).find_map(push));
             let answer = [Value::Array([bulk(&word)].into_iter().chain(values).collect())];
-            let _ = (report(&answer), page(&answer), taken_away(&answer));
+            let _ = (report(&answer), page(&answer), revoked(&answer));
             if let Ok(Reply::Voted { counter: number, .. } | Reply::Waiting { number, .. }) = replies(&answer)[0] {
                 prop_assert!(number < EXACT);
             }

@@ -3,7 +3,8 @@
 //! The format is `<uuid>:<client>:<span>:<client name>:<unix ms of the request>`, followed by `:shared` for a reader and
 //! by `:<weight>/<limit>` for a permit. The uuid identifies the request, and breaks ties between tickets at random.
 //! `<client>` is twelve hexadecimal digits that name the client's channel. `<span>` is the length in milliseconds of a
-//! vote that a node hands to the request (R3). The name and time are only for human readers.
+//! vote that a node hands to the request (R3). A label follows the client name after a tab. The name, label
+//! and time are only for inspection.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -28,14 +29,6 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// How many permits the request is for; `None` if it is for a lock.
-    pub(crate) fn permits(self) -> Option<u32> {
-        match self {
-            Self::Permit { weight, .. } => Some(weight),
-            Self::Exclusive | Self::Shared => None,
-        }
-    }
-
     /// Splits a stored id into its kind and the text before it.
     pub(crate) fn split(id: &str) -> (Self, &str) {
         let Some((rest, last)) = id.rsplit_once(':') else {
@@ -84,6 +77,7 @@ impl HolderId {
     pub(crate) fn new(
         uuid: Uuid,
         client: &ClientId,
+        label: Option<&str>,
         kind: Kind,
         span: Duration,
         unix_millis: u64,
@@ -94,7 +88,11 @@ impl HolderId {
             Kind::Shared => ":shared".to_owned(),
             Kind::Permit { weight, limit } => format!(":{weight}/{limit}"),
         };
-        let text = format!("{uuid}:{digits}:{}:{name}:{unix_millis}{suffix}", span.as_millis());
+        let (tab, label) = label.map_or(("", ""), |label| ("\t", label));
+        let text = format!(
+            "{uuid}:{digits}:{}:{name}{tab}{label}:{unix_millis}{suffix}",
+            span.as_millis()
+        );
         Self { uuid, kind, span, text: text.into() }
     }
 
@@ -128,13 +126,33 @@ pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
     id.strip_prefix(TAKEN_AWAY).unwrap_or(id).split_once(':')?.0.parse().ok()
 }
 
-/// The client name and the time in a stored id. Ids of other clients (redlock-py, redsync, …) have neither.
-pub(crate) fn name_and_time(id: &str) -> Option<(&str, u64)> {
-    let (_, id) = Kind::split(id);
-    let (id, unix_millis) = id.rsplit_once(':')?;
-    let mut parts = id.splitn(4, ':');
-    parts.next()?.parse::<Uuid>().ok()?;
-    Some((parts.nth(2)?, unix_millis.parse().ok()?))
+/// Who made a request, and when.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Origin<'a> {
+    pub(crate) client_name: &'a str,
+    pub(crate) label: Option<&'a str>,
+    pub(crate) unix_millis: u64,
+}
+
+impl<'a> Origin<'a> {
+    /// Reads a stored id. Ids of other clients (redlock-py, redsync, …) tell nothing.
+    pub(crate) fn of(id: &'a str) -> Option<Self> {
+        let (_, id) = Kind::split(id);
+        let (id, unix_millis) = id.rsplit_once(':')?;
+        let mut parts = id.splitn(4, ':');
+        parts.next()?.parse::<Uuid>().ok()?;
+        let mut text = parts.nth(2)?.splitn(2, '\t');
+        Some(Self {
+            client_name: text.next()?,
+            label: text.next(),
+            unix_millis: unix_millis.parse().ok()?,
+        })
+    }
+}
+
+/// Whether `text` can be a client name or a label of at most `most` bytes.
+pub(crate) fn is_printable(text: &str, most: usize) -> bool {
+    (1..=most).contains(&text.len()) && !text.chars().any(char::is_control)
 }
 
 #[cfg(test)]
@@ -146,17 +164,29 @@ mod tests {
         let uuid = Uuid::from_u128(7);
         let client = ClientId::new(uuid, "web-1:3/4");
         for kind in [Kind::Exclusive, Kind::Shared, Kind::Permit { weight: 2, limit: 10 }] {
-            let id = HolderId::new(uuid, &client, kind, Duration::from_secs(1), 1_700_000);
+            let id = HolderId::new(
+                uuid,
+                &client,
+                Some("a:shared"),
+                kind,
+                Duration::from_secs(1),
+                1_700_000,
+            );
             assert_eq!(Kind::split(id.text()).0, kind);
             assert_eq!(uuid_of(id.text()), Some(uuid));
-            assert_eq!(name_and_time(id.text()), Some(("web-1:3/4", 1_700_000)));
+            let origin = Origin {
+                client_name: "web-1:3/4",
+                label: Some("a:shared"),
+                unix_millis: 1_700_000,
+            };
+            assert_eq!(Origin::of(id.text()), Some(origin));
         }
     }
 
     #[test]
     fn a_foreign_value_is_not_an_id() {
         for text in ["", "abcde", "a:b:c:d:1", "0123456789abcdef0123", "::::"] {
-            assert_eq!((uuid_of(text), name_and_time(text)), (None, None), "{text}");
+            assert_eq!((uuid_of(text), Origin::of(text)), (None, None), "{text}");
         }
     }
 }

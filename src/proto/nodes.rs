@@ -152,8 +152,24 @@ impl Nodes {
 
     /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes fail or are as young.
     pub(crate) fn may_leave_grace(&self, now: Time, timing: &Timing) -> bool {
-        let may_be_new = !timing.cold_start_grace && self.common_start().is_some();
+        let may_be_new =
+            !timing.cold_start_grace && !self.has_heard_all() && self.common_start().is_some();
         may_be_new && self.quorum_grace_end() > Some(now)
+    }
+
+    /// Whether a new client has yet to learn if a quorum can vote.
+    pub(crate) fn is_starting(&self, now: Time, timing: &Timing) -> bool {
+        let failed =
+            self.status.iter().filter(|it| it.attempt.is_some() && it.link.is_err()).count();
+        let is_open = self.quorum_grace_end().is_none() && self.quorum().possible_without(failed);
+        is_open || self.may_leave_grace(now, timing)
+    }
+
+    /// Why a node cannot give a fresh vote.
+    pub(crate) fn obstacle(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
+        let left = self.grace_end(index).since(now);
+        let grace = || (!left.is_zero()).then_some(NodeError::RestartGrace { left });
+        self.link(index).err().cloned().or_else(grace)
     }
 
     /// Whether a quorum of the nodes pushes to this client.

@@ -131,8 +131,6 @@ struct Lease {
     /// The length that renewals ask for. The span follows it.
     ttl: Duration,
     renews: bool,
-    /// The interval between renewals, if the caller has chosen one.
-    every: Option<Duration>,
     /// Until when the nodes are to keep the lease if it is not renewed again.
     keep_until: Time,
     /// When `max_hold` ends the lease.
@@ -255,7 +253,12 @@ impl Request {
         let (vote, timing) = (&self.votes[node], cx.timing);
         let Some(last) = vote.last() else { return AT_ONCE };
         let keep_alive = about(last.at, timing.refresh(timing.place(self.ttl)));
-        let poll = timing.poll(self.ttl);
+        let poll = match cx.nodes.pushes() {
+            true => timing.poll(self.ttl),
+            false => {
+                timing.poll_without_pushes(self.ttl, self.position(), last.at.since(self.moved))
+            }
+        };
         match vote.standing {
             // Write the agreed number back.
             Standing::Waiting { number, ahead, .. }
@@ -565,7 +568,7 @@ impl Request {
         // The time in the client's own queues does not count as waiting (L1).
         let sent = self.votes.iter().filter_map(|vote| Some(vote.last()?.at));
         self.moved = self.quorum().earliest(sent).unwrap_or(cx.now);
-        if cx.nodes.quorum_grace_end() > Some(cx.now) {
+        if cx.nodes.quorum_grace_end() > Some(cx.now) && !cx.nodes.is_starting(cx.now, cx.timing) {
             let left = |node| Some((node, grace_left(node, cx)?));
             let nodes = cx.nodes.indices().filter_map(left).collect();
             self.events.push(EventKind::InGrace { nodes });
@@ -702,7 +705,6 @@ impl Request {
             since: now,
             ttl,
             renews: false,
-            every: None,
             keep_until: now,
             max_hold_end: None,
             doubt: None,
@@ -785,7 +787,7 @@ impl Request {
     }
 
     /// Whether so many nodes are failing that no quorum is left.
-    pub(crate) fn is_cut_off(&self, cx: Cx<'_>) -> bool {
+    fn is_cut_off(&self, cx: Cx<'_>) -> bool {
         !self.quorum().possible_without(self.failing(cx))
     }
 
@@ -854,22 +856,19 @@ impl Request {
         self.ask_all()
     }
 
-    /// Renews the lease for `ttl`, now and then at intervals of `every`. Returns false if it is being renewed already.
-    pub(crate) fn start_renewing(&mut self, every: Duration, ttl: Duration) -> bool {
-        let Phase::Held(lease) = &mut self.phase else { return false };
-        if std::mem::replace(&mut lease.renews, true) {
-            return false;
+    pub(crate) fn set_auto_extend(&mut self, auto_extend: bool) {
+        if let Phase::Held(lease) = &mut self.phase {
+            // The next renewal is not late just because there were none for a while.
+            (lease.renews, lease.usual_margin) = (auto_extend, Duration::ZERO);
         }
-        (self.ttl, lease.ttl, lease.every, lease.usual_margin) =
-            (ttl, ttl, Some(every), Duration::ZERO);
-        self.ask_all();
-        true
     }
 
-    pub(crate) fn stop_renewing(&mut self) {
+    /// Raises the fencing token. Once a quorum has confirmed the returned round, later leases get higher ones (R8, R9).
+    pub(crate) fn raise_token(&mut self, token: u64) -> u32 {
         if let Phase::Held(lease) = &mut self.phase {
-            (lease.renews, lease.every) = (false, None);
+            lease.token = lease.token.max(token);
         }
+        self.ask_all()
     }
 
     /// Asks all nodes anew, and returns the new round.
@@ -1012,7 +1011,7 @@ impl Request {
         matches!(self.phase, Phase::Waiting { .. } | Phase::Aside(_))
     }
 
-    pub(crate) fn is_granted(&self) -> bool {
+    fn is_granted(&self) -> bool {
         matches!(self.phase, Phase::Waiting { granted: Some(_), .. })
     }
 
@@ -1145,11 +1144,7 @@ impl Lease {
 
     /// How often the votes are confirmed.
     fn interval(&self, cx: Cx<'_>) -> Duration {
-        let (timing, usual) = (cx.timing, cx.timing.refresh(self.ttl));
-        let Some(every) = self.every else { return usual };
-        // A renewal must go out early enough for an answer that takes the whole timeout (L6).
-        let answer = timing.by_a_slow_clock(timing.timeout(self.ttl));
-        every.min(timing.validity(self.ttl).saturating_sub(answer).max(usual))
+        cx.timing.refresh(self.ttl)
     }
 
     fn note_renewed(&mut self, until: Time, cx: Cx<'_>) {

@@ -3,7 +3,7 @@
 //! All keys of a resource must hash to one cluster slot, and no name may collide with a derived key of another
 //! resource. The constructor refuses names that break this.
 
-use crate::error::ArgumentError;
+use crate::error::ErrorKind;
 
 /// The longest name of a resource, in bytes, prefix included: 16 KiB.
 pub(crate) const MAX_NAME: usize = 16 * 1024;
@@ -26,22 +26,23 @@ pub(crate) struct Resource {
 
 impl Resource {
     /// Validates the name of a lock and derives its keys, which include `prefix`.
-    pub(crate) fn lock(prefix: &str, name: &str) -> Result<Self, ArgumentError> {
+    pub(crate) fn lock(prefix: &str, name: &str) -> Result<Self, ErrorKind> {
         Self::new(prefix, name, "")
     }
 
     /// The same for a semaphore.
-    pub(crate) fn semaphore(prefix: &str, name: &str) -> Result<Self, ArgumentError> {
+    pub(crate) fn semaphore(prefix: &str, name: &str) -> Result<Self, ErrorKind> {
         Self::new(prefix, name, SEMAPHORE)
     }
 
-    fn new(prefix: &str, name: &str, kind: &str) -> Result<Self, ArgumentError> {
+    fn new(prefix: &str, name: &str, kind: &str) -> Result<Self, ErrorKind> {
+        let refuse = |reason| Err(ErrorKind::invalid(reason));
         if name.is_empty() {
-            return Err(ArgumentError::EmptyResource);
+            return refuse("the name is empty");
         }
         let length = prefix.len() + name.len();
         if length > MAX_NAME {
-            return Err(ArgumentError::ResourceTooLong { length, most: MAX_NAME });
+            return refuse("the name is longer than 16 KiB, with its prefix");
         }
         let suffixes: usize = SUFFIXES.iter().map(|suffix| suffix.len()).sum();
         let mut keys =
@@ -50,13 +51,21 @@ impl Resource {
         keys.push_str(name);
         let (open, close) = match tag(&keys) {
             // `{R}` would share the queue of `R`, so a vote for `R` could go to a waiter for `{R}`.
-            Some(tag) if tag.len() + 2 == length => return Err(ArgumentError::ResourceBraced),
+            Some(tag) if tag.len() + 2 == length => {
+                return refuse(
+                    "the name is only a hash tag; remove the braces, or add text outside them",
+                );
+            }
             Some(_) => ("", ""),
-            None if keys.contains(['{', '}']) => return Err(ArgumentError::ResourceBraces),
+            None if keys.contains(['{', '}']) => {
+                return refuse(
+                    "the name has a brace but no hash tag; remove it, or put text between two braces",
+                );
+            }
             None => ("{", "}"),
         };
         if SUFFIXES.iter().chain([&SEMAPHORE]).any(|suffix| keys.ends_with(suffix)) {
-            return Err(ArgumentError::ResourceReserved);
+            return refuse("the name ends in a reserved suffix, such as `:redlock-fifo:queue`");
         }
         keys.push_str(kind);
         let (name, length) = ((prefix.len(), length), keys.len());

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::time::Time;
-use crate::error::ArgumentError;
+use crate::error::ErrorKind;
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -122,11 +122,6 @@ impl Timing {
         self.validity(ttl) / 2
     }
 
-    /// The longest interval between renewals that a caller may ask for. The holder confirms sooner if its span ends.
-    pub(crate) fn longest_interval(&self, ttl: Duration) -> Duration {
-        ttl.saturating_sub(self.drift(ttl)) * 2 / 3
-    }
-
     /// How often a holder confirms a vote, or a waiter its place, that lasts for `ttl`.
     pub(crate) fn refresh(&self, ttl: Duration) -> Duration {
         self.validity(ttl) / 3
@@ -135,6 +130,18 @@ impl Timing {
     /// How often a waiter asks that cannot rely on a push.
     pub(crate) fn poll(&self, ttl: Duration) -> Duration {
         self.fifo_retry_delay.max(PAUSE).min(self.refresh(self.place(ttl)))
+    }
+
+    /// How often a waiter asks nodes that never push. It asks sooner the nearer its turn is, and less often the longer the
+    /// line has `stood` still.
+    pub(crate) fn poll_without_pushes(
+        &self,
+        ttl: Duration,
+        position: u64,
+        stood: Duration,
+    ) -> Duration {
+        let turns = u32::try_from(position).unwrap_or(u32::MAX).saturating_add(1);
+        (LEAST_INTERVAL * turns).max(stood / 4).min(self.poll(ttl))
     }
 
     /// The pause before a node that failed is asked again.
@@ -178,10 +185,12 @@ pub(crate) fn scaled(duration: Duration, factor: f64) -> Duration {
 }
 
 /// Validates a ttl, and rounds it down to whole milliseconds as the nodes count it.
-pub(crate) fn valid_ttl(ttl: Duration) -> Result<Duration, ArgumentError> {
+pub(crate) fn valid_ttl(ttl: Duration) -> Result<Duration, ErrorKind> {
     match whole_millis(ttl) {
-        _ if ttl > MAX_TTL => Err(ArgumentError::TtlTooLong { most: MAX_TTL }),
-        ttl if ttl < MIN_TTL => Err(ArgumentError::TtlTooShort { ttl, least: MIN_TTL }),
+        _ if ttl > MAX_TTL => Err(ErrorKind::invalid("the ttl must be below 68 years")),
+        ttl if ttl < MIN_TTL => Err(ErrorKind::invalid(format!(
+            "a ttl of {ttl:?} is too short; the minimum is {MIN_TTL:?}"
+        ))),
         ttl => Ok(ttl),
     }
 }
@@ -227,7 +236,7 @@ mod tests {
     fn a_ttl_must_leave_time_for_answers_and_be_below_the_servers_clock() {
         assert_eq!(valid_ttl(Duration::from_micros(100_999)), Ok(MIN_TTL));
         let short = valid_ttl(Duration::from_micros(99_999));
-        assert!(matches!(short, Err(ArgumentError::TtlTooShort { .. })));
-        assert!(matches!(valid_ttl(Duration::MAX), Err(ArgumentError::TtlTooLong { .. })));
+        assert!(short.is_err());
+        assert!(valid_ttl(Duration::MAX).is_err());
     }
 }

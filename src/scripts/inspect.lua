@@ -3,12 +3,12 @@
 -- KEYS    its four keys; see common.lua
 -- ARGV    most          how many shared votes, and how many waiters, to list at most
 --         is_semaphore  1 or 0
--- answer  {clock, {'report', the writer's id or '', its ms left, counter or 0, waiters in all, shared, line}}
+-- answer  {clock, {'report', the writer's id or '', its ms left, waiters in all, shared, line}}
 --           shared  {id, ms left} for each shared vote, the longest first
 --           line    {id, number, ms left of its place} for each waiter, in order
 
 local most, is_semaphore = tonumber(ARGV[1]), ARGV[2] == '1'
-local lock = { key = KEYS[1], queue = KEYS[2], waiters = KEYS[3], counter_key = KEYS[4] }
+local lock = { key = KEYS[1], queue = KEYS[2], waiters = KEYS[3] }
 
 -- Another client's value may be of any length. Our own ids are always shorter than this.
 local owner = is_semaphore and '' or string.sub(redis.call('GET', lock.key) or '', 1, 1024)
@@ -25,4 +25,4 @@ end
 
 local left, waiting = redis.call('PTTL', lock.key), redis.call('ZCARD', lock.queue)
 if left == -1 then return { now, { 'error', 'WRONGTYPE a key without an expiry is not a lock' } } end
-return { now, { 'report', #shared > 0 and '' or owner, math.max(left, 0), read_counter(lock), waiting, shared, line } }
+return { now, { 'report', #shared > 0 and '' or owner, math.max(left, 0), waiting, shared, line } }

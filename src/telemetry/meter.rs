@@ -87,7 +87,7 @@ mod facade {
         for name in [HANDOFFS, RENEWALS, SPLIT_VOTES, UNPOLLED] {
             counter!(name).increment(0);
         }
-        for cause in ["expired", "quorum_lost", "revoked", "max_hold", "drained"] {
+        for cause in ["expired", "quorum_lost", "revoked", "max_hold", "shut_down"] {
             counter!(LOST, "cause" => cause).increment(0);
         }
         for reason in ["timed_out", "queue_full", "no_quorum", "shut_down", "stopped"] {

@@ -1,0 +1,164 @@
+//! Settings from a file or the environment.
+
+use std::{fmt, time::Duration};
+
+use serde::{Deserialize, Deserializer, de::Error};
+
+use crate::builder::Builder;
+
+/// A client's settings, in a form that `serde` can read. Turn it into a [`Builder`] with `Builder::from`.
+///
+/// The keys are named after the builder's methods, and have the same defaults. Only `nodes` is required. An unknown key
+/// is an error, so that a typo does not go unnoticed. The values are validated when the builder connects.
+///
+/// | key | value |
+/// |---|---|
+/// | `nodes` | a list of URLs, or one string of URLs separated by spaces or commas |
+/// | `username`, `password` | text; these replace the credentials in the URLs |
+/// | `client_name`, `key_prefix` | text |
+/// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"` |
+/// | `fifo_retry_count`, `fifo_queue_length` | a number, or `"unlimited"` |
+/// | `retry_count`, `clock_drift_factor` | a number |
+/// | `cold_start_grace` | `true` or `false` |
+///
+/// Neither `Debug` nor this type's errors show a password, and the type cannot be serialized. Some parsers quote the
+/// faulty line of a file in their own errors, though.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_fifo::{Builder, Config};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let config: Config = toml::from_str(
+///     r#"
+///     nodes = ["redis://a", "redis://b", "redis://c"]
+///     key_prefix = "billing:"
+///     wait_timeout = "2m"
+///     "#,
+/// )?;
+/// let redlock = Builder::from(config).connect_lazy()?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    nodes: Urls,
+    username: Option<String>,
+    password: Option<Password>,
+    client_name: Option<String>,
+    key_prefix: Option<String>,
+    connect_timeout: Option<Span>,
+    wait_timeout: Option<Span>,
+    max_hold: Option<Span>,
+    node_timeout: Option<Span>,
+    restart_grace: Option<Span>,
+    cold_start_grace: Option<bool>,
+    clock_drift_factor: Option<f64>,
+    retry_count: Option<u32>,
+    retry_delay: Option<Span>,
+    fifo_retry_count: Option<Count>,
+    fifo_retry_delay: Option<Span>,
+    fifo_queue_length: Option<Count>,
+    fifo_ephemeral_ttl: Option<Span>,
+}
+
+impl From<Config> for Builder {
+    fn from(config: Config) -> Self {
+        let builder = match config.nodes {
+            Urls::List(urls) => Self::default().nodes(urls),
+            Urls::Text(urls) => {
+                Self::default().nodes(urls.split([',', ' ', '\n']).filter(|url| !url.is_empty()))
+            }
+        };
+        let builder = match (config.username, config.password) {
+            (user, Some(Password::Text(password))) => {
+                let login = (user.unwrap_or_default(), password);
+                builder.credentials(move || login.clone())
+            }
+            (Some(_), None) => builder.refuse("username", "needs a password"),
+            (None, None) => builder,
+        };
+        builder
+            .with(config.client_name, Self::client_name)
+            .with(config.key_prefix, Self::key_prefix)
+            .with(config.connect_timeout.as_deref().copied(), Self::connect_timeout)
+            .with(config.wait_timeout.as_deref().copied(), Self::wait_timeout)
+            .with(config.max_hold.as_deref().copied(), Self::max_hold)
+            .with(config.node_timeout.as_deref().copied(), Self::node_timeout)
+            .with(config.restart_grace.as_deref().copied(), Self::restart_grace)
+            .with(config.cold_start_grace, Self::cold_start_grace)
+            .with(config.clock_drift_factor, Self::clock_drift_factor)
+            .with(config.retry_count, Self::retry_count)
+            .with(config.retry_delay.as_deref().copied(), Self::retry_delay)
+            .with(config.fifo_retry_count.map(|count| count.0), Self::fifo_retry_count)
+            .with(config.fifo_retry_delay.as_deref().copied(), Self::fifo_retry_delay)
+            .with(config.fifo_queue_length.map(|count| count.0), Self::fifo_queue_length)
+            .with(config.fifo_ephemeral_ttl.as_deref().copied(), Self::fifo_ephemeral_ttl)
+    }
+}
+
+impl Builder {
+    /// Applies a setting if it is given.
+    fn with<T>(self, value: Option<T>, set: impl FnOnce(Self, T) -> Self) -> Self {
+        match value {
+            Some(value) => set(self, value),
+            None => self,
+        }
+    }
+}
+
+type Span = humantime_serde::Serde<Duration>;
+
+// The secrets are untagged enums, because serde's other errors quote the value that they refuse.
+
+#[derive(Clone, Deserialize)]
+#[serde(untagged, expecting = "`nodes` must be a list of URLs, or one string")]
+enum Urls {
+    List(Vec<String>),
+    Text(String),
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(untagged, expecting = "`password` must be a string")]
+enum Password {
+    Text(String),
+}
+
+impl fmt::Debug for Urls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<hidden>")
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<hidden>")
+    }
+}
+
+/// A number, or `None` for `"unlimited"`.
+#[derive(Clone, Copy, Debug)]
+struct Count(Option<u32>);
+
+impl<'de> Deserialize<'de> for Count {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        /// In the environment, a number is text, too.
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Written {
+            Number(u32),
+            Text(String),
+        }
+        let count = match Written::deserialize(deserializer) {
+            Ok(Written::Number(count)) => Some(count),
+            Ok(Written::Text(text)) if text == "unlimited" => return Ok(Self(None)),
+            Ok(Written::Text(text)) => text.parse().ok(),
+            Err(_) => None,
+        };
+        let count = count.ok_or_else(|| D::Error::custom("expected a number or \"unlimited\""))?;
+        Ok(Self(Some(count)))
+    }
+}

@@ -1,0 +1,81 @@
+//! Whether locks can be had now. A report is built from what the client already knows, without I/O.
+
+use std::fmt;
+
+use crate::{
+    error::{ErrorKind, NodeError},
+    proto::quorum::Quorum,
+};
+
+/// Whether a client can get locks now, and if not, why. Returned by [`FifoRedlock::health`](crate::FifoRedlock::health).
+///
+/// `Display` gives one line with the verdict and the state of each node. It holds no credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Health {
+    /// Why the client itself takes no requests.
+    pub(crate) closed: Option<ErrorKind>,
+    pub(crate) nodes: Vec<NodeHealth>,
+}
+
+impl Health {
+    /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is not shut down.
+    pub fn is_ready(&self) -> bool {
+        let voting = self.nodes.iter().filter(|node| node.problem.is_none()).count();
+        self.closed.is_none() && voting >= Quorum::of(self.nodes.len()).size()
+    }
+
+    /// The state of each node, in the order in which the nodes were given.
+    pub fn nodes(&self) -> &[NodeHealth] {
+        &self.nodes
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.closed {
+            Some(why) => write!(f, "not ready: {why}")?,
+            None if self.is_ready() => f.write_str("ready")?,
+            None => f.write_str("not ready: too few nodes can vote")?,
+        }
+        self.nodes.iter().try_for_each(|node| write!(f, "; {node}"))
+    }
+}
+
+/// The state of one node; see [`Health::nodes`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeHealth {
+    pub(crate) name: String,
+    pub(crate) problem: Option<NodeError>,
+    pub(crate) is_polled: bool,
+}
+
+impl NodeHealth {
+    /// The node's address, without credentials.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Why the node cannot vote; `None` if it can.
+    ///
+    /// The node is away ([`Down`](NodeError::Down)), has restarted ([`RestartGrace`](NodeError::RestartGrace)), refuses
+    /// writes or is out of memory ([`Refused`](NodeError::Refused)), or is set up wrongly
+    /// ([`WrongServer`](NodeError::WrongServer)).
+    pub fn problem(&self) -> Option<&NodeError> {
+        self.problem.as_ref()
+    }
+
+    /// Whether the node is connected but cannot notify waiters. They poll it instead, so handoffs are slower.
+    pub fn is_polled(&self) -> bool {
+        self.is_polled
+    }
+}
+
+impl fmt::Display for NodeHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.problem {
+            Some(problem) => write!(f, "{}: {problem}", self.name),
+            None if self.is_polled => write!(f, "{}: connected, polled", self.name),
+            None => write!(f, "{}: connected", self.name),
+        }
+    }
+}
