@@ -3,16 +3,19 @@
 use std::{env, ffi::OsString, time::Duration};
 
 use clap::{Parser, Subcommand};
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{Builder, FifoRedlock};
 
 use crate::failure::Failure;
+
+/// How long the tool tries to reach the nodes. A person is waiting, so this is shorter than the library's default.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
   export REDIS_URLS=redis://a,redis://b,redis://c
   redlock-fifo list
   redlock-fifo show invoice:42
-  redlock-fifo take-away invoice:42
+  redlock-fifo revoke invoice:42
   redlock-fifo run nightly --timeout 60 -- ./backup.sh
 
 Exit codes: 0 success; 1 nothing found or lock not acquired; 2 usage error; 69 too few nodes answered. See also `run --help`.";
@@ -82,8 +85,7 @@ pub(crate) enum Command {
     },
     /// Show who holds a lock and who is waiting for it, in order
     ///
-    /// Nodes that failed or disagree with the majority are marked with `!`. The counter is an upper bound on the
-    /// holder's fencing token. The exit code is 1 if the lock has no holder or waiters.
+    /// Nodes that failed or disagree with the majority are marked with `!`. The exit code is 1 if the lock has no holder or waiters.
     Show {
         /// The name of the lock
         name: String,
@@ -91,7 +93,7 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    TakeAway(TakeAway),
+    Revoke(Revoke),
     #[cfg(unix)]
     Run(Run),
     /// Watch holders and waiters
@@ -107,15 +109,15 @@ pub(crate) enum Command {
     },
 }
 
-/// Take a lock away from its holder
+/// End the lease of a holder
 ///
 /// No one else gets the lock until the holder's remaining ttl has expired, so there are never two holders. The holder
 /// learns of the loss at its next renewal, within a third of its ttl.
 ///
-/// A lease that begins in the meantime is not affected. The exit code is 0 if the lock was taken away on a majority of
-/// the nodes. Otherwise, the lease may survive, and the current holder is shown.
+/// A lease that begins in the meantime is not affected. The exit code is 0 if the lease is over, 1 if that holder
+/// had no lease, and 69 if too few nodes answered to tell.
 #[derive(clap::Args)]
-pub(crate) struct TakeAway {
+pub(crate) struct Revoke {
     /// The name of the lock
     pub(crate) name: String,
     /// Delete the key immediately; use only if you know that the holder is dead
@@ -125,7 +127,7 @@ pub(crate) struct TakeAway {
     /// will reject its writes.
     #[arg(long)]
     pub(crate) now: bool,
-    /// Take the lock only from the holder with this id (default: the current holder)
+    /// Revoke only the lease of the holder with this id (default: the current holder)
     #[arg(long, value_name = "ID")]
     pub(crate) holder: Option<String>,
     /// Print a JSON object
@@ -171,7 +173,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 impl Nodes {
-    pub(crate) fn builder(self) -> Result<FifoRedlockBuilder, Failure> {
+    pub(crate) fn builder(self) -> Result<Builder, Failure> {
         let nodes = self.nodes.unwrap_or_default();
         let urls: Vec<&str> =
             nodes.split(',').map(str::trim).filter(|url| !url.is_empty()).collect();
@@ -179,7 +181,8 @@ impl Nodes {
             let missing = "no nodes: set REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
             return Err(Failure::usage(missing));
         }
-        let mut builder = FifoRedlock::builder().key_prefix(self.key_prefix);
+        let mut builder =
+            FifoRedlock::builder().key_prefix(self.key_prefix).connect_timeout(CONNECT_TIMEOUT);
         #[cfg(feature = "tls")]
         {
             let read = |file: &std::path::Path| {
@@ -191,7 +194,8 @@ impl Nodes {
             }
             match (self.cert, self.key) {
                 (Some(cert), Some(key)) => {
-                    builder = builder.tls_client_pem(read(&cert)?, read(&key)?)
+                    let identity = (read(&cert)?, read(&key)?);
+                    builder = builder.tls_client_pem(move || identity.clone());
                 }
                 (None, None) => {}
                 _ => return Err(Failure::usage("--cert and --key must be used together")),
@@ -203,7 +207,7 @@ impl Nodes {
             let user = self.user;
             builder = builder.credentials(move || (user.clone(), password.clone()));
         }
-        Ok(urls.into_iter().fold(builder, FifoRedlockBuilder::node))
+        Ok(builder.nodes(urls))
     }
 }
 

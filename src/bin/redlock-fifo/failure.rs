@@ -2,7 +2,7 @@
 
 use std::io;
 
-use redlock_fifo::{BuildError, LockError};
+use redlock_fifo::{BuildError, Error, ErrorKind};
 
 /// The exit code for a lock that is unused, or was not acquired in time.
 pub(crate) const NOTHING: u8 = 1;
@@ -32,16 +32,17 @@ impl Failure {
 impl From<BuildError> for Failure {
     fn from(error: BuildError) -> Self {
         let code = match error {
-            BuildError::NoQuorum(_) | BuildError::WrongServer { .. } => UNAVAILABLE,
+            BuildError::Unreachable { .. } | BuildError::WrongServer { .. } => UNAVAILABLE,
             _ => USAGE,
         };
         Self { code, message: Some(error.to_string()) }
     }
 }
 
-impl From<LockError> for Failure {
-    fn from(error: LockError) -> Self {
-        let code = if matches!(error, LockError::Argument(_)) { USAGE } else { UNAVAILABLE };
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let code =
+            if matches!(error.kind(), ErrorKind::InvalidArgument(_)) { USAGE } else { UNAVAILABLE };
         Self { code, message: Some(error.to_string()) }
     }
 }

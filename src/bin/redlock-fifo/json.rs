@@ -2,10 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use redlock_fifo::{Inspection, NodeFailure, NodeInspection, TakenAway};
+use redlock_fifo::admin::{self, Inspection, Mode};
 use serde::Serialize;
-
-use crate::text;
 
 /// Serializes `value`, with a trailing newline.
 pub(crate) fn text(value: &impl Serialize) -> String {
@@ -17,38 +15,27 @@ pub(crate) fn text(value: &impl Serialize) -> String {
 #[derive(Serialize)]
 pub(crate) struct Listed {
     name: String,
-    holder: Option<Holder>,
-    readers: Vec<Holder>,
+    holders: Vec<Request>,
     waiting: u64,
 }
 
 /// The output of `show`.
 #[derive(Serialize)]
 pub(crate) struct Shown {
-    name: String,
-    holder: Option<Holder>,
-    readers: Vec<Holder>,
-    waiting: u64,
-    waiters: Vec<Waiter>,
+    #[serde(flatten)]
+    lock: Listed,
+    waiters: Vec<Request>,
     nodes: Vec<Node>,
 }
 
 #[derive(Serialize)]
-struct Holder {
+struct Request {
     id: String,
     client: Option<String>,
+    label: Option<String>,
+    mode: &'static str,
+    permits: Option<u32>,
     asked_unix_ms: Option<u64>,
-    ttl_ms: u64,
-    counter: Option<u64>,
-}
-
-#[derive(Serialize)]
-struct Waiter {
-    id: String,
-    client: Option<String>,
-    asked_unix_ms: Option<u64>,
-    shared: bool,
-    ticket: u64,
     ttl_ms: u64,
 }
 
@@ -56,95 +43,58 @@ struct Waiter {
 struct Node {
     node: String,
     error: Option<String>,
-    holder: Option<Holder>,
-    readers: Vec<Holder>,
+    holders: Vec<Request>,
     waiting: u64,
 }
 
-/// The output of `take-away`.
+/// The output of `revoke`.
 #[derive(Serialize)]
-pub(crate) struct Taken {
-    name: String,
-    holder_id: String,
-    nodes: usize,
-    quorum: bool,
-    failures: Vec<Failed>,
-}
-
-#[derive(Serialize)]
-struct Failed {
-    node: String,
-    error: String,
+pub(crate) struct Revoked<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) holder_id: &'a str,
+    pub(crate) revoked: bool,
 }
 
 impl Listed {
-    pub(crate) fn new(seen: &Inspection) -> Self {
-        let holder = seen.holder().map(Holder::new);
-        let readers = seen.readers().iter().map(Holder::new).collect();
-        Self { name: seen.resource().into(), holder, readers, waiting: text::waiting(seen) }
+    pub(crate) fn new(name: &str, seen: &Inspection) -> Self {
+        Self { name: name.into(), holders: requests(seen.holders()), waiting: seen.queue_length() }
     }
 }
 
 impl Shown {
-    pub(crate) fn new(seen: &Inspection) -> Self {
-        let Listed { name, holder, readers, waiting } = Listed::new(seen);
-        let waiters = seen.waiters().iter().map(Waiter::new).collect();
-        let nodes = seen.nodes().iter().map(Node::new).collect();
-        Self { name, holder, readers, waiting, waiters, nodes }
-    }
-}
-
-impl Holder {
-    fn new(holder: &redlock_fifo::Holder) -> Self {
+    pub(crate) fn new(name: &str, seen: &Inspection) -> Self {
+        let nodes = seen.nodes().map(|(node, view)| Node {
+            node: node.into(),
+            error: view.err().map(ToString::to_string),
+            holders: requests(view.map_or(&[], Inspection::holders)),
+            waiting: view.map_or(0, Inspection::queue_length),
+        });
         Self {
-            id: holder.id().into(),
-            client: holder.client_name().map(Into::into),
-            asked_unix_ms: unix_ms(holder.since()),
-            ttl_ms: millis(holder.ttl()),
-            counter: holder.counter(),
+            lock: Listed::new(name, seen),
+            waiters: requests(seen.waiters()),
+            nodes: nodes.collect(),
         }
     }
 }
 
-impl Waiter {
-    fn new(waiter: &redlock_fifo::Waiter) -> Self {
-        Self {
-            id: waiter.id().into(),
-            client: waiter.client_name().map(Into::into),
-            asked_unix_ms: unix_ms(waiter.since()),
-            shared: waiter.is_shared(),
-            ticket: waiter.number(),
-            ttl_ms: millis(waiter.ttl()),
-        }
-    }
-}
-
-impl Node {
-    fn new(node: &NodeInspection) -> Self {
-        Self {
-            node: node.node().into(),
-            error: node.error().map(ToString::to_string),
-            holder: node.holder().map(Holder::new),
-            readers: node.readers().iter().map(Holder::new).collect(),
-            waiting: node.waiting(),
-        }
-    }
-}
-
-impl Taken {
-    pub(crate) fn new(name: &str, holder_id: &str, taken: &TakenAway) -> Self {
-        let failed = |failure: &NodeFailure| Failed {
-            node: failure.node().into(),
-            error: failure.error().to_string(),
+fn requests(requests: &[admin::Request]) -> Vec<Request> {
+    let request = |request: &admin::Request| {
+        let (mode, permits) = match request.mode() {
+            Mode::Exclusive => ("exclusive", None),
+            Mode::Shared => ("shared", None),
+            Mode::Permits { count, .. } => ("permits", Some(count)),
         };
-        Self {
-            name: name.into(),
-            holder_id: holder_id.into(),
-            nodes: taken.nodes(),
-            quorum: taken.is_quorum(),
-            failures: taken.failures().iter().map(failed).collect(),
+        Request {
+            id: request.id().into(),
+            client: request.client_name().map(Into::into),
+            label: request.label().map(Into::into),
+            mode,
+            permits,
+            asked_unix_ms: unix_ms(request.requested_at()),
+            ttl_ms: millis(request.remaining()),
         }
-    }
+    };
+    requests.iter().map(request).collect()
 }
 
 fn millis(span: Duration) -> u64 {

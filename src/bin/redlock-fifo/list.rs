@@ -3,21 +3,24 @@
 use std::io::{IsTerminal, stdout};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use redlock_fifo::{FifoRedlock, Holder, Inspection, LockError};
+use redlock_fifo::{
+    Error,
+    admin::{Admin, Inspection, Request},
+};
 
 use crate::{
     failure::{Failure, NOTHING},
     json::{self, Listed},
-    text::{complain, is_used, plain, print, waiting, who},
+    text::{is_used, plain, print, who},
 };
 
 /// How many locks are inspected concurrently.
 const AT_ONCE: usize = 32;
 
-pub(crate) async fn list(redlock: &FifoRedlock, json: bool) -> Result<u8, Failure> {
-    let locks = all(redlock).await?;
+pub(crate) async fn list(admin: &Admin, json: bool) -> Result<u8, Failure> {
+    let locks = all(admin).await?;
     if json {
-        let locks: Vec<Listed> = locks.iter().map(Listed::new).collect();
+        let locks: Vec<Listed> = locks.iter().map(|(name, seen)| Listed::new(name, seen)).collect();
         print(&json::text(&locks))?;
     } else {
         print(&table(&locks, stdout().is_terminal()))?;
@@ -26,34 +29,20 @@ pub(crate) async fn list(redlock: &FifoRedlock, json: bool) -> Result<u8, Failur
 }
 
 /// All locks that are in use, sorted by name.
-pub(crate) async fn all(redlock: &FifoRedlock) -> Result<Vec<Inspection>, LockError> {
-    let found = redlock.resources().await?;
-    if !found.is_complete() {
-        complain("the list may be incomplete: too many locks, or too many other keys to scan");
-    }
-    let looks = found.names().iter().map(|name| redlock.inspect(name));
+pub(crate) async fn all(admin: &Admin) -> Result<Vec<(String, Inspection)>, Error> {
+    let names = admin.list().await?;
+    let looks = names.iter().map(|name| admin.inspect(name));
     let seen: Vec<Inspection> = stream::iter(looks).buffered(AT_ONCE).try_collect().await?;
     // Some locks may have been released since the scan.
-    Ok(seen.into_iter().filter(is_used).collect())
+    Ok(names.into_iter().zip(seen).filter(|(_, seen)| is_used(seen)).collect())
 }
 
 /// Formats the locks as aligned columns with a heading for people, or as tab-separated lines for programs.
-fn table(locks: &[Inspection], aligned: bool) -> String {
-    let row = |seen: &Inspection| {
-        let left = seen
-            .holder()
-            .into_iter()
-            .chain(seen.readers())
-            .chain(seen.permits())
-            .map(Holder::ttl)
-            .max();
+fn table(locks: &[(String, Inspection)], aligned: bool) -> String {
+    let row = |(name, seen): &(String, Inspection)| {
+        let left = seen.holders().iter().map(Request::remaining).max();
         let left = left.map_or("-".into(), |left| format!("{left:.1?}"));
-        [
-            plain(seen.resource()),
-            who(seen.holder(), seen.readers(), seen.permits()),
-            left,
-            waiting(seen).to_string(),
-        ]
+        [plain(name), who(seen.holders()), left, seen.queue_length().to_string()]
     };
     let mut rows: Vec<[String; 4]> = locks.iter().map(row).collect();
     if !aligned || rows.is_empty() {

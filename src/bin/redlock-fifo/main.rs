@@ -1,13 +1,13 @@
-//! The operator tool. It shows holders and waiters, takes locks away, and runs commands under a lock.
+//! The operator tool. It shows holders and waiters, revokes leases, and runs commands under a lock.
 
 mod args;
 mod failure;
 mod json;
 mod list;
+mod revoke;
 #[cfg(unix)]
 mod run;
 mod show;
-mod take_away;
 mod text;
 mod top;
 
@@ -37,10 +37,14 @@ async fn main() -> ExitCode {
 async fn carry_out(command: Command, nodes: args::Nodes) -> Result<u8, Failure> {
     let builder = nodes.builder()?;
     match command {
-        Command::List { json } => list::list(&builder.connect().await?, json).await,
-        Command::Show { name, json } => show::show(&builder.connect().await?, &name, json).await,
-        Command::TakeAway(args) => take_away::take_away(&builder.connect().await?, args).await,
-        Command::Top { names, once } => top::top(&builder.connect().await?, names, once).await,
+        Command::List { json } => list::list(&builder.connect().await?.admin(), json).await,
+        Command::Show { name, json } => {
+            show::show(&builder.connect().await?.admin(), &name, json).await
+        }
+        Command::Revoke(args) => revoke::revoke(&builder.connect().await?.admin(), args).await,
+        Command::Top { names, once } => {
+            top::top(&builder.connect().await?.admin(), names, once).await
+        }
         #[cfg(unix)]
         Command::Run(args) => run::run(builder, args).await,
     }

@@ -6,7 +6,7 @@ use futures::{
     Stream, StreamExt,
     stream::{self, SelectAll},
 };
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockError, LockGuard};
+use redlock_fifo::{Builder, Error, FifoRedlock, LockGuard};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{
     process::Command,
@@ -27,13 +27,13 @@ const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TER
 /// `TSTP` is caught but not forwarded, because a stopped command would hold the lock forever.
 const OTHERS: [Signal; 4] = [Signal::TSTP, Signal::CONT, Signal::USR1, Signal::USR2];
 
-pub(crate) async fn run(builder: FifoRedlockBuilder, args: args::Run) -> Result<u8, Failure> {
+pub(crate) async fn run(builder: Builder, args: args::Run) -> Result<u8, Failure> {
     let redlock = builder.fifo_retry_count(None).fifo_queue_length(None).connect().await?;
     let code = locked(&redlock, args).await;
     // `shutdown` waits for pending releases. That can take the rest of the ttl, so let a signal interrupt it.
     let mut signals = ENDING.into_iter().map(listen).collect::<io::Result<SelectAll<_>>>()?;
     tokio::select! {
-        () = redlock.shutdown() => {}
+        _ = redlock.shutdown(Duration::MAX) => {}
         _ = signals.next() => {}
     }
     code
@@ -68,14 +68,14 @@ fn listen(which: Signal) -> io::Result<impl Stream<Item = Signal> + Unpin> {
 }
 
 /// Waits for the lock, and prints the position in line whenever it changes.
-async fn wait(redlock: &FifoRedlock, args: &args::Run) -> Result<Option<LockGuard>, LockError> {
+async fn wait(redlock: &FifoRedlock, args: &args::Run) -> Result<Option<LockGuard>, Error> {
     let (name, ttl) = (&args.name, args.ttl);
     let request = || {
         let request = redlock.lock(name, ttl);
         if args.shared { request.shared() } else { request }
     };
-    let free = request().try_once().await;
-    if args.no_wait || matches!(free, Ok(Some(_)) | Err(LockError::Argument(_))) {
+    let free = request().try_acquire().await;
+    if args.no_wait || matches!(free, Ok(Some(_))) {
         return free;
     }
     let in_line = async {

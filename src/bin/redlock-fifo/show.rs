@@ -1,6 +1,6 @@
 //! `show`: everything the nodes know about one lock.
 
-use redlock_fifo::FifoRedlock;
+use redlock_fifo::admin::Admin;
 
 use crate::{
     failure::{Failure, NOTHING},
@@ -8,8 +8,8 @@ use crate::{
     text::{describe, is_used, print},
 };
 
-pub(crate) async fn show(redlock: &FifoRedlock, name: &str, json: bool) -> Result<u8, Failure> {
-    let seen = redlock.inspect(name).await?;
-    print(&if json { json::text(&Shown::new(&seen)) } else { describe(&seen, true) })?;
+pub(crate) async fn show(admin: &Admin, name: &str, json: bool) -> Result<u8, Failure> {
+    let seen = admin.inspect(name).await?;
+    print(&if json { json::text(&Shown::new(name, &seen)) } else { describe(name, &seen, true) })?;
     Ok(if is_used(&seen) { 0 } else { NOTHING })
 }

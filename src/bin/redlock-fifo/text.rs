@@ -1,12 +1,12 @@
 //! Human-readable output.
 
 use std::{
-    fmt::Write as _,
+    collections::BTreeSet,
     io::{self, Write as _, stderr, stdout},
     time::SystemTime,
 };
 
-use redlock_fifo::{Holder, Inspection, NodeInspection, Waiter};
+use redlock_fifo::admin::{Inspection, Mode, Request};
 
 /// Prints to stdout. Unlike `print!`, this does not panic if stdout is closed.
 pub(crate) fn print(text: &str) -> io::Result<()> {
@@ -32,88 +32,88 @@ pub(crate) fn plain(text: &str) -> String {
     plain
 }
 
-/// Whether `id` is the placeholder that keeps a lock closed after it was taken away.
-pub(crate) fn is_taken_away(id: &str) -> bool {
+/// Whether `id` is the placeholder that keeps a lock closed after its lease was revoked.
+pub(crate) fn is_revoked(id: &str) -> bool {
     id.starts_with("taken away")
 }
 
-/// Describes the holder: its client name, its id if another Redlock client wrote it, or the number of readers
-/// or permits.
-pub(crate) fn who(holder: Option<&Holder>, readers: &[Holder], permits: &[Holder]) -> String {
-    let is_live = |holder: &&Holder| !is_taken_away(holder.id());
-    match (holder.filter(is_live), readers.iter().filter(is_live).count()) {
-        (None, 0) if !permits.is_empty() => {
-            format!("{} with permits", permits.len())
-        }
-        (None, 0) if holder.is_none() && readers.is_empty() => "nobody".into(),
-        (None, 0) => "nobody (taken away)".into(),
-        (None, 1) => "1 reader".into(),
-        (None, readers) => format!("{readers} readers"),
-        (Some(holder), _) => plain(holder.client_name().unwrap_or(holder.id())),
+/// Sums the holders up: the one holder by name, or the number of readers or permits.
+pub(crate) fn who(holders: &[Request]) -> String {
+    let live: Vec<_> = holders.iter().filter(|holder| !is_revoked(holder.id())).collect();
+    match (live.first().map(|first| first.mode()), &live[..]) {
+        (None, _) if holders.is_empty() => "nobody".into(),
+        (None, _) => "nobody (revoked)".into(),
+        (Some(Mode::Exclusive), [holder]) => named(holder),
+        (Some(Mode::Shared), [_]) => "1 reader".into(),
+        (Some(Mode::Shared), _) => format!("{} readers", live.len()),
+        (Some(_), _) => format!("{} with permits", live.len()),
     }
 }
 
-/// The number of waiters. Nodes list only the first 1000, so longer lines use the nodes' counts.
-pub(crate) fn waiting(seen: &Inspection) -> u64 {
-    let listed = seen.waiters().len() as u64;
-    let counted = seen.nodes().iter().map(|node| node.waiting()).max().unwrap_or(0);
-    if listed < 1000 { listed } else { listed.max(counted) }
+/// A request's client name and label, or its id if another Redlock client wrote it.
+fn named(request: &Request) -> String {
+    let label = request.label().map_or_else(String::new, |label| format!(" [{label}]"));
+    plain(&format!("{}{label}", request.client_name().unwrap_or(request.id())))
 }
 
 /// Whether the lock has a holder or a waiter on any node.
 pub(crate) fn is_used(seen: &Inspection) -> bool {
-    let is_held = |node: &NodeInspection| {
-        node.holder().is_some() || !node.readers().is_empty() || !node.permits().is_empty()
-    };
-    !seen.waiters().is_empty() || seen.nodes().iter().any(is_held)
+    let mut views = seen.nodes().filter_map(|(_, view)| view.ok());
+    !seen.waiters().is_empty() || views.any(|view| !view.holders().is_empty())
 }
 
-/// Describes the holder, the waiters, and any node that differs from the merged view. Indented lines belong to the name
+/// Describes the holders, the waiters, and any node that differs from the merged view. Indented lines belong to the name
 /// above them. `ids` adds the holder ids.
-pub(crate) fn describe(seen: &Inspection, ids: bool) -> String {
-    let mut lines = vec![format!("{}, {} waiting", plain(seen.resource()), waiting(seen))];
-    let holder = seen.holder();
-    let mut held = format!("  held by {}", who(holder, seen.readers(), seen.permits()));
-    if let Some(holder) = holder {
-        let _ = write!(held, "{}, {:.1?} left", asked(holder.since()), holder.ttl());
-        if let Some(counter) = holder.counter() {
-            let _ = write!(held, ", counter {counter}");
+pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
+    let mut lines = vec![format!("{}, {} waiting", plain(name), seen.queue_length())];
+    let id = |request: &Request| ids.then(|| format!("     {}", plain(request.id())));
+    let lease = |holder: &Request| {
+        format!("{}, {:.1?} left", asked(holder.requested_at()), holder.remaining())
+    };
+    match seen.holders() {
+        [holder] if holder.mode() == Mode::Exclusive => {
+            lines.push(format!("  held by {}{}", who(seen.holders()), lease(holder)));
+            lines.extend(id(holder));
         }
-    }
-    lines.push(held);
-    if let (true, Some(holder)) = (ids, holder) {
-        lines.push(format!("     {}", plain(holder.id())));
-    }
-    for reader in seen.readers().iter().chain(seen.permits()) {
-        let (who, asked) = (who(Some(reader), &[], &[]), asked(reader.since()));
-        lines.push(format!("  - {who}{asked}, {:.1?} left", reader.ttl()));
-        if ids {
-            lines.push(format!("     {}", plain(reader.id())));
+        holders => {
+            lines.push(format!("  held by {}", who(holders)));
+            for holder in holders {
+                lines.push(format!("  - {}{}", who_exactly(holder), lease(holder)));
+                lines.extend(id(holder));
+            }
         }
     }
     for (place, waiter) in (1..).zip(seen.waiters()) {
-        let who = plain(waiter.client_name().unwrap_or(waiter.id()));
-        let kind = if waiter.is_shared() { " (shared)" } else { "" };
-        lines.push(format!("  {place}. {who}{kind}{}", asked(waiter.since())));
-        if ids {
-            lines.push(format!("     {}", plain(waiter.id())));
-        }
+        let kind = if waiter.mode() == Mode::Shared { " (shared)" } else { "" };
+        lines.push(format!("  {place}. {}{kind}{}", named(waiter), asked(waiter.requested_at())));
+        lines.extend(id(waiter));
     }
-    for node in seen.nodes() {
-        let (name, holds) = (node.node(), node.holder());
-        let numbers =
-            |waiters: &[Waiter]| -> Vec<u64> { waiters.iter().map(Waiter::number).collect() };
-        let same = holds.map(Holder::id) == holder.map(Holder::id)
-            && node.readers().len() == seen.readers().len();
-        if let Some(error) = node.error() {
-            lines.push(format!("  ! {name}: {error}"));
-        } else if !same || numbers(node.waiters()) != numbers(seen.waiters()) {
-            let waiting = node.waiters().len();
-            let who = who(holds, node.readers(), node.permits());
-            lines.push(format!("  ! {name}: held by {who}, {waiting} waiting"));
+    for (node, view) in seen.nodes() {
+        match view {
+            Err(error) => lines.push(format!("  ! {node}: {error}")),
+            Ok(view) if !is_same(view, seen) => {
+                let (who, waiting) = (who(view.holders()), view.queue_length());
+                lines.push(format!("  ! {node}: held by {who}, {waiting} waiting"));
+            }
+            Ok(_) => {}
         }
     }
     lines.join("\n") + "\n"
+}
+
+fn who_exactly(holder: &Request) -> String {
+    if is_revoked(holder.id()) { "nobody (revoked)".into() } else { named(holder) }
+}
+
+/// Whether two views have the same holders, and the same waiters in the same order.
+fn is_same(one: &Inspection, other: &Inspection) -> bool {
+    fn ids(view: &Inspection) -> (BTreeSet<&str>, Vec<&str>) {
+        (
+            view.holders().iter().map(Request::id).collect(),
+            view.waiters().iter().map(Request::id).collect(),
+        )
+    }
+    ids(one) == ids(other)
 }
 
 /// Formats the age of a request from its client's timestamp. Empty for other Redlock clients, which record none.

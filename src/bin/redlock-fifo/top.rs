@@ -5,31 +5,27 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::FifoRedlock;
+use redlock_fifo::admin::Admin;
 use tokio::time::sleep;
 
 use crate::{
     failure::{Failure, UNAVAILABLE},
     list,
-    text::{describe, plain, print},
+    text::{describe, print},
 };
 
 const CLEAR: &str = "\x1b[H\x1b[2J";
 const BOLD: &str = "\x1b[1m";
 const PLAIN: &str = "\x1b[0m";
 
-pub(crate) async fn top(
-    redlock: &FifoRedlock,
-    names: Vec<String>,
-    once: bool,
-) -> Result<u8, Failure> {
+pub(crate) async fn top(admin: &Admin, names: Vec<String>, once: bool) -> Result<u8, Failure> {
     if once || !stdout().is_terminal() {
-        let (text, code) = look(redlock, &names).await;
+        let (text, code) = look(admin, &names).await;
         print(&text)?;
         return Ok(code);
     }
     loop {
-        let (text, _) = look(redlock, &names).await;
+        let (text, _) = look(admin, &names).await;
         // Highlight the lock names.
         let bold = |line: &str| match line.starts_with(' ') {
             true => format!("{line}\n"),
@@ -42,20 +38,20 @@ pub(crate) async fn top(
 }
 
 /// Returns the current view, including errors, and the matching exit code.
-async fn look(redlock: &FifoRedlock, names: &[String]) -> (String, u8) {
+async fn look(admin: &Admin, names: &[String]) -> (String, u8) {
     let (mut text, mut code) = (String::new(), 0);
     if names.is_empty() {
-        match list::all(redlock).await {
+        match list::all(admin).await {
             Ok(all) if all.is_empty() => text += "no locks\n",
-            Ok(all) => text.extend(all.iter().map(|seen| describe(seen, false))),
+            Ok(all) => text.extend(all.iter().map(|(name, seen)| describe(name, seen, false))),
             Err(error) => (text, code) = (format!("{error}\n"), UNAVAILABLE),
         }
     }
     for name in names {
-        match redlock.inspect(name).await {
-            Ok(seen) => text += &describe(&seen, false),
+        match admin.inspect(name).await {
+            Ok(seen) => text += &describe(name, &seen, false),
             Err(error) => {
-                text += &format!("{}: {error}\n", plain(name));
+                text += &format!("{error}\n");
                 code = UNAVAILABLE;
             }
         }
