@@ -113,7 +113,7 @@ impl Settings {
             ("restart_grace", self.timing.restart_grace),
         ];
         if let Some((setting, _)) = spans.iter().find(|(_, span)| *span > MAX_TTL) {
-            return refuse(setting, "is longer than 68 years");
+            return refuse(setting, "is longer than 69 years");
         }
         if self.fifo_retry_count.is_some() && self.python_poll().is_zero() {
             return refuse(

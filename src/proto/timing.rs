@@ -187,7 +187,7 @@ pub(crate) fn scaled(duration: Duration, factor: f64) -> Duration {
 /// Validates a ttl, and rounds it down to whole milliseconds as the nodes count it.
 pub(crate) fn valid_ttl(ttl: Duration) -> Result<Duration, ErrorKind> {
     match whole_millis(ttl) {
-        _ if ttl > MAX_TTL => Err(ErrorKind::invalid("the ttl must be below 68 years")),
+        _ if ttl > MAX_TTL => Err(ErrorKind::invalid("the ttl must be at most 69 years")),
         ttl if ttl < MIN_TTL => Err(ErrorKind::invalid(format!(
             "a ttl of {ttl:?} is too short; the minimum is {MIN_TTL:?}"
         ))),

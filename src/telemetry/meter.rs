@@ -1,6 +1,6 @@
 //! Metrics, reported through the `metrics` facade. Without the `metrics` feature, this module does nothing.
 //!
-//! Every label has a bounded set of values, so resources and holder ids are never labels. A node's label is its
+//! Every label has a bounded set of values, so names and holder ids are never labels. A node's label is its
 //! address, without credentials.
 
 // See `describe` for what each metric measures.
