@@ -73,4 +73,4 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.job }} lets its turns pass, and each makes the whole line wait"
-          description: "The event `granted, but nobody took it` names the resource. Poll the future, or drop it."
+          description: "The event `granted, but nobody took it` names the lock. Poll the future, or drop it."
