@@ -3,11 +3,11 @@
 
 use std::{task::Poll, time::Duration};
 
-use redlock_fifo::{FifoRedlock, LeaseLost, LockError, LockGuard, MemoryCluster, Ticket};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockGuard, Ticket, testing::MemoryCluster};
 use tokio::time::sleep;
 
 use crate::{
-    cluster::now,
+    cluster::{Outcome, PATIENCE, now},
     rig::{EPHEMERAL, TTL, settle},
 };
 
@@ -102,8 +102,8 @@ impl Scene {
         assert!(start.elapsed() <= sickness.delay(), "{case}: {:?}", start.elapsed());
         drop(guard);
         sickness.heal(&self.cluster);
-        self.client.shutdown().await;
-        self.next.shutdown().await;
+        self.client.shutdown(PATIENCE).await.unwrap();
+        self.next.shutdown(PATIENCE).await.unwrap();
         for node in self.cluster.nodes() {
             assert!(node.used().is_empty(), "{case}: {node:?} still has {:?}", node.used());
         }
@@ -162,7 +162,7 @@ async fn hold(scene: &Scene) -> LockGuard {
 
 async fn queue(scene: &Scene) -> (LockGuard, Ticket) {
     let held = scene.next.lock("r", TTL).await.expect("it is free");
-    let ticket = scene.client.enqueue("r", TTL).await;
+    let ticket = scene.client.lock("r", TTL).enqueue().await;
     (held, ticket.expect("there is room"))
 }
 
@@ -229,8 +229,8 @@ async fn ticket_for_a_permit() {
 
 #[tokio::test(start_paused = true)]
 async fn lead() {
-    let work = async |_: &LockGuard| sleep(Duration::from_millis(10)).await;
-    let act = async |scene: &Scene, (): &mut ()| scene.client.lead("r", TTL, work).await;
+    let work = async |_| sleep(Duration::from_millis(10)).await;
+    let act = async |scene: &Scene, (): &mut ()| scene.client.lock("r", TTL).lead(work).await;
     sweep(async |_| (), act, dropped).await;
 }
 
@@ -249,20 +249,20 @@ async fn try_lock_of_a_held_resource() {
 
 #[tokio::test(start_paused = true)]
 async fn enqueue_on_a_free_resource() {
-    let act = async |scene: &Scene, (): &mut ()| scene.client.enqueue("r", TTL).await;
+    let act = async |scene: &Scene, (): &mut ()| scene.client.lock("r", TTL).enqueue().await;
     sweep(async |_| (), act, dropped).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn enqueue_on_a_held_resource() {
     let held = async |scene: &Scene| scene.next.lock("r", TTL).await.expect("it is free");
-    let act = async |scene: &Scene, _: &mut LockGuard| scene.client.enqueue("r", TTL).await;
+    let act = async |scene: &Scene, _: &mut LockGuard| scene.client.lock("r", TTL).enqueue().await;
     sweep(held, act, dropped).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn acquire_then_the_ticket() {
-    let free = async |scene: &Scene| scene.client.enqueue("r", TTL).await.expect("room");
+    let free = async |scene: &Scene| scene.client.lock("r", TTL).enqueue().await.expect("room");
     let act = async |_: &Scene, ticket: &mut Ticket| ticket.acquire().await;
     sweep(free, act, dropped).await;
 }
@@ -273,7 +273,7 @@ async fn acquire_called_again_has_kept_the_place() {
         for polls in 1..=MOST_POLLS {
             let scene = Scene::new().await;
             let (held, mut first) = queue(&scene).await;
-            let mut second = scene.next.enqueue("r", TTL).await.unwrap();
+            let mut second = scene.next.lock("r", TTL).enqueue().await.unwrap();
             settle().await;
             sickness.befall(&scene.cluster);
             let release = tokio::spawn(async move {
@@ -303,7 +303,7 @@ async fn lock_all_of_free_resources() {
     let act = async |scene: &Scene, (): &mut ()| scene.client.lock_all(["q", "r", "s"], TTL).await;
     sweep(async |_| (), act, dropped).await;
     let act = async |scene: &Scene, (): &mut ()| {
-        scene.client.lock_all(["q", "r", "s"], TTL).try_once().await
+        scene.client.lock_all(["q", "r", "s"], TTL).try_acquire().await
     };
     sweep(async |_| (), act, dropped).await;
 }
@@ -360,7 +360,7 @@ async fn c4_several_locks_of_which_nobody_polls_for_the_last_block_nobody() {
         let start = now();
         let guard = scene.next.lock_all(["q", "s"], TTL).await.unwrap();
         assert!(start.elapsed() <= EPHEMERAL, "{:?}", start.elapsed());
-        let behind = scene.next.enqueue("q", TTL).await.unwrap();
+        let behind = scene.next.lock("q", TTL).enqueue().await.unwrap();
         drop((guard, held));
         // It is first again.
         drop(all.await.unwrap());
@@ -394,26 +394,26 @@ async fn extend() {
     let act = async |_: &Scene, guard: &mut LockGuard| guard.extend(TTL * 2).await;
     let after = async |_: &Scene, guard: LockGuard, _, case: &str| {
         assert!(guard.is_held(), "{case}");
-        assert!(guard.validity() > TTL / 2, "{case}");
+        assert!(guard.remaining() > TTL / 2, "{case}");
     };
     sweep(hold, act, after).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn is_valid() {
-    let act = async |_: &Scene, guard: &mut LockGuard| guard.is_valid().await;
+async fn verify() {
+    let act = async |_: &Scene, guard: &mut LockGuard| guard.verify().await.kind();
     let after = async |_: &Scene, guard: LockGuard, outcome: Option<_>, case: &str| {
         assert!(guard.is_held(), "{case}");
-        assert!(!matches!(outcome, Some(Ok(false))), "{case}");
+        assert!(!matches!(outcome, Some(Err(ErrorKind::Lost(_)))), "{case}");
     };
     sweep(hold, act, after).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_lock() {
+async fn run() {
     let act = async |scene: &Scene, (): &mut ()| {
-        let work = async |_: &LockGuard| sleep(Duration::from_millis(5)).await;
-        scene.client.with_lock("r", TTL, work).await
+        let work = async |_| sleep(Duration::from_millis(5)).await;
+        scene.client.lock("r", TTL).run(work).await
     };
     sweep(async |_| (), act, dropped).await;
 }
@@ -424,9 +424,9 @@ async fn shutdown_called_again_waits_for_the_same() {
         let scene = Scene::new().await;
         drop(hold(&scene).await);
         scene.cluster.nodes().for_each(|node| node.pause());
-        assert!(poll_and_drop(polls, scene.client.shutdown()).await.is_none());
+        assert!(poll_and_drop(polls, scene.client.shutdown(PATIENCE)).await.is_none());
         let refused = scene.client.lock("r", TTL).await;
-        assert!(matches!(refused, Err(LockError::ShutDown)));
+        assert!(matches!(refused.kind(), Err(ErrorKind::ShutDown)));
         scene.finish(Sickness::AllHang, "shut down").await;
     }
 }
@@ -436,7 +436,7 @@ async fn a_future_that_is_never_polled_sends_nothing() {
     let scene = Scene::new().await;
     let calls = |scene: &Scene| -> u64 { scene.cluster.nodes().map(|node| node.calls()).sum() };
     let lock = scene.client.lock("r", TTL).wait_forever();
-    let enqueue = scene.client.enqueue("r", TTL);
+    let enqueue = scene.client.lock("r", TTL).enqueue();
     sleep(TTL).await;
     drop((lock, enqueue));
     assert_eq!(calls(&scene), 0);
@@ -453,7 +453,7 @@ async fn aborted_tasks_leave_the_line_and_release() {
         drop((guard, lost));
     });
     let waiter = tokio::spawn(scene.client.lock("r", TTL));
-    let mut next = scene.next.enqueue("r", TTL).await.unwrap();
+    let mut next = scene.next.lock("r", TTL).enqueue().await.unwrap();
     sleep(Duration::from_secs(1)).await;
     waiter.abort();
     holder.abort();

@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, LockGuard, MemoryCluster};
+use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryCluster};
 use tokio::{
     task::JoinHandle,
     time::{Instant, advance, sleep, timeout},
 };
 
-use crate::rig::{GRACE, TTL, calls, client, lengthen, millis, nodes, secs, settle};
+use crate::{
+    cluster::PATIENCE,
+    memory::RawKeys,
+    rig::{GRACE, TTL, calls, client, lengthen, millis, nodes, secs, settle},
+};
 
 const SLOW: Duration = millis(8);
 
@@ -37,8 +41,8 @@ async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
     let cluster = nodes(&[2, 4, 6]);
     let redlock = client(&cluster).await;
     let held = redlock.lock("r", TTL).await.expect("it is free");
-    let head = redlock.enqueue("r", TTL).await.expect("room");
-    let mut waiter = redlock.enqueue("r", TTL).await.expect("room");
+    let head = redlock.lock("r", TTL).enqueue().await.expect("room");
+    let mut waiter = redlock.lock("r", TTL).enqueue().await.expect("room");
     drop(head);
     // Longer than the poll interval of a first waiter, which this one does not know that it has become.
     sleep(secs(1)).await;
@@ -88,8 +92,8 @@ async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Du
     let (guard, ()) = tokio::join!(biased; lock, release);
     let took = start.elapsed();
     drop(guard);
-    holder.shutdown().await;
-    waiter.shutdown().await;
+    holder.shutdown(PATIENCE).await.unwrap();
+    waiter.shutdown(PATIENCE).await.unwrap();
     took
 }
 
@@ -124,7 +128,7 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
             drop(held);
         });
         let guard = two.lock("r", ttl).await.unwrap();
-        assert!(guard.validity() > ttl * 13 / 20, "after {waited:?}: {:?}", guard.validity());
+        assert!(guard.remaining() > ttl * 13 / 20, "after {waited:?}: {:?}", guard.remaining());
         let left: Vec<_> = cluster.nodes().map(|node| node.ttl("r")).collect();
         assert!(left.iter().all(|left| *left > Some(ttl - millis(100))), "{left:?}");
         advance(secs(7)).await;
@@ -136,7 +140,7 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
 async fn handed_over(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
     let (one, two) = (client(cluster).await, client(cluster).await);
     let held = one.lock("r", ttl).await.unwrap();
-    let mut next = two.enqueue("r", ttl).await.unwrap();
+    let mut next = two.lock("r", ttl).enqueue().await.unwrap();
     sleep(millis(500)).await;
     held.release().await.unwrap();
     next.acquire().await.unwrap()

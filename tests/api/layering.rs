@@ -5,17 +5,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// From top to bottom. The modules of one line do not import each other, except in the first line.
+/// From top to bottom. The modules of one line do not import each other, except in the line of `client`.
 const LAYERS: &[&[&str]] = &[
+    &["config"],
     // A client names its builder and its semaphores, and they and the operators' calls name the client.
     &["admin", "builder", "client", "semaphore"],
     &["lock"],
-    &["acquisition", "ticket"],
+    &["ticket"],
+    &["acquisition"],
     &["waiter"],
     &["guard"],
     &["driver", "memory"],
     &["node"],
-    &["settings", "telemetry"],
+    &["health", "settings", "telemetry"],
     &["runtime"],
     // The core: it names no node, no clock, no telemetry, and nothing of tokio's.
     &["proto"],
@@ -91,7 +93,8 @@ fn imports_run_downward_only() {
             continue;
         }
         for import in imports(&text) {
-            let inside = module == import || (layer(module), layer(&import)) == (0, 0);
+            let inside =
+                module == import || [layer(module), layer(&import)] == [layer("client"); 2];
             assert!(inside || layer(&import) > layer(module), "{file} imports {import}");
         }
     }
@@ -123,7 +126,8 @@ fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
 
 #[test]
 fn few_files_spawn() {
-    let spawners = ["admin.rs", "driver/mod.rs", "memory/server.rs", "multi.rs", "node/redis.rs"];
+    let spawners =
+        ["acquisition.rs", "admin.rs", "driver/mod.rs", "memory/server.rs", "node/redis.rs"];
     for (file, text) in sources() {
         let allowed = file == "runtime.rs";
         assert!(allowed || !text.contains("tokio::spawn("), "{file} spawns");

@@ -3,12 +3,20 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use redlock_fifo::{ExtendError, FifoRedlock, LeaseLost, MemoryCluster, MemoryNode, TakeAway};
+use redlock_fifo::{
+    ErrorKind, FifoRedlock, LeaseLost,
+    admin::Handoff,
+    testing::{MemoryCluster, MemoryNode},
+};
 use tokio::time::{Instant, advance, sleep, timeout};
 
-use crate::rig::{
-    GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, patient, secs, settle,
-    with_defaults,
+use crate::{
+    cluster::Outcome,
+    memory::RawKeys,
+    rig::{
+        GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, patient, secs,
+        settle, with_defaults,
+    },
 };
 
 #[tokio::test(start_paused = true)]
@@ -22,7 +30,7 @@ async fn s3_lost_is_said_before_any_node_gives_the_lease_away() {
         assert!(cluster.nodes().all(|node| node.get("r").is_some()));
         advance(millis(1)).await;
     }
-    assert_eq!(guard.validity(), Duration::ZERO);
+    assert_eq!(guard.remaining(), Duration::ZERO);
     assert_eq!(guard.lost().await, LeaseLost::Expired);
 }
 
@@ -79,7 +87,7 @@ async fn s1_a_vote_that_a_running_node_lost_counts_no_more() {
     cluster.node(2).stop();
     let guard = redlock.lock("r", TTL).await.unwrap();
     cluster.node(0).delete("r");
-    assert_eq!(guard.is_valid().await, Ok(false));
+    assert_eq!(guard.verify().await.kind(), Err(ErrorKind::Lost(LeaseLost::QuorumLost)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,7 +100,7 @@ async fn s3_a_lease_that_ends_by_a_deletion_beside_a_node_that_is_down_names_tha
         cluster.node(0).stop();
         cluster.node(1).delete("r");
         if asks {
-            let _ = guard.is_valid().await;
+            let _ = guard.verify().await;
         }
         assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
     }
@@ -100,23 +108,23 @@ async fn s3_a_lease_that_ends_by_a_deletion_beside_a_node_that_is_down_names_tha
 
 /// The holder renews between the operator's calls to two nodes.
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_is_taken_away_node_by_node_is_revoked() {
+async fn a_lease_that_is_revoked_node_by_node_names_that_cause() {
     let ttl = millis(600);
-    for how in [TakeAway::Now, TakeAway::AfterTtl] {
+    for how in [Handoff::Now, Handoff::AfterTtl] {
         for latencies in [[0, 800, 1600], [0, 800, 800], [0, 0, 0]] {
             let cluster = MemoryCluster::new(3);
             let operator = patient(&cluster).node_timeout(secs(5)).connect().await.unwrap();
             let guard = client(&cluster).await.lock("r", ttl).await.unwrap();
-            let id = operator.inspect("r").await.unwrap().holder().unwrap().id().to_owned();
+            let id = operator.admin().inspect("r").await.unwrap().holders()[0].id().to_owned();
             for (node, latency) in cluster.nodes().zip(latencies) {
                 node.set_latency(millis(latency));
             }
-            let taken = tokio::spawn(async move { operator.take_away("r", &id, how).await });
+            let taken = tokio::spawn(async move { operator.admin().revoke("r", &id, how).await });
             settle().await;
             lengthen(&cluster, Duration::ZERO);
             // A holder that learns of it early releases the other nodes before the operator reaches them.
             let taken = taken.await.unwrap().unwrap();
-            assert!(taken.is_quorum() || latencies[1] > 0 && !guard.is_held(), "{taken:?}");
+            assert!(taken || latencies[1] > 0 && !guard.is_held(), "{taken:?}");
             let lost = timeout(ttl, guard.lost()).await;
             assert_eq!(lost, Ok(LeaseLost::Revoked), "{how:?}, {latencies:?}");
         }
@@ -134,7 +142,7 @@ async fn s5_a_ttl_above_the_grace_is_kept_by_the_nodes_and_trusted_for_a_grace_a
         sleep(millis(100)).await;
         assert!(cluster.nodes().all(|node| node.ttl("r") > Some(ttl - secs(1))));
         for _ in 0..20 {
-            assert!((GRACE / 2..GRACE).contains(&guard.validity()), "{:?}", guard.validity());
+            assert!((GRACE / 2..GRACE).contains(&guard.remaining()), "{:?}", guard.remaining());
             sleep(secs(7)).await;
         }
         // A majority forgets while the holder is cut off. The next holder must not overlap with it.
@@ -160,7 +168,7 @@ async fn two_extensions_at_once_each_get_what_they_ask() {
     let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
     let (long, short) = tokio::join!(guard.extend(secs(20)), guard.extend(secs(4)));
     assert_eq!((long, short), (Ok(()), Ok(())));
-    assert!(guard.validity() > secs(15), "{:?}", guard.validity());
+    assert!(guard.remaining() > secs(15), "{:?}", guard.remaining());
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,9 +176,9 @@ async fn an_extension_that_is_dropped_after_its_first_poll_is_carried_out() {
     let redlock = FifoRedlock::in_memory(3);
     let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
     assert!(guard.extend(secs(20)).now_or_never().is_none());
-    guard.start_auto_extend(secs(1), TTL).unwrap();
+    guard.set_auto_extend(true);
     sleep(millis(100)).await;
-    assert!(guard.validity() > secs(15), "{:?}", guard.validity());
+    assert!(guard.remaining() > secs(15), "{:?}", guard.remaining());
 }
 
 /// Where a node without the vote is repaired in between.
@@ -204,7 +212,7 @@ async fn an_extension_gives_what_was_asked_for() {
         });
         guard.extend(GRACE).await.unwrap();
         let trusted = GRACE.mul_f64(1.0 - drift) - millis(5) - start.elapsed();
-        let validity = guard.validity();
+        let validity = guard.remaining();
         assert!(validity >= trusted, "{drift}, {auto_extend}, {far}: {validity:?}");
     }
 }
@@ -217,7 +225,7 @@ async fn l6_an_extension_reaches_the_nodes_beyond_the_quorum_as_well() {
         let guard = redlock.lock("r", TTL).await.unwrap();
         sleep(millis(200)).await;
         guard.extend(4 * TTL).await.unwrap();
-        guard.stop_auto_extend();
+        guard.set_auto_extend(false);
         settle().await;
         sleep(millis(200)).await;
         let left: Vec<_> = cluster.nodes().map(|node| node.ttl("r")).collect();
@@ -252,13 +260,13 @@ async fn l6_no_quorum_never_names_as_many_answers_as_are_needed() {
         sleep(millis(50)).await;
         cluster.node(0).stop();
         (1..=nodes / 2).for_each(|node| cluster.node(node).delete("r"));
-        let asked = [guard.is_valid().await.map(drop), guard.extend(TTL).await];
+        let asked = [guard.verify().await, guard.extend(TTL).await];
         for outcome in asked {
-            match outcome {
-                Err(ExtendError::NoQuorum(error)) => {
-                    assert!(error.answered() < error.needed(), "{nodes} nodes: {error}");
+            match outcome.kind() {
+                Err(ErrorKind::NoQuorum { answered, needed, .. }) => {
+                    assert!(answered < needed, "{nodes} nodes: {outcome:?}");
                 }
-                Err(ExtendError::Lost(why)) => assert_eq!(why, LeaseLost::QuorumLost),
+                Err(ErrorKind::Lost(why)) => assert_eq!(why, LeaseLost::QuorumLost),
                 other => panic!("{nodes} nodes: {other:?}"),
             }
         }
@@ -269,17 +277,17 @@ async fn l6_no_quorum_never_names_as_many_answers_as_are_needed() {
 async fn c3_a_release_that_arrives_after_the_lease_has_run_out_is_no_loss() {
     for (ttl, left, latency) in [(10_000, 100, 450), (1000, 50, 250), (10_000, 20, 300)] {
         let cluster = MemoryCluster::new(3);
-        let builder = FifoRedlock::builder().memory(&cluster).auto_extend(false);
-        let redlock = builder.connect().await.unwrap();
+        let redlock = with_defaults(&cluster).await;
+        let lock = |name| redlock.lock(name, millis(ttl)).auto_extend(false);
         let slow = |latency| move |node: MemoryNode| node.set_latency(millis(latency));
-        let guard = redlock.lock("r", millis(ttl)).await.unwrap();
-        sleep(guard.validity() - millis(left)).await;
+        let guard = lock("r").await.unwrap();
+        sleep(guard.remaining() - millis(left)).await;
         cluster.nodes().for_each(slow(latency));
         assert!(guard.is_held());
         assert_eq!(guard.release().await, Ok(()));
         cluster.nodes().for_each(slow(0));
-        let value = redlock.with_lock("other", millis(ttl), async |guard| {
-            sleep(guard.validity() - millis(left)).await;
+        let value = lock("other").run(async |lease| {
+            sleep(lease.remaining() - millis(left)).await;
             cluster.nodes().for_each(slow(latency));
             7
         });

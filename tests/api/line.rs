@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-use futures::future::try_join_all;
-use redlock_fifo::{FifoRedlock, MemoryCluster, Ticket};
+use futures::{FutureExt, future::try_join_all};
+use redlock_fifo::{FifoRedlock, Ticket, testing::MemoryCluster};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
@@ -82,11 +82,11 @@ async fn f1_a_ticket_is_out_only_when_a_quorum_has_its_number() {
     // The first hears of nodes 0 and 1 in time, the second of nodes 0 and 2, and overtakes on the way.
     cluster.node(0).set_latency(millis(40));
     cluster.node(2).set_latency(millis(80));
-    let mut one = first.enqueue("r", TTL).await.unwrap();
+    let mut one = first.lock("r", TTL).enqueue().await.unwrap();
     cluster.node(0).set_latency(Duration::ZERO);
     cluster.node(1).set_latency(millis(80));
     cluster.node(2).set_latency(Duration::ZERO);
-    let mut two = second.enqueue("r", TTL).await.unwrap();
+    let mut two = second.lock("r", TTL).enqueue().await.unwrap();
     cluster.node(1).set_latency(Duration::ZERO);
     sleep(secs(2)).await;
     held.release().await.unwrap();
@@ -109,8 +109,8 @@ async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) 
     let late = make().connect().await.unwrap();
     let held = holder.lock("r", secs(60)).await.unwrap();
     let start = Instant::now();
-    let one = first.enqueue("r", TTL).await.unwrap();
-    let two = second.enqueue("r", TTL).await.unwrap();
+    let one = first.lock("r", TTL).enqueue().await.unwrap();
+    let two = second.lock("r", TTL).enqueue().await.unwrap();
     let order = Arc::new(Mutex::new(Vec::new()));
     let spawn = |mut ticket: Ticket, name: &'static str| {
         let order = order.clone();
@@ -128,8 +128,8 @@ async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) 
     sleep_until(start + millis(to)).await;
     cluster.nodes().for_each(|node| node.resume());
     sleep_until(start + millis(5010)).await;
-    let three = late.enqueue("r", TTL).await.unwrap();
-    late.inspect("r").await.unwrap();
+    let three = late.lock("r", TTL).enqueue().await.unwrap();
+    late.admin().inspect("r").await.unwrap();
     let c = spawn(three, "late");
     held.release().await.unwrap();
     timeout(secs(30), async {
@@ -167,7 +167,7 @@ async fn leave_dead_waiters(cluster: &MemoryCluster) {
         runtime.block_on(async {
             let dying = client(&other).await;
             for _ in 0..5 {
-                std::mem::forget(dying.enqueue("r", TTL).await.unwrap());
+                std::mem::forget(dying.lock("r", TTL).enqueue().await.unwrap());
             }
             std::mem::forget(dying);
         });
@@ -187,7 +187,7 @@ async fn f3_waiters_that_died_unnoticed_cost_one_span_together() {
     drop(guard);
     // The last keep-alive comes shortly before the end of that lease, and the next one long after it.
     sleep(millis(1650)).await;
-    let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
+    let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     let guard = ticket.acquire().await.unwrap();
     let took = released.elapsed();
     assert!(took <= TTL + millis(10), "{took:?}");
@@ -197,7 +197,7 @@ async fn f3_waiters_that_died_unnoticed_cost_one_span_together() {
 async fn waiters(redlock: &FifoRedlock) -> Vec<Ticket> {
     let mut tickets = Vec::new();
     for _ in 0..MANY {
-        tickets.push(redlock.enqueue("r", TTL).await.unwrap());
+        tickets.push(redlock.lock("r", TTL).enqueue().await.unwrap());
     }
     sleep(WARM).await;
     tickets
@@ -208,7 +208,7 @@ async fn f1_idle_waiters_keep_their_order_and_learn_that_the_line_has_moved() {
     let cluster = nodes(&[2, 10, 20]);
     let other = unbounded(&cluster).await;
     let held = other.lock("r", TTL).await.unwrap();
-    let leaves = other.enqueue("r", TTL).await.unwrap();
+    let leaves = other.lock("r", TTL).enqueue().await.unwrap();
     let tickets = waiters(&unbounded(&cluster).await).await;
     leaves.leave().await.unwrap();
     sleep(millis(2000)).await;
@@ -231,8 +231,8 @@ async fn l1_f2_a_waiter_without_timely_answers_stands_aside_and_keeps_its_number
     let held = other.lock("r", TTL).await.unwrap();
     let first = tokio::spawn(hasty.lock("r", millis(300)));
     sleep(millis(10)).await;
-    let mut second = other.enqueue("r", TTL).await.unwrap();
-    let third = other.enqueue("r", TTL).await.unwrap();
+    let mut second = other.lock("r", TTL).enqueue().await.unwrap();
+    let mut third = other.lock("r", TTL).enqueue().await.unwrap();
     lengthen(&cluster, millis(150));
     sleep(secs(2)).await;
     drop(held);
@@ -241,7 +241,7 @@ async fn l1_f2_a_waiter_without_timely_answers_stands_aside_and_keeps_its_number
     sleep(secs(2)).await;
     drop(guard);
     let _guard = timeout(millis(100), first).await.expect("it is first again").unwrap().unwrap();
-    assert!(!third.is_ready());
+    assert!(third.acquire().now_or_never().is_none());
 }
 
 /// A waiter that got the vote of one node gives it back to whoever comes first, however seldom it polls.
@@ -297,9 +297,9 @@ fn f3_waiters_whose_process_has_ended_cost_nothing() {
     crate::cluster::run(3, async |cluster| {
         let client = cluster.client().await;
         let held = client.lock("r", TTL).await.unwrap();
-        let wait = async |dying: FifoRedlock| dying.enqueue("r", TTL).await.unwrap();
+        let wait = async |dying: FifoRedlock| dying.lock("r", TTL).enqueue().await.unwrap();
         cluster.dies(|builder| builder, wait).await;
-        let mut alive = client.enqueue("r", TTL).await.unwrap();
+        let mut alive = client.lock("r", TTL).enqueue().await.unwrap();
         assert_eq!(alive.position(), 1);
         drop(held);
         drop(timeout(millis(1), alive.acquire()).await.unwrap().unwrap());

@@ -3,11 +3,15 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::{Instant, advance, sleep};
 
-use crate::rig::{
-    GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, secs, with_defaults,
+use crate::{
+    cluster::Outcome,
+    memory::RawKeys,
+    rig::{
+        GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, secs, with_defaults,
+    },
 };
 
 #[tokio::test(start_paused = true)]
@@ -18,7 +22,7 @@ async fn l1_a_wait_timeout_of_zero_is_one_attempt() {
         let _guard = lock().await.expect("it is free");
         let start = Instant::now();
         let refused = lock().await;
-        assert!(matches!(refused, Err(LockError::TimedOut { .. })), "{refused:?}");
+        assert!(matches!(refused.kind(), Err(ErrorKind::TimedOut { .. })), "{refused:?}");
         assert!(start.elapsed() <= millis(3 * latency + 5), "{:?}", start.elapsed());
         let all = redlock.lock_all(["a", "b"], TTL).wait_timeout(Duration::ZERO);
         drop(all.await.expect("they are free"));
@@ -38,13 +42,13 @@ async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_wait
     for kind in ["permit", "lock", "shared", "all"] {
         let start = Instant::now();
         let outcome = match kind {
-            "permit" => redlock.semaphore("s", 1000).acquire(TTL).wait_timeout(limit).await.err(),
-            "lock" => redlock.lock("r", TTL).wait_timeout(limit).await.err(),
-            "shared" => redlock.lock("r", TTL).shared().wait_timeout(limit).await.err(),
-            _ => redlock.lock_all(["q", "r", "t"], TTL).wait_timeout(limit).await.err(),
+            "permit" => redlock.semaphore("s", 1000).acquire(TTL).wait_timeout(limit).await,
+            "lock" => redlock.lock("r", TTL).wait_timeout(limit).await,
+            "shared" => redlock.lock("r", TTL).shared().wait_timeout(limit).await,
+            _ => redlock.lock_all(["q", "r", "t"], TTL).wait_timeout(limit).await,
         };
         let took = start.elapsed();
-        let Some(LockError::TimedOut { waited, .. }) = outcome else {
+        let Err(ErrorKind::TimedOut { waited, .. }) = outcome.kind() else {
             panic!("{kind}: {outcome:?}");
         };
         assert!(took <= limit + millis(2), "{kind}: {took:?}, and it says {waited:?}");
@@ -110,10 +114,10 @@ async fn nodes_that_hang_cost_no_more_than_the_patience() {
     let start = Instant::now();
     let outcome = client.lock("r", TTL).wait_timeout(patience).await;
     // They may have been about to answer.
-    assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{outcome:?}");
+    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
     assert_eq!(start.elapsed(), patience);
     let outcome = client.lock("other", TTL).wait_timeout(TTL).await;
-    assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
+    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +131,10 @@ async fn a_question_that_is_under_way_when_the_patience_ends_is_no_failure() {
     for millis in (200..1000).step_by(50) {
         let patience = Duration::from_millis(millis);
         let outcome = client.lock("r", TTL).wait_timeout(patience).await;
-        assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{patience:?}: {outcome:?}");
+        assert!(
+            matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })),
+            "{patience:?}: {outcome:?}"
+        );
     }
 }
 
@@ -138,10 +145,10 @@ async fn a_node_that_was_not_waited_for_is_no_failure() {
     cluster.node(0).stop();
     cluster.node(1).stop();
     cluster.node(2).set_latency(millis(50));
-    let Err(LockError::NoQuorum(tally)) = client.try_lock("r", TTL).await else {
+    let Err(ErrorKind::NoQuorum { failures, .. }) = client.try_lock("r", TTL).await.kind() else {
         panic!("a quorum is down");
     };
-    let failed: Vec<_> = tally.failures().iter().map(|it| it.node()).collect();
+    let failed: Vec<_> = failures.iter().map(|(node, _)| node).collect();
     assert_eq!(failed, ["memory node 0", "memory node 1"]);
 }
 
@@ -163,7 +170,7 @@ async fn a_set_patience_below_the_round_trip_ends_no_round() {
         assert_eq!(refused, None, "{pause} ms, {latency} ms away");
         let tried = client.try_lock("l0", TTL).await;
         assert!(matches!(tried, Ok(None)), "{tried:?}");
-        let ticket = client.enqueue("l0", TTL).await.expect("recorded");
+        let ticket = client.lock("l0", TTL).enqueue().await.expect("recorded");
         drop(ticket);
     }
 }
@@ -190,8 +197,10 @@ async fn l1_who_gives_up_when_answers_are_overdue_is_told_that_no_node_answered(
         cluster.nodes().for_each(|node| node.pause());
         for _ in 0..3 {
             let lock = redlock.lock("r", TTL).wait_timeout(millis(patience));
-            match lock.await {
-                Err(LockError::NoQuorum(error)) => assert_eq!(error.answered(), 0, "{patience} ms"),
+            match lock.await.kind() {
+                Err(ErrorKind::NoQuorum { answered, .. }) => {
+                    assert_eq!(answered, 0, "{patience} ms")
+                }
                 other => panic!("after {patience} ms: {other:?}"),
             }
         }
@@ -213,9 +222,9 @@ async fn no_quorum_says_how_many_have_answered() {
         sleep(millis(50)).await;
         drop(guard);
     });
-    match one.lock("r", millis(10_000)).wait_timeout(millis(600)).await {
-        Err(LockError::NoQuorum(none)) => {
-            assert!(none.answered() < none.needed(), "no quorum: {none}")
+    match one.lock("r", millis(10_000)).wait_timeout(millis(600)).await.kind() {
+        Err(ErrorKind::NoQuorum { answered, needed, .. }) => {
+            assert!(answered < needed, "{answered}")
         }
         other => panic!("{other:?}"),
     }
@@ -234,7 +243,7 @@ async fn l1_a_grant_that_cannot_be_made_whole_ends_every_call() {
             let most = secs(60);
             let calls = async {
                 let _ = client.try_lock("r", ttl).await;
-                let _ = client.enqueue("r", ttl).await;
+                let _ = client.lock("r", ttl).enqueue().await;
                 let _ = client.lock("r", ttl).await;
             };
             let ended = tokio::time::timeout(most, calls).await;

@@ -1,10 +1,14 @@
 //! Several locks at once: what they cost, and callers that give up or are seldom polled.
 
 use futures::FutureExt;
-use redlock_fifo::{ArgumentError, LockError, MemoryCluster};
+use redlock_fifo::{ErrorKind, testing::MemoryCluster};
 use tokio::time::{sleep, timeout};
 
-use crate::rig::{TTL, client, millis, nodes, with_defaults};
+use crate::{
+    cluster::Outcome,
+    memory::RawKeys,
+    rig::{TTL, assert_invalid, client, millis, nodes, with_defaults},
+};
 
 /// The calls to one node while `count` names are waited for, and while they are held. The last name is taken at first.
 async fn calls_for(count: usize) -> [u64; 2] {
@@ -51,10 +55,8 @@ async fn nothing_is_sent_if_one_of_many_names_cannot_be_had() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let names = (0..40).map(|name| name.to_string()).chain([String::new()]);
-    let refused = redlock.lock_all(names, TTL).await.unwrap_err();
-    assert_eq!(refused, LockError::Argument(ArgumentError::EmptyResource));
-    let unnamed = redlock.semaphore("", 3).acquire(TTL).await.unwrap_err();
-    assert_eq!(unnamed, LockError::Argument(ArgumentError::EmptyResource));
+    assert_invalid(redlock.lock_all(names, TTL).await, "empty");
+    assert_invalid(redlock.semaphore("", 3).acquire(TTL).await, "empty");
     sleep(TTL).await;
     assert!(cluster.node(0).used().is_empty());
 }
@@ -69,11 +71,11 @@ async fn l1_a_call_that_has_to_start_again_and_again_ends_with_its_patience() {
     for _ in 0..60 {
         sleep(millis(100)).await;
         cluster.nodes().for_each(|node| node.delete("a"));
-        let mut next = other.enqueue("b", TTL).await.unwrap();
+        let mut next = other.lock("b", TTL).enqueue().await.unwrap();
         sleep(millis(200)).await;
         drop(held);
         held = next.acquire().await.unwrap();
     }
     let outcome = all.now_or_never().expect("it has ended").unwrap();
-    assert!(matches!(outcome, Err(LockError::TimedOut { .. })), "{outcome:?}");
+    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
 }

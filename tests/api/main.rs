@@ -11,7 +11,7 @@ mod cluster;
 #[path = "../common/events.rs"]
 mod events;
 #[path = "../common/memory.rs"]
-mod nodes;
+mod memory;
 #[path = "../common/recorder.rs"]
 mod recorder;
 
@@ -42,4 +42,4 @@ mod try_lock;
 mod types;
 
 /// The nodes that the behaviours run on here.
-type Kind = redlock_fifo::MemoryCluster;
+type Kind = redlock_fifo::testing::MemoryCluster;

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{BuildError, FifoRedlock, LockError, MemoryCluster};
+use redlock_fifo::{BuildError, ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::sleep;
+
+use crate::{cluster::Outcome, memory::RawKeys};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -31,7 +33,7 @@ async fn s1_clusters_of_different_age_are_one_in_any_order() {
     a.node(0).stop();
     b.node(0).restart();
     let outcome = one.try_lock("r", TTL).await;
-    assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
+    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,19 +43,17 @@ async fn a_client_needs_a_quorum_to_begin_with() {
     assert!(FifoRedlock::builder().memory(&cluster).connect().await.is_ok());
     cluster.node(1).stop();
     let refused = FifoRedlock::builder().memory(&cluster).connect().await;
-    let Err(BuildError::NoQuorum(no_quorum)) = refused else {
+    let Err(BuildError::Unreachable { failures, .. }) = refused else {
         panic!("{refused:?}");
     };
-    assert_eq!((no_quorum.needed(), no_quorum.answered(), no_quorum.failures().len()), (2, 1, 2));
+    assert_eq!(failures.len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn clusters_without_nodes_are_none() {
-    let (nodes, none) = (MemoryCluster::new(3), MemoryCluster::new(0));
-    let redlock = on([&nodes, &none, &none]).await;
+    let redlock =
+        on([&MemoryCluster::new(3), &MemoryCluster::new(0), &MemoryCluster::new(0)]).await;
     drop(redlock.lock("r", TTL).await.unwrap());
-    assert!(nodes.node(0).set_nx("other", "theirs", Duration::MAX));
-    assert!(nodes.node(0).get("other").is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,10 +4,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use metrics::set_default_local_recorder;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
-use redlock_fifo::{FifoRedlock, LeaseLost, MemoryCluster};
+use redlock_fifo::{FifoRedlock, LeaseLost, testing::MemoryCluster};
 use tokio::time::{sleep, timeout};
 
 use crate::{
+    cluster::PATIENCE,
     events::{PAGE, code},
     recorder::{Ledger, Recorded, listed},
     rig::with_defaults,
@@ -29,14 +30,14 @@ async fn waiting_and_holding_are_measured() {
     let _recorder = set_default_local_recorder(&recorded);
     let redlock = FifoRedlock::in_memory(3);
     let held = redlock.lock("a", TTL).await.unwrap();
-    let mut next = redlock.enqueue("a", TTL).await.unwrap();
+    let mut next = redlock.lock("a", TTL).enqueue().await.unwrap();
     let gone = timeout(Duration::from_secs(1), redlock.lock("a", TTL)).await;
     assert!(gone.is_err());
     assert_eq!((ledger.sum("waiters{}"), ledger.sum("holders{}")), (1.0, 1.0));
     sleep(Duration::from_secs(9)).await;
     held.release().await.unwrap();
     drop(next.acquire().await.unwrap());
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
 
     assert_eq!(ledger.values("wait_seconds{end=acquired}"), [0.0, 10.0]);
     assert_eq!(ledger.values("wait_seconds{end=left}"), [1.0]);
@@ -138,13 +139,13 @@ async fn what_goes_wrong_is_counted() {
     assert_eq!(ledger.sum("leases_lost_total{cause=max_hold}"), 1.0);
 
     let held = redlock.lock("c", TTL).await.unwrap();
-    let forgotten = redlock.enqueue("c", TTL).await.unwrap();
+    let forgotten = redlock.lock("c", TTL).enqueue().await.unwrap();
     drop(held);
     sleep(Duration::from_secs(6)).await;
     assert_eq!(ledger.sum("unpolled_grants_total{}"), 1.0);
     assert_eq!(ledger.sum("waiters{}"), 1.0, "it keeps its number");
     drop((expired, forgotten));
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
     assert_eq!((ledger.sum("waiters{}"), ledger.sum("holders{}")), (0.0, 0.0));
 }
 

@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::rig::{
-    GRACE, TTL, assert_no_residue, client, held, let_node_1_run_ahead, millis, nodes, secs, settle,
-    with_defaults,
+use crate::{
+    cluster::Outcome,
+    memory::RawKeys,
+    rig::{
+        GRACE, TTL, assert_no_residue, client, held, let_node_1_run_ahead, millis, nodes, secs,
+        settle, with_defaults,
+    },
 };
 
 #[tokio::test(start_paused = true)]
@@ -131,9 +135,9 @@ async fn l1_requests_that_no_quorum_answers_fail_a_wave_at_a_time() {
         let redlock = with_defaults(&cluster).await;
         cluster.nodes().take(hung).for_each(|node| node.pause());
         let start = Instant::now();
-        let lock = |index| redlock.lock(format!("r{index}"), TTL).try_once();
+        let lock = |index| redlock.lock(format!("r{index}"), TTL).try_acquire();
         for outcome in join_all((0..count).map(lock)).await {
-            assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
+            assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
         }
         let took = start.elapsed();
         assert!(took < millis(500) * waves(count) + millis(100), "{count} requests: {took:?}");

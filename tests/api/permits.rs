@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
-use redlock_fifo::{ArgumentError, Holder, LockError, MemoryCluster, Permit, Semaphore, Ticket};
+use futures::{FutureExt, future::join_all};
+use redlock_fifo::{
+    ErrorKind, LockGuard, Semaphore, Ticket,
+    admin::{Mode, Request},
+    testing::MemoryCluster,
+};
 use tokio::{
     task::JoinSet,
     time::{Instant, advance, sleep, timeout, timeout_at},
@@ -11,7 +15,8 @@ use tokio::{
 
 use crate::{
     chance::Chance,
-    rig::{TTL, client, millis, nodes, secs, settle, with_defaults},
+    cluster::Outcome,
+    rig::{TTL, assert_invalid, client, millis, nodes, secs, settle, with_defaults},
 };
 
 #[tokio::test(start_paused = true)]
@@ -57,7 +62,7 @@ async fn simultaneous_tries_all_get_a_free_permit() {
     let (mut chance, mut tries) = (Chance::new(1, 0), JoinSet::new());
     for client in clients.iter().cycle().take(50) {
         cluster.nodes().for_each(|node| node.set_latency(2 * chance.millis(1, 4)));
-        tries.spawn(client.semaphore("vendor", 100).acquire(TTL).try_once());
+        tries.spawn(client.semaphore("vendor", 100).acquire(TTL).try_acquire());
         settle().await;
     }
     let outcomes = tries.join_all().await;
@@ -92,12 +97,12 @@ async fn inspect_lists_the_holders_and_waiters_of_a_semaphore() {
         tickets.push(vendor.acquire_many(permits, TTL).enqueue().await.unwrap());
     }
     assert!(tickets.iter().map(Ticket::position).eq(0..3));
-    assert!(!tickets.iter().any(Ticket::is_ready));
-    let seen = redlock.inspect("vendor").await.unwrap();
-    let mut weights: Vec<_> = seen.permits().iter().map(Holder::permits).collect();
-    weights.sort_unstable();
-    assert_eq!(weights, [Some(1), Some(3)]);
-    assert_eq!((seen.holder(), seen.readers().len(), seen.waiters().len()), (None, 0, 3));
+    assert!(tickets.iter_mut().all(|ticket| ticket.acquire().now_or_never().is_none()));
+    let seen = redlock.admin().inspect("vendor").await.unwrap();
+    let modes: Vec<_> = seen.holders().iter().map(Request::mode).collect();
+    let is_listed = |count| modes.contains(&Mode::Permits { count, total: 4 });
+    assert!(is_listed(1) && is_listed(3), "{modes:?}");
+    assert_eq!((seen.holders().len(), seen.waiters().len()), (2, 3));
     assert_eq!(vendor.available().await, Ok(0));
 }
 
@@ -106,8 +111,8 @@ async fn l7_two_jobs_that_each_need_three_of_four_permits_both_run() {
     let cluster = nodes(&[2, 4, 6]);
     let job = async || {
         let vendor = with_defaults(&cluster).await.semaphore("vendor", 4);
-        let permit = vendor.acquire_many(3, TTL).await.unwrap();
-        assert_eq!((permit.permits(), vendor.available().await), (3, Ok(1)));
+        let _permit = vendor.acquire_many(3, TTL).await.unwrap();
+        assert_eq!(vendor.available().await, Ok(1));
         sleep(millis(100)).await;
     };
     let start = Instant::now();
@@ -140,7 +145,7 @@ async fn s8_each_client_is_served_by_its_own_limit() {
     for count in [1, 3] {
         let redlock = client(&nodes(&vec![2; count])).await;
         let (two, four) = (redlock.semaphore("vendor", 2), redlock.semaphore("vendor", 4));
-        let attempt = async |vendor: &Semaphore| vendor.acquire(TTL).try_once().await.unwrap();
+        let attempt = async |vendor: &Semaphore| vendor.acquire(TTL).try_acquire().await.unwrap();
         let mut held = vec![attempt(&two).await.unwrap(), attempt(&four).await.unwrap()];
         assert!(attempt(&two).await.is_none());
         held.extend([attempt(&four).await.unwrap(), attempt(&four).await.unwrap()]);
@@ -149,7 +154,7 @@ async fn s8_each_client_is_served_by_its_own_limit() {
         let next = tokio::spawn(two.acquire(TTL));
         held.truncate(2);
         sleep(TTL).await;
-        assert!(!next.is_finished() && held.iter().all(Permit::is_held));
+        assert!(!next.is_finished() && held.iter().all(LockGuard::is_held));
         held.pop();
         drop(next.await.unwrap().unwrap());
     }
@@ -158,9 +163,9 @@ async fn s8_each_client_is_served_by_its_own_limit() {
 #[tokio::test(start_paused = true)]
 async fn more_permits_than_the_semaphore_has_are_refused() {
     let vendor = client(&nodes(&[0])).await.semaphore("vendor", 4);
-    let refusal = async |permits| vendor.acquire_many(permits, TTL).await.unwrap_err();
-    assert_eq!(refusal(5).await, ArgumentError::TooManyPermits { most: 4 }.into());
-    assert_eq!(refusal(0).await, ArgumentError::NoPermits.into());
+    for permits in [5, 0] {
+        assert_invalid(vendor.acquire_many(permits, TTL).await, "1 to 4 permits");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,13 +173,13 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
     let ttl = secs(30);
     let vendor = client(&nodes(&[2; 3])).await.semaphore("vendor", 1);
     let free = vendor.acquire(ttl).await.unwrap();
-    assert!(free.validity() > ttl * 13 / 20, "{:?}", free.validity());
+    assert!(free.remaining() > ttl * 13 / 20, "{:?}", free.remaining());
     tokio::spawn(async move {
         sleep(millis(4900)).await;
         drop(free);
     });
     let waited_for = vendor.acquire(ttl).await.unwrap();
-    assert!(waited_for.validity() > ttl * 13 / 20, "{:?}", waited_for.validity());
+    assert!(waited_for.remaining() > ttl * 13 / 20, "{:?}", waited_for.remaining());
     advance(secs(7)).await;
     assert!(waited_for.is_held());
 }
@@ -183,8 +188,7 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
 async fn no_lock_stands_in_the_lines_of_a_semaphore() {
     let redlock = client(&nodes(&[1])).await;
     for name in ["s:redlock-fifo:permits", "{s:redlock-fifo:permits}:redlock-fifo:queue"] {
-        let refused = redlock.lock(name, TTL).await.unwrap_err();
-        assert_eq!(refused, ArgumentError::ResourceReserved.into());
+        assert_invalid(redlock.lock(name, TTL).await, "redlock-fifo");
     }
 }
 
@@ -202,5 +206,5 @@ async fn c2_a_wait_for_a_permit_that_is_cancelled_all_the_time_comes_to_its_end(
         panic!("neither a permit nor a timeout in 15 s");
     };
     let _held = acquire().await.unwrap();
-    assert!(matches!(acquire().await, Err(LockError::TimedOut { position: 0, .. })));
+    assert!(matches!(acquire().await.kind(), Err(ErrorKind::TimedOut { position: 0, .. })));
 }

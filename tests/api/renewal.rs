@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, LockGuard, MemoryCluster};
+use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryCluster};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
-use crate::rig::{TTL, client, held, lengthen, millis, nodes, secs, unbounded, with_defaults};
+use crate::{
+    memory::RawKeys,
+    rig::{TTL, client, held, lengthen, millis, nodes, secs, unbounded, with_defaults},
+};
 
 /// The lease must outlive this many of its ttls.
 const LIVES: u32 = 3;
 
 async fn asks_again_and_again(guard: &LockGuard, step: Duration, until: Instant) {
     while Instant::now() < until {
-        assert_eq!(guard.is_valid().await, Ok(true), "round trips and {step:?}");
+        assert_eq!(guard.verify().await, Ok(()), "round trips and {step:?}");
         sleep(step).await;
     }
 }
@@ -33,21 +36,20 @@ async fn l6_asking_whether_it_is_valid_in_a_loop_keeps_no_lease_from_being_renew
     }
 }
 
-/// The interval is the longest that is allowed, and the way about as long as a call may take.
+/// The round trip is about as long as a call may take.
 #[tokio::test(start_paused = true)]
 async fn l6_asking_whether_a_lease_is_valid_delays_no_renewal() {
     let ttl = millis(1605);
     for pause in [1, 400, 700, 900, 1040] {
         let cluster = nodes(&[450; 3]);
         let redlock = client(&cluster).await;
-        let guard = redlock.lock("r", ttl).auto_extend(false).await.unwrap();
-        let every = Duration::from_micros(1_057_900);
-        guard.start_auto_extend(every, ttl).unwrap();
+        let guard = redlock.lock("r", ttl).await.unwrap();
+
         sleep(2 * TTL).await;
         assert!(guard.is_held());
         for _ in 0..10 {
             sleep(millis(pause)).await;
-            assert_eq!(guard.is_valid().await, Ok(true), "every {pause} ms");
+            assert_eq!(guard.verify().await, Ok(()), "every {pause} ms");
         }
     }
 }
@@ -58,11 +60,11 @@ async fn l6_a_question_that_is_polled_once_and_kept_stops_no_renewal() {
         let cluster = nodes(&[latency; 3]);
         let redlock = client(&cluster).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
-        let mut kept = task::spawn(guard.is_valid());
+        let mut kept = task::spawn(guard.verify());
         assert_pending!(kept.poll());
         sleep(LIVES * TTL).await;
         assert!(guard.is_held(), "{latency} ms");
-        assert_eq!(kept.await, Ok(true), "the question is answered late");
+        assert_eq!(kept.await, Ok(()), "the question is answered late");
     }
 }
 
@@ -72,7 +74,7 @@ async fn l6_a_grant_that_is_taken_late_is_renewed_from_when_its_votes_were_given
     for late in [0, 1000, 1990, 2010, 2500, 2900] {
         let cluster = nodes(&[1; 3]);
         let redlock = client(&cluster).await;
-        let mut ticket = redlock.enqueue("r", ttl).await.unwrap();
+        let mut ticket = redlock.lock("r", ttl).enqueue().await.unwrap();
         sleep(millis(late)).await;
         let guard = ticket.acquire().await.unwrap();
         sleep(LIVES * ttl).await;
@@ -87,7 +89,7 @@ async fn l6_an_extension_to_a_shorter_ttl_brings_the_next_renewal_forward() {
         let cluster = nodes(&[2; 3]);
         let (one, two) = (client(&cluster).await, client(&cluster).await);
         let held = one.lock("r", 3 * TTL).await.unwrap();
-        let mut next = two.enqueue("r", 3 * TTL).await.unwrap();
+        let mut next = two.lock("r", 3 * TTL).enqueue().await.unwrap();
         held.release().await.unwrap();
         let guard = next.acquire().await.unwrap();
         sleep(millis(after)).await;
@@ -108,8 +110,8 @@ async fn l6_idle_leases_stay_valid_and_take_no_more_calls() {
     let calls = cluster.node(0).calls() - before;
     assert!(calls <= 3 * 10, "{calls} calls in 9 rounds");
     for guard in &guards {
-        let left = cluster.nodes().filter_map(|node| node.ttl(guard.resource())).min().unwrap();
-        let validity = guard.validity();
+        let left = cluster.nodes().filter_map(|node| node.ttl(guard.name())).min().unwrap();
+        let validity = guard.remaining();
         assert!(TTL / 2 < validity && validity < left, "{validity:?} of {left:?}");
     }
 }
@@ -181,17 +183,16 @@ async fn l6_many_leases_stand_a_way_that_varies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_the_longest_interval_leaves_time_for_an_answer() {
+async fn l6_a_renewal_leaves_time_for_an_answer() {
     let mut lost = Vec::new();
     for ttl in [100u64, 300, 1000, 1300, 1500] {
         for back in [1u64, 2, 10] {
             let cluster = MemoryCluster::new(3);
             let redlock = client(&cluster).await;
             sleep(millis(ttl * 7 % 31)).await;
-            let guard = redlock.lock("r", millis(ttl)).auto_extend(false).await.unwrap();
+            let guard = redlock.lock("r", millis(ttl)).await.unwrap();
             let validity = millis(ttl) - millis(2) - millis(ttl) / 100;
-            let every = validity * 2 / 3;
-            guard.start_auto_extend(every, millis(ttl)).unwrap();
+
             sleep(millis(1)).await;
             let latency = (validity / 3).min(millis(500)) - millis(back);
             lengthen(&cluster, latency);
@@ -247,7 +248,7 @@ async fn l6_f2_a_longer_way_costs_no_lease_and_no_place() {
         sleep(secs(5)).await;
         lengthen(&cluster, millis(latency));
         let lost = timeout(2 * TTL, guard.lost()).await;
-        let line = other.inspect("q").await.unwrap().waiters().len();
+        let line = other.admin().inspect("q").await.unwrap().waiters().len();
         if lost.is_ok() || line != crowd {
             fails.push((crowd, latency, line));
         }

@@ -3,13 +3,17 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use redlock_fifo::{FifoRedlock, LeaseLost, LockError, LockGuard, MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockGuard, testing::MemoryCluster};
 use tokio::time::{Instant, advance, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
-use crate::rig::{
-    GRACE, TTL, assert_no_residue, client, lengthen, millis, nodes, patient, secs, settle,
-    with_defaults,
+use crate::{
+    cluster::{Outcome, PATIENCE},
+    memory::RawKeys,
+    rig::{
+        GRACE, TTL, assert_no_residue, client, lengthen, millis, nodes, patient, secs, settle,
+        with_defaults,
+    },
 };
 
 #[tokio::test(start_paused = true)]
@@ -23,7 +27,8 @@ async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     cluster.node(0).restart();
     cluster.node(1).stop();
     let refused = two.try_lock("r", ttl).await;
-    assert!(matches!(refused, Err(LockError::NoQuorum(_)) | Ok(None)), "{refused:?}");
+    let is_unknown = matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. }));
+    assert!(is_unknown || matches!(refused, Ok(None)), "{refused:?}");
     let mut next = task::spawn(two.lock("r", ttl).wait_forever());
     while guard.is_held() {
         assert_pending!(next.poll());
@@ -108,7 +113,7 @@ async fn s5_a_late_answer_of_an_earlier_run_does_not_end_the_grace() {
         let z = redlock.lock("z", secs(25)).auto_extend(false).await.unwrap();
         sleep(millis(100)).await;
         cluster.node(2).set_latency(millis(late));
-        let _ = z.is_valid().now_or_never();
+        let _ = z.verify().now_or_never();
         sleep(millis(late / 2 + 10)).await;
         cluster.node(0).stop();
         cluster.node(2).restart();
@@ -172,7 +177,7 @@ async fn l5_a_lease_survives_a_restart_of_every_node() {
     let guard = clients[0].lock("r", TTL).await.unwrap();
     let mut tickets = Vec::new();
     for turn in 0..3 {
-        tickets.push(clients[turn % 2].enqueue("r", TTL).await.unwrap());
+        tickets.push(clients[turn % 2].lock("r", TTL).enqueue().await.unwrap());
     }
     settle().await;
     let holder = cluster.node(0).get("r");
@@ -187,7 +192,7 @@ async fn l5_a_lease_survives_a_restart_of_every_node() {
         timeout(TTL, repaired).await.unwrap();
         assert!(guard.is_held());
     }
-    assert!(guard.is_valid().await.unwrap());
+    guard.verify().await.unwrap();
     guard.release().await.unwrap();
     for mut ticket in tickets {
         ticket.acquire().await.unwrap().release().await.unwrap();
@@ -230,7 +235,7 @@ async fn l5_a_lease_survives_restarts_while_a_minority_is_away() {
     }
     sleep(4 * TTL).await;
     assert!(guard.is_held());
-    assert_eq!(guard.is_valid().await, Ok(true));
+    assert_eq!(guard.verify().await, Ok(()));
 }
 
 /// The same without auto-extension, where nothing would make up for it.
@@ -245,7 +250,7 @@ async fn l5_a_lease_that_was_extended_by_hand_survives_a_restart_of_any_node() {
         guard.extend(2 * TTL).await.unwrap();
         sleep(TTL + millis(500)).await;
         cluster.node(place).restart();
-        assert_eq!(guard.is_valid().await, Ok(true), "node {place}");
+        assert_eq!(guard.verify().await, Ok(()), "node {place}");
         assert!(guard.is_held());
         assert_eq!(guard.lost().await, LeaseLost::Expired);
     }
@@ -280,7 +285,7 @@ async fn l5_a_late_answer_of_an_earlier_run_does_not_hide_that_the_vote_is_gone(
         let guard = redlock.lock("r", secs(25)).auto_extend(auto).await.unwrap();
         sleep(millis(100)).await;
         cluster.node(2).set_latency(millis(400));
-        let _ = guard.is_valid().now_or_never();
+        let _ = guard.verify().now_or_never();
         sleep(millis(210)).await;
         cluster.node(2).restart();
         cluster.node(2).set_latency(Duration::ZERO);
@@ -352,7 +357,7 @@ async fn c3_what_was_on_its_way_to_a_node_that_restarts_is_not_carried_out() {
     cluster.node(0).set_latency(Duration::ZERO);
     sleep(millis(10)).await;
     guard.release().await.unwrap();
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
     sleep(millis(1000)).await;
     assert_eq!(cluster.node(0).get("r"), None);
 }
@@ -369,7 +374,7 @@ async fn c1_nothing_is_left_on_a_node_that_comes_up_as_it_is_asked() {
     sleep(millis(5)).await;
     cluster.node(2).restart();
     drop(lock);
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
     sleep(secs(2)).await;
     for node in cluster.nodes() {
         assert_eq!(node.used(), Vec::<String>::new(), "{node:?}: C1, C3");

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockGuard, MemoryCluster};
+use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock, LockGuard, testing::MemoryCluster};
+
+use crate::cluster::{Outcome, PATIENCE};
 
 /// The ttl of a lock, unless a test needs another.
 pub(crate) const TTL: Duration = secs(10);
@@ -26,7 +28,7 @@ pub(crate) async fn with_defaults(cluster: &MemoryCluster) -> FifoRedlock {
 }
 
 /// A builder on `cluster` whose waiters never give up.
-pub(crate) fn patient(cluster: &MemoryCluster) -> FifoRedlockBuilder {
+pub(crate) fn patient(cluster: &MemoryCluster) -> Builder {
     FifoRedlock::builder().memory(cluster).fifo_retry_count(None)
 }
 
@@ -45,6 +47,16 @@ pub(crate) async fn held(redlock: &FifoRedlock, count: usize, ttl: u64) -> Vec<L
     try_join_all((0..count).map(|n| redlock.lock(format!("l{n}"), millis(ttl)))).await.unwrap()
 }
 
+/// Asserts that a call was refused as an invalid argument, with `reason` in the message.
+#[track_caller]
+pub(crate) fn assert_invalid<T>(outcome: Result<T, Error>, reason: &str) {
+    let kind = outcome.kind();
+    assert!(
+        matches!(&kind, Err(ErrorKind::InvalidArgument(it)) if it.contains(reason)),
+        "{kind:?}"
+    );
+}
+
 /// How many calls all nodes have handled.
 pub(crate) fn calls(cluster: &MemoryCluster) -> u64 {
     cluster.nodes().map(|node| node.calls()).sum()
@@ -53,7 +65,7 @@ pub(crate) fn calls(cluster: &MemoryCluster) -> u64 {
 /// Nothing may be left once the clients are shut down.
 pub(crate) async fn assert_no_residue(cluster: &MemoryCluster, clients: &[&FifoRedlock]) {
     for client in clients {
-        client.shutdown().await;
+        client.shutdown(PATIENCE).await.unwrap();
     }
     for node in cluster.nodes() {
         assert_eq!(node.used(), [""; 0], "{node:?}");
@@ -104,7 +116,9 @@ pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryCluster) {
     cluster.node(0).pause();
     cluster.node(2).pause();
     cluster.node(1).step_clock(30.0);
-    assert!(client(cluster).await.enqueue("r", TTL).await.is_err());
+    assert!(
+        client(cluster).await.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue().await.is_err()
+    );
     tokio::time::sleep(secs(1)).await;
     cluster.node(1).step_clock(-30.0);
     cluster.nodes().for_each(|node| node.resume());

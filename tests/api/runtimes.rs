@@ -7,14 +7,16 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt};
-use redlock_fifo::{ClientStopped, ExtendError, FifoRedlock, LeaseLost, LockError, MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
 use tokio::{
     runtime::{Builder, Runtime},
     time::{Instant, sleep, timeout},
 };
 
 use crate::{
+    cluster::{Outcome, PATIENCE},
     events::set_default,
+    memory::RawKeys,
     rig::{lengthen, with_defaults},
 };
 
@@ -38,7 +40,7 @@ fn a_client_whose_runtime_ended_at_once_says_so() {
     let rt = small();
     let outcome =
         rt.block_on(async { timeout(Duration::from_secs(20), redlock.lock("r", TTL)).await });
-    assert!(matches!(outcome, Ok(Err(LockError::Stopped(_)))), "{outcome:?}");
+    assert_eq!(outcome.unwrap().kind(), Err(ErrorKind::Stopped));
 }
 
 /// What was asked is on its way when the runtime that asked is no longer driven.
@@ -49,8 +51,9 @@ fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
     let redlock = home.block_on(async { with_defaults(&cluster).await });
     lengthen(&cluster, Duration::from_millis(10));
     let left = small();
-    let asked = left
-        .block_on(async { timeout(Duration::from_millis(1), redlock.inspect("r")).await.is_err() });
+    let asked = left.block_on(async {
+        timeout(Duration::from_millis(1), redlock.admin().inspect("r")).await.is_err()
+    });
     assert!(asked, "it has no answer yet");
     let held = home.block_on(async { redlock.lock("r", TTL).await });
     assert!(held.is_ok(), "{held:?}");
@@ -62,22 +65,22 @@ fn an_inspection_ends_beside_a_blocked_runtime() {
     let (home, cluster) = (small(), MemoryCluster::new(3));
     let redlock = home.block_on(async { with_defaults(&cluster).await });
     lengthen(&cluster, Duration::from_millis(10));
-    let asked = small().block_on(async { timeout(TTL, redlock.inspect("r")).await });
+    let asked = small().block_on(async { timeout(TTL, redlock.admin().inspect("r")).await });
     assert!(matches!(asked, Ok(Ok(_))), "{asked:?}");
     drop(home);
 }
 
 #[test]
-fn a_ticket_is_ready_when_the_runtime_of_its_client_has_ended() {
+fn a_ticket_fails_at_once_when_the_runtime_of_its_client_has_ended() {
     let home = other();
-    let (ticket, _held) = home.block_on(async {
+    let (mut ticket, _held) = home.block_on(async {
         let redlock = client().await;
         let held = redlock.lock("r", TTL).await.unwrap();
-        (redlock.enqueue("r", TTL).await.unwrap(), held)
+        (redlock.lock("r", TTL).enqueue().await.unwrap(), held)
     });
-    assert!(!ticket.is_ready());
     drop(home);
-    assert!(ticket.is_ready(), "acquire() would say at once that the client has stopped");
+    let outcome = small().block_on(async { ticket.acquire().now_or_never() });
+    assert_eq!(outcome.unwrap().kind(), Err(ErrorKind::Stopped));
 }
 
 #[test]
@@ -101,30 +104,19 @@ fn a_lock_gives_up_while_its_clients_runtime_is_blocked() {
 }
 
 #[test]
-fn start_auto_extend_says_that_the_client_has_stopped() {
+fn extend_says_that_the_client_has_stopped() {
     let runtime = other();
     let redlock = runtime.block_on(client());
     let guard = runtime.block_on(redlock.lock("r", TTL).auto_extend(false)).unwrap();
     drop(runtime);
-    assert_eq!(
-        small().block_on(guard.extend(TTL)),
-        Err(ExtendError::Stopped(ClientStopped::RuntimeEnded))
-    );
-    assert_eq!(
-        guard.start_auto_extend(TTL / 3, TTL),
-        Err(ExtendError::Stopped(ClientStopped::RuntimeEnded))
-    );
+    assert_eq!(small().block_on(guard.extend(TTL)).kind(), Err(ErrorKind::Stopped));
 }
+
 #[tokio::test(start_paused = true)]
 async fn positions_end_when_the_ticket_is_used() {
     for auto in [false, true] {
-        let redlock = FifoRedlock::builder()
-            .memory(&MemoryCluster::new(3))
-            .auto_extend(auto)
-            .connect()
-            .await
-            .unwrap();
-        let mut ticket = redlock.enqueue("r", 10 * TTL).await.unwrap();
+        let redlock = client().await;
+        let mut ticket = redlock.lock("r", 10 * TTL).auto_extend(auto).enqueue().await.unwrap();
         let mut positions = ticket.positions();
         assert_eq!(positions.next().await, Some(0));
         let ends = tokio::spawn(async move { positions.next().await });
@@ -149,17 +141,19 @@ fn calls_beside_a_blocked_runtime_end_with_the_patience() {
         cluster.node(0).pause();
         cluster.node(2).pause();
         for _ in 0..3 {
-            assert!(home.block_on(ahead.enqueue("r", TTL)).is_err());
+            assert!(
+                home.block_on(ahead.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue()).is_err()
+            );
         }
         cluster.node(0).resume();
         cluster.node(2).resume();
-        home.block_on(ahead.shutdown());
+        home.block_on(ahead.shutdown(PATIENCE)).unwrap();
         lengthen(&cluster, Duration::from_millis(100));
         let (tell, told) = mpsc::channel();
         std::thread::spawn(move || {
             let outcome = small().block_on(async {
                 match call {
-                    "enqueue" => redlock.enqueue("r", TTL).await.map(drop),
+                    "enqueue" => redlock.lock("r", TTL).enqueue().await.map(drop),
                     _ => redlock.try_lock("r", TTL).await.map(drop),
                 }
             });
@@ -181,12 +175,12 @@ fn c3_shutdown_beside_a_blocked_runtime_ends_when_all_has_expired() {
         (redlock, guard)
     });
     drop(guard);
-    let shut = small().block_on(async { timeout(3 * TTL, redlock.shutdown()).await });
-    assert!(shut.is_ok());
+    let shut = small().block_on(async { timeout(3 * TTL, redlock.shutdown(PATIENCE)).await });
+    assert_eq!(shut, Ok(Ok(())));
 }
 
 #[test]
-fn a_panic_elsewhere_is_none_of_the_background_task() {
+fn a_client_whose_runtime_ended_in_a_panic_says_that_it_has_stopped() {
     let mut kept = None;
     let panics = AssertUnwindSafe(|| {
         let home = small();
@@ -194,12 +188,7 @@ fn a_panic_elsewhere_is_none_of_the_background_task() {
         resume_unwind(Box::new("the user's own"));
     });
     assert!(catch_unwind(panics).is_err());
-    let redlock = kept.unwrap();
-    let outcome = small().block_on(redlock.lock("r", TTL).into_future());
-    let Err(LockError::Stopped(cause)) = outcome else {
-        panic!("{outcome:?}");
-    };
-    assert_eq!(cause, ClientStopped::RuntimeEnded);
+    assert_eq!(small().block_on(kept.unwrap().lock("r", TTL)).kind(), Err(ErrorKind::Stopped));
 }
 
 /// A subscriber that panics when a renewal is reported, which happens on the client's background task.
@@ -227,8 +216,7 @@ async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time(
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     sleep(TTL / 2).await;
-    let refused = redlock.lock("other", TTL).await.unwrap_err();
-    assert_eq!(refused, LockError::Stopped(ClientStopped::Panicked));
+    assert_eq!(redlock.lock("other", TTL).await.kind(), Err(ErrorKind::Stopped));
     assert!(guard.is_held());
     assert_eq!(guard.lost().await, LeaseLost::Expired);
     assert!(!guard.is_held());
@@ -257,7 +245,7 @@ async fn c3_shutdown_leaves_nothing_behind_a_crowd_that_comes_and_goes() {
     for task in tasks {
         task.await.unwrap();
     }
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
     let left: Vec<_> = cluster.nodes().map(|node| node.used()).collect();
     assert!(left.iter().all(Vec::is_empty), "{left:?}");
 }
@@ -270,6 +258,6 @@ async fn c3_a_guard_that_is_dropped_on_a_plain_thread_is_released() {
     sleep(10 * TTL).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     std::thread::spawn(move || drop(guard)).join().unwrap();
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
     assert!(cluster.nodes().all(|node| node.get("r").is_none()));
 }

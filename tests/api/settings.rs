@@ -2,31 +2,37 @@
 
 use std::{sync::mpsc, time::Duration};
 
-use redlock_fifo::{
-    ArgumentError, BuildError, FifoRedlock, FifoRedlockBuilder, LockError, MemoryCluster,
-};
+use redlock_fifo::{BuildError, Builder, ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::sleep;
 
-use crate::rig::{client, ends, millis, nodes, patient};
+use crate::{
+    cluster::Outcome,
+    rig::{assert_invalid, client, ends, millis, nodes, patient},
+};
 
 const TTL: Duration = Duration::from_secs(9);
 
-async fn refusal(builder: FifoRedlockBuilder) -> BuildError {
-    builder.connect().await.expect_err("it is refused")
+/// The message of a refusal that names the setting `name`.
+async fn refusal_of(name: &str, builder: Builder) -> String {
+    let error = builder.connect().await.expect_err("it is refused");
+    assert!(
+        matches!(error, BuildError::InvalidSetting { setting, .. } if setting == name),
+        "{name}: {error:?}"
+    );
+    assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
+    error.to_string()
 }
 
-fn on(urls: &[&str]) -> FifoRedlockBuilder {
-    urls.iter().fold(FifoRedlock::builder(), FifoRedlockBuilder::node)
+fn on(urls: &[&str]) -> Builder {
+    FifoRedlock::builder().nodes(urls)
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_nodes_are_too_few() {
-    assert_eq!(refusal(FifoRedlock::builder()).await, BuildError::NoNodes);
-    let empty = MemoryCluster::new(0);
-    let builder = FifoRedlock::builder().memory(&empty);
-    assert_eq!(refusal(builder).await, BuildError::NoNodes);
+    refusal_of("nodes", FifoRedlock::builder()).await;
+    refusal_of("nodes", FifoRedlock::builder().memory(&MemoryCluster::new(0))).await;
     let none = FifoRedlock::connect([""; 0]).await;
-    assert!(matches!(none, Err(BuildError::NoNodes)));
+    assert!(matches!(none, Err(BuildError::InvalidSetting { setting: "nodes", .. })));
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,17 +43,12 @@ async fn one_address_is_one_node_however_it_is_spelt() {
         ["redis://user:secret@a", "redis://a/3?protocol=resp2"],
         ["redis+unix:///run/a", "unix:///run/a?db=2"],
     ] {
-        let error = refusal(on(&["redis://b", twins[0], twins[1]])).await;
-        assert!(
-            matches!(error, BuildError::SameAddress { first: 1, second: 2, .. }),
-            "{twins:?}: {error:?}"
-        );
-        assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
+        let error = refusal_of("nodes", on(&["redis://b", twins[0], twins[1]])).await;
+        assert!(error.contains("twice, as nodes 1 and 2"), "{twins:?}: {error}");
     }
     let (one, other) = (MemoryCluster::new(2), MemoryCluster::new(3));
     let builder = FifoRedlock::builder().memory(&one).memory(&other).memory(&other.clone());
-    let error = refusal(builder).await;
-    assert!(matches!(error, BuildError::SameAddress { first: 2, second: 5, .. }), "{error:?}");
+    assert!(refusal_of("memory", builder).await.contains("twice"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,9 +63,8 @@ async fn a_url_that_cannot_be_read_is_named_by_its_place_and_not_repeated() {
         "http://user:secret@host",
         "user:secret@host",
     ] {
-        let error = refusal(on(&["redis://a", url])).await;
-        assert!(matches!(error, BuildError::InvalidUrl { node: 1, .. }), "{url}: {error:?}");
-        assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
+        let error = refusal_of("nodes", on(&["redis://a", url])).await;
+        assert!(error.contains("invalid URL for node 1"), "{url}: {error}");
     }
     let builder = on(&["redis://user:secret@a"]);
     assert!(!format!("{builder:?}").contains("secret"), "{builder:?}");
@@ -90,15 +90,10 @@ async fn settings_that_cannot_work_are_named() {
         ("client_name", base().client_name("")),
         ("client_name", base().client_name("x".repeat(129))),
         ("key_prefix", base().key_prefix("x".repeat(16 * 1024))),
+        ("memory", base().nodes(["redis://a"])),
     ] {
-        let error = refusal(builder).await;
-        let BuildError::InvalidSetting { setting, .. } = error else {
-            panic!("{name}: {error:?}");
-        };
-        assert_eq!(setting, name);
+        refusal_of(name, builder).await;
     }
-    let mixed = base().node("redis://a");
-    assert_eq!(refusal(mixed).await, BuildError::MixedNodes);
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,21 +105,15 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
     for name in names {
         let outcome = client.lock(name, TTL).await;
         assert!(
-            matches!(outcome, Err(LockError::Argument(_))),
+            matches!(outcome.kind(), Err(ErrorKind::InvalidArgument(_))),
             "{}: {outcome:?}",
             &name[..name.len().min(40)]
         );
     }
-    let ttls = [(Duration::ZERO, false), (millis(99), false), (Duration::MAX, true)];
-    for (ttl, long) in ttls {
-        let Err(LockError::Argument(error)) = client.lock("r", ttl).await else {
-            panic!("{ttl:?} is no ttl");
-        };
-        match error {
-            ArgumentError::TtlTooShort { .. } => assert!(!long),
-            ArgumentError::TtlTooLong { .. } => assert!(long),
-            other => panic!("{ttl:?}: {other:?}"),
-        }
+    for (ttl, reason) in
+        [(Duration::ZERO, "too short"), (millis(99), "too short"), (Duration::MAX, "must be below")]
+    {
+        assert_invalid(client.lock("r", ttl).await, reason);
     }
     assert!(cluster.nodes().all(|node| node.calls() == 0));
     assert!(client.lock("x".repeat(16 * 1024), TTL).await.is_ok());
@@ -135,8 +124,7 @@ async fn is_refused_or_lives(ttl: Duration, round_trip: u64) -> bool {
     let cluster = nodes(&[round_trip; 3]);
     let redlock = client(&cluster).await;
     match redlock.lock("r", ttl).await {
-        Err(LockError::Argument(_)) => true,
-        Err(_) => false,
+        Err(error) => matches!(error.kind(), ErrorKind::InvalidArgument(_)),
         Ok(guard) => {
             sleep(50 * ttl).await;
             guard.is_held()
@@ -166,50 +154,6 @@ async fn a_prefix_with_a_hash_tag_of_its_own_is_taken() {
     let redlock = patient(&cluster).key_prefix("{billing}:").connect().await.unwrap();
     let guard = redlock.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
-}
-
-/// How many calls one node carries out per second of a lease that is extended every nanosecond.
-#[test]
-fn an_auto_extension_without_a_pause_sends_few_renewals() {
-    for round_trip in [0, 1] {
-        ends(async move || {
-            let cluster = nodes(&[round_trip; 3]);
-            let redlock = client(&cluster).await;
-            let lock = redlock.lock("r", TTL).auto_extend(false);
-            let guard = lock.await.unwrap();
-            let before = cluster.node(0).calls();
-            if guard.start_auto_extend(Duration::from_nanos(1), TTL).is_err() {
-                return;
-            }
-            sleep(millis(10_000)).await;
-            let calls = cluster.node(0).calls() - before;
-            assert!(calls <= 1000, "{calls} in ten seconds");
-            assert!(guard.is_held());
-        });
-    }
-}
-
-/// How many calls one node carries out in a minute of a lease that is held, once every node has it.
-async fn calls_in_a_minute(every: Duration) -> u64 {
-    let cluster = MemoryCluster::new(3);
-    let redlock = client(&cluster).await;
-    let lock = redlock.lock("r", TTL).auto_extend(false);
-    let guard = lock.await.unwrap();
-    guard.start_auto_extend(every, TTL).unwrap();
-    guard.extend(10 * TTL).await.unwrap();
-    sleep(TTL).await;
-    let before = cluster.node(0).calls();
-    sleep(Duration::from_secs(60)).await;
-    cluster.node(0).calls() - before
-}
-
-/// A third of the ttl is the default interval, but whoever names it means it.
-#[tokio::test(start_paused = true)]
-async fn an_interval_of_a_third_of_the_ttl_stays_when_the_ttl_changes() {
-    let (other, third) =
-        (calls_in_a_minute(TTL / 3 - millis(1)).await, calls_in_a_minute(TTL / 3).await);
-    assert!(other >= 19, "renewed every three seconds: {other}");
-    assert!(third >= 19, "renewed every three seconds: {third}");
 }
 
 /// Runs on a thread of its own, in real time: a task that never yields would keep the test from failing.

@@ -1,4 +1,4 @@
-//! `shutdown` and `drain`: they end the waiting, let the work finish, and return in time.
+//! `shutdown` ends the waiting, lets the work finish, and returns in time.
 
 use std::{
     pin::Pin,
@@ -11,14 +11,18 @@ use std::{
 };
 
 use futures::FutureExt;
-use redlock_fifo::{FifoRedlock, LeaseLost, LockError, MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
 };
 
-use crate::rig::{
-    TTL, assert_no_residue, client, held, lengthen, millis, nodes, patient, secs, with_defaults,
+use crate::{
+    cluster::{Outcome, PATIENCE},
+    memory::RawKeys,
+    rig::{
+        TTL, assert_no_residue, client, held, lengthen, millis, nodes, patient, secs, with_defaults,
+    },
 };
 
 const LIMIT: Duration = secs(20);
@@ -31,7 +35,7 @@ struct ShutsDown {
 
 impl Wake for ShutsDown {
     fn wake(self: Arc<Self>) {
-        let waits = self.client.shutdown().now_or_never().is_none();
+        let waits = self.client.shutdown(LIMIT).now_or_never().is_none();
         self.had_to_wait.fetch_or(waits, Ordering::Relaxed);
     }
 }
@@ -61,7 +65,7 @@ async fn c3_a_shutdown_beside_a_hung_node_takes_two_node_timeouts() {
         cluster.node(0).pause();
         drop(held);
         let start = Instant::now();
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.unwrap();
         let took = start.elapsed();
         assert!(took <= millis(1010), "{guards} guards: {took:?}");
     }
@@ -81,7 +85,7 @@ async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
     cluster.node(1).stop();
     drop(guard);
     let start = Instant::now();
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
     let took = start.elapsed();
     assert!(took < short + millis(2000), "{took:?}");
 }
@@ -97,11 +101,11 @@ async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
         .await
         .unwrap();
     let refused = one.lock("r", millis(100)).await; // The ttl is below the round trip.
-    assert!(matches!(refused, Err(LockError::NoQuorum(_))));
+    assert!(matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. })));
     sleep(millis(1000)).await;
     assert!(cluster.nodes().all(|node| node.used().is_empty()));
     let start = Instant::now();
-    one.shutdown().await;
+    one.shutdown(PATIENCE).await.unwrap();
     assert!(start.elapsed() < millis(3000), "took {:?}", start.elapsed());
 }
 
@@ -116,8 +120,8 @@ async fn a_shutdown_ends_the_pause_between_two_rounds() {
     let start = Instant::now();
     let lock = tokio::spawn(client.lock("r", TTL));
     tokio::time::sleep(secs(1)).await;
-    client.shutdown().await;
-    assert_eq!(lock.await.unwrap().err(), Some(LockError::ShutDown));
+    client.shutdown(PATIENCE).await.unwrap();
+    assert_eq!(lock.await.unwrap().kind(), Err(ErrorKind::ShutDown));
     assert!(start.elapsed() < pause);
 }
 
@@ -127,18 +131,18 @@ async fn a_shutdown_ends_the_pause_before_the_next_term() {
     let redlock = patient(&cluster).retry_delay(6 * TTL).connect().await.unwrap();
     cluster.nodes().for_each(|node| node.stop());
     let leader = redlock.clone();
-    let term = tokio::spawn(async move { leader.lead("r", TTL, async |_| ()).await });
+    let term = tokio::spawn(async move { leader.lock("r", TTL).lead(async |_| ()).await });
     sleep(TTL).await;
     let since = Instant::now();
-    redlock.shutdown().await;
-    assert_eq!(term.await.unwrap(), Err(LockError::ShutDown));
+    redlock.shutdown(PATIENCE).await.unwrap();
+    assert_eq!(term.await.unwrap().kind(), Err(ErrorKind::ShutDown));
     assert!(since.elapsed() < TTL);
 }
 
-/// What a drain in another task returns, and how long it takes.
-fn drain(redlock: &FifoRedlock, limit: Duration) -> JoinHandle<(bool, Duration)> {
+/// Whether a shutdown in another task succeeds, and how long it takes.
+fn shut_down(redlock: &FifoRedlock, limit: Duration) -> JoinHandle<(bool, Duration)> {
     let (redlock, start) = (redlock.clone(), Instant::now());
-    tokio::spawn(async move { (redlock.drain(limit).await, start.elapsed()) })
+    tokio::spawn(async move { (redlock.shutdown(limit).await.is_ok(), start.elapsed()) })
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,29 +150,28 @@ async fn c3_waiters_end_at_once_and_guards_stay_until_they_are_dropped() {
     let cluster = nodes(&[10, 10, 10]);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
-    let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
-    let (drained, start) = (drain(&redlock, Duration::MAX), Instant::now());
-    assert_eq!(ticket.acquire().await.unwrap_err(), LockError::ShutDown);
-    assert_eq!(redlock.lock("new", TTL).await.unwrap_err(), LockError::ShutDown);
+    let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
+    let (shutdown, start) = (shut_down(&redlock, Duration::MAX), Instant::now());
+    assert_eq!(ticket.acquire().await.kind(), Err(ErrorKind::ShutDown));
+    assert_eq!(redlock.lock("new", TTL).await.kind(), Err(ErrorKind::ShutDown));
     assert_eq!(start.elapsed(), Duration::ZERO);
     sleep(3 * TTL).await;
-    assert!(guard.is_held() && !drained.is_finished());
+    assert!(guard.is_held() && !shutdown.is_finished());
     drop(guard);
-    let (clean, took) = drained.await.unwrap();
+    let (clean, took) = shutdown.await.unwrap();
     assert!(clean && took < 3 * TTL + millis(50), "{took:?}");
     assert!(cluster.nodes().all(|node| node.get("r").is_none()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn l4_a_hung_or_dead_minority_is_not_waited_for() {
+async fn l4_a_hung_or_dead_minority_is_not_waited_for_beyond_the_limit_and_is_no_failure() {
     let cluster = nodes(&[10; 5]);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     cluster.node(0).pause();
     cluster.node(1).stop();
     drop(guard);
-    let (clean, took) = drain(&redlock, LIMIT).await.unwrap();
-    assert!(clean && took < millis(50), "{took:?}");
+    assert_eq!(shut_down(&redlock, millis(50)).await.unwrap(), (true, millis(50)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,11 +179,11 @@ async fn s3_at_the_limit_a_guard_is_told_and_its_lease_runs_out_by_itself() {
     let cluster = MemoryCluster::new(3);
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let guard = redlock.lock("r", TTL).await.unwrap();
-    let (drained, lost) = (drain(&redlock, LIMIT), tokio::spawn(guard.lost()));
+    let (shutdown, lost) = (shut_down(&redlock, LIMIT), tokio::spawn(guard.lost()));
     sleep(LIMIT - millis(1)).await;
-    let promised = Instant::now() + guard.validity();
-    assert_eq!(drained.await.unwrap(), (false, LIMIT));
-    assert_eq!(lost.await.unwrap(), LeaseLost::Drained);
+    let promised = Instant::now() + guard.remaining();
+    assert_eq!(shutdown.await.unwrap(), (false, LIMIT));
+    assert_eq!(lost.await.unwrap(), LeaseLost::ShutDown);
     let told = Instant::now();
     let _next = other.lock("r", TTL).await.unwrap();
     assert!(told < promised && promised <= Instant::now(), "the work has time to stop");
@@ -194,8 +197,8 @@ async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
     let guard = redlock.lock("r", TTL).await.unwrap();
     cluster.nodes().for_each(|node| node.stop());
     drop(guard);
-    assert_eq!(drain(&redlock, millis(100)).await.unwrap(), (false, millis(100)));
-    let (clean, took) = drain(&redlock, LIMIT).await.unwrap();
+    assert_eq!(shut_down(&redlock, millis(100)).await.unwrap(), (false, millis(100)));
+    let (clean, took) = shut_down(&redlock, LIMIT).await.unwrap();
     assert!(clean && took < 2 * TTL, "{took:?}");
 }
 
@@ -203,7 +206,7 @@ async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
 async fn a_guard_whose_lease_has_run_out_is_not_waited_for() {
     let redlock = FifoRedlock::in_memory(3);
     let _guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
-    let (clean, took) = drain(&redlock, LIMIT).await.unwrap();
+    let (clean, took) = shut_down(&redlock, LIMIT).await.unwrap();
     assert!(clean && (TTL / 2..2 * TTL).contains(&took), "{took:?}");
 }
 
@@ -213,7 +216,7 @@ async fn c3_a_node_that_was_never_reached_confirms_no_release() {
     cluster.node(2).stop();
     let redlock = client(&cluster).await;
     drop(redlock.lock("r", TTL).await.unwrap());
-    assert!(redlock.drain(TTL).await);
+    redlock.shutdown(TTL).await.unwrap();
     assert_eq!(cluster.node(1).used(), [""; 0]);
 }
 
@@ -231,7 +234,7 @@ async fn c3_shutdown_beside_a_dead_node_is_done_when_a_quorum_has_confirmed() {
         released.release().await.unwrap();
         drop(dropped);
         let asked = Instant::now();
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.unwrap();
         let took = asked.elapsed();
         assert!(took <= millis(10_000), "{nodes} nodes: {took:?}");
     }
@@ -246,7 +249,7 @@ async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
     nodes().for_each(|node| node.set_latency(millis(200)));
     let release = tokio::spawn(guard.release());
     tokio::task::yield_now().await;
-    client.shutdown().await;
+    client.shutdown(PATIENCE).await.unwrap();
     assert!(nodes().all(|node| node.used().is_empty()));
     release.await.unwrap().unwrap();
 }
@@ -261,7 +264,7 @@ async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
     let mut release = std::pin::pin!(guard.release());
     assert!(release.as_mut().now_or_never().is_none());
     let start = Instant::now();
-    client.shutdown().await;
+    client.shutdown(PATIENCE).await.unwrap();
     assert!(start.elapsed() >= TTL);
     cluster.nodes().for_each(|node| node.resume());
 }

@@ -3,10 +3,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::FutureExt;
-use redlock_fifo::{FifoRedlock, LeaseLost, LockError, MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
 use tokio::time::{advance, sleep};
 
-use crate::events::{Listener, listed};
+use crate::{
+    cluster::{Outcome, PATIENCE},
+    events::{Listener, listed},
+    memory::RawKeys,
+};
 
 const TTL: Duration = Duration::from_secs(9);
 
@@ -40,15 +44,15 @@ async fn a_healthy_run_is_told_at_debug_only() {
     let (listener, _guard) = Listener::listen();
     let redlock = client(&MemoryCluster::new(3)).await;
     let first = redlock.lock("a", TTL).await.unwrap();
-    let (one, two) = (first.fencing_token(), redlock.enqueue("a", TTL).await.unwrap());
-    let third = redlock.enqueue("a", TTL).await.unwrap();
+    let (one, two) = (first.fencing_token(), redlock.lock("a", TTL).enqueue().await.unwrap());
+    let third = redlock.lock("a", TTL).enqueue().await.unwrap();
     sleep(Duration::from_secs(4)).await;
     drop(third);
     first.release().await.unwrap();
     let mut two = two;
     let second = two.acquire().await.unwrap();
     drop(second);
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.unwrap();
 
     let told = listener.told();
     assert!(told.iter().all(|told| told.level == "DEBUG"), "{told:#?}");
@@ -68,7 +72,7 @@ async fn a_healthy_run_is_told_at_debug_only() {
     let [acquired, in_line, behind, renewed, left, released, handed, _] = *events else {
         panic!("{events:#?}");
     };
-    assert_eq!(acquired.get("resource"), "a");
+    assert_eq!(acquired.get("lock"), "a");
     assert!(acquired.get("holder_id").contains(":web-1:"), "{acquired:?}");
     assert_eq!(acquired.number("fencing_token"), one);
     assert_eq!(acquired.number("wait_ms"), 0);
@@ -143,7 +147,7 @@ async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     assert_eq!(lost.level, "WARN");
     let faults = "memory node 0: not connected (stopped); memory node 2: no answer in time";
     assert_eq!(lost.get("faults"), faults);
-    assert_eq!(lost.get("cause"), "its validity ran out");
+    assert_eq!(lost.get("cause"), "it ran out before it was extended");
     assert!(lost.get("help").contains("`faults`"), "{lost:?}");
     assert!((16_000..19_000).contains(&lost.number("held_ms")), "{lost:?}");
     assert!(lost.number("overdue_ms") < 5, "{lost:?}");
@@ -208,7 +212,7 @@ async fn a_late_renewal_is_warned_of_once_a_minute() {
     let guard = redlock.lock("a", TTL).await.unwrap();
     let hang = async || {
         // Just after a renewal, so that there is time for it.
-        while guard.validity() < TTL * 19 / 20 {
+        while guard.remaining() < TTL * 19 / 20 {
             sleep(Duration::from_millis(50)).await;
         }
         cluster.nodes().for_each(|node| node.pause());
@@ -237,8 +241,8 @@ async fn a_grant_that_nobody_polls_is_warned_of_once_a_minute() {
     let redlock = client(&MemoryCluster::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let held = redlock.lock("a", TTL).await.unwrap();
-    let one = redlock.enqueue("a", TTL).await.unwrap();
-    let two = redlock.enqueue("a", TTL).await.unwrap();
+    let one = redlock.lock("a", TTL).enqueue().await.unwrap();
+    let two = redlock.lock("a", TTL).enqueue().await.unwrap();
     drop(held);
     sleep(Duration::from_secs(20)).await;
     let told = listener.told();
@@ -254,10 +258,12 @@ async fn a_call_without_a_guard_tells_its_error() {
     let (listener, _guard) = Listener::listen();
     let held = redlock.lock("a", TTL).await.unwrap();
     let lock = redlock.lock("a", TTL).wait_timeout(Duration::from_secs(1));
-    assert!(matches!(lock.await, Err(LockError::TimedOut { .. })));
+    assert!(matches!(lock.await.kind(), Err(ErrorKind::TimedOut { .. })));
     let told = listener.only("no lock");
-    assert_eq!(told.get("resource"), "a");
-    assert!(told.get("error").starts_with("timed out while next in line; the holder's lease"));
+    assert_eq!(told.get("lock"), "a");
+    assert!(
+        told.get("error").contains("timed out after 1.0s while next in line (the lease in the way")
+    );
     assert_eq!(listener.only("left the line").number("wait_ms"), 1000);
     assert!(redlock.try_lock("a", TTL).await.unwrap().is_none());
     listener.only("left the line");
@@ -275,7 +281,7 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
         refused().await;
     }
     let warned = listener.only("no quorum");
-    assert_eq!((&*warned.level, warned.get("resource")), ("WARN", "a"));
+    assert_eq!((&*warned.level, warned.get("lock")), ("WARN", "a"));
     assert!(warned.get("error").contains("memory node 2"), "{warned:?}");
     sleep(Duration::from_secs(60)).await;
     refused().await;
@@ -325,7 +331,7 @@ fn a_client_that_has_released_everything_ends_without_a_word() {
     }));
     assert!(!stops_after(async |redlock| {
         drop(redlock.lock("a", TTL).await.unwrap());
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.unwrap();
     }));
     assert!(stops_after(async |redlock| drop(redlock.lock("a", TTL).await.unwrap())));
 }

@@ -3,13 +3,20 @@
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use redlock_fifo::{LockError, MemoryCluster, MemoryNode};
+use redlock_fifo::{
+    ErrorKind,
+    testing::{MemoryCluster, MemoryNode},
+};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, assert_ready, task};
 
-use crate::rig::{
-    EPHEMERAL, TTL, assert_no_residue, client, lengthen, let_node_1_run_ahead, millis, nodes, secs,
-    settle, with_defaults,
+use crate::{
+    cluster::Outcome,
+    memory::RawKeys,
+    rig::{
+        EPHEMERAL, TTL, assert_no_residue, client, lengthen, let_node_1_run_ahead, millis, nodes,
+        secs, settle, with_defaults,
+    },
 };
 
 #[tokio::test(start_paused = true)]
@@ -17,7 +24,7 @@ async fn positions_come_at_every_change() {
     let redlock = client(&nodes(&[1, 1, 1])).await;
     let mut line = Vec::new();
     for _ in 0..6 {
-        line.push(redlock.enqueue("r", TTL).await.unwrap());
+        line.push(redlock.lock("r", TTL).enqueue().await.unwrap());
     }
     let positions = tokio::spawn(line[5].positions().collect::<Vec<_>>());
     for mut ticket in line {
@@ -31,7 +38,7 @@ async fn c2_an_acquire_that_is_dropped_keeps_the_place() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
-    let mut ticket = redlock.enqueue("r", TTL).await.unwrap();
+    let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     let mut later = task::spawn(redlock.lock("r", TTL).wait_forever());
     assert_pending!(later.poll());
     for _ in 0..20 {
@@ -42,7 +49,7 @@ async fn c2_an_acquire_that_is_dropped_keeps_the_place() {
     settle().await;
     assert_pending!(later.poll());
     guard.release().await.unwrap();
-    assert!(matches!(ticket.acquire().await, Err(LockError::TicketSpent)));
+    assert!(matches!(ticket.acquire().await.kind(), Err(ErrorKind::InvalidArgument(_))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -52,7 +59,7 @@ async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
             for unpolled in (196..226).step_by(2).chain((240..700).step_by(31)).map(millis) {
                 let redlock = with_defaults(&nodes(&latencies)).await;
                 let held = redlock.lock(if handed_off { "r" } else { "other" }, TTL).await.unwrap();
-                let mut ticket = redlock.enqueue("r", millis(200)).await.unwrap();
+                let mut ticket = redlock.lock("r", millis(200)).enqueue().await.unwrap();
                 drop(held);
                 sleep(unpolled).await;
                 if polled && ticket.acquire().now_or_never().is_some() {
@@ -69,7 +76,7 @@ async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
 async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
-    let ticket = redlock.enqueue("r", TTL).await.unwrap();
+    let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     settle().await;
     cluster.nodes().for_each(|node| node.set_latency(millis(100)));
     // Nobody takes it: its votes are given up, but no node has heard of that when it leaves.
@@ -88,7 +95,7 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
     let guard = one.lock("r", TTL).await.unwrap();
     let mut forgotten = task::spawn(one.lock("r", TTL).wait_forever());
     assert_pending!(forgotten.poll());
-    let mut next = two.enqueue("r", TTL).await.unwrap();
+    let mut next = two.lock("r", TTL).enqueue().await.unwrap();
     drop(guard);
     let granted = Instant::now();
     let guard = next.acquire().await.unwrap();
@@ -96,7 +103,7 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
     // Polled again, it is first in line again.
     assert_pending!(forgotten.poll());
     settle().await;
-    let last = two.enqueue("r", TTL).await.unwrap();
+    let last = two.lock("r", TTL).enqueue().await.unwrap();
     assert_eq!(last.position(), 1);
     guard.release().await.unwrap();
     settle().await;
@@ -114,13 +121,13 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     let_node_1_run_ahead(&cluster).await;
 
     cluster.node(2).set_latency(millis(80));
-    let mut first = one.enqueue("r", TTL).await.unwrap();
+    let mut first = one.lock("r", TTL).enqueue().await.unwrap();
     cluster.node(2).set_latency(Duration::ZERO);
     sleep(EPHEMERAL * 2).await;
     // Nobody took it, so it was passed on. Whoever asks now hears nothing of node 1.
     cluster.node(1).set_latency(millis(80));
     let guard = two.lock("r", TTL).await.unwrap();
-    let mut second = two.enqueue("r", TTL).await.unwrap();
+    let mut second = two.lock("r", TTL).enqueue().await.unwrap();
     cluster.node(1).set_latency(Duration::ZERO);
     assert!(first.acquire().now_or_never().is_none());
     sleep(secs(2)).await;
@@ -139,7 +146,7 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
 async fn f1_c4_a_ticket_whose_call_was_left_unpolled_stands_in_line() {
     let cluster = nodes(&[1; 3]);
     let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
-    let mut enqueue = Box::pin(one.enqueue("r", TTL));
+    let mut enqueue = Box::pin(one.lock("r", TTL).enqueue());
     assert!((&mut enqueue).now_or_never().is_none());
     sleep(millis(7000)).await;
     let mut ticket = enqueue.await.unwrap();
@@ -173,9 +180,7 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_had() {
             sleep(millis(50)).await;
             // Whoever is behind may be served first if it comes later than its turn lasts.
             let next = two.lock("r", TTL).wait_forever().into_future();
-            let next = tokio::spawn(async {
-                next.await?.release().await.map_err(|_| LockError::ShutDown)
-            });
+            let next = tokio::spawn(async { next.await?.release().await });
             sleep(millis(50)).await;
             drop(before);
             let mut guard = None;
@@ -188,8 +193,8 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_had() {
             }
             let guard = guard.unwrap_or_else(|| panic!("{auto_extend}, {ttl}, {every}: not had"));
             // What is renewed may begin with what is left of a handoff.
-            let enough = auto_extend || guard.validity() >= millis(ttl) / 2;
-            assert!(enough, "{:?}", guard.validity());
+            let enough = auto_extend || guard.remaining() >= millis(ttl) / 2;
+            assert!(enough, "{:?}", guard.remaining());
             guard.release().await.unwrap();
             timeout(TTL, next).await.unwrap().unwrap().unwrap();
         }
@@ -207,7 +212,7 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
             let ahead = two.clone();
             tokio::spawn(async move { drop(ahead.lock("r", TTL).await) });
             sleep(millis(10)).await;
-            let mut ticket = one.enqueue("r", TTL).await.unwrap();
+            let mut ticket = one.lock("r", TTL).enqueue().await.unwrap();
             let behind = tokio::spawn(three.lock("r", TTL).wait_forever());
             sleep(millis(10)).await;
             tokio::spawn(async move {
@@ -230,15 +235,15 @@ async fn f2_a_ticket_that_nobody_awaits_is_back_in_line_after_an_outage() {
     sleep(10 * TTL).await;
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let held = redlock.lock("r", 3 * TTL).await.unwrap();
-    let ticket = other.enqueue("r", TTL).await.unwrap();
+    let mut ticket = other.lock("r", TTL).enqueue().await.unwrap();
     (0..2).for_each(|node| cluster.node(node).pause());
     sleep(TTL).await;
     (0..2).for_each(|node| cluster.node(node).resume());
     sleep(TTL).await;
-    assert_eq!(redlock.inspect("r").await.unwrap().waiters().len(), 1);
+    assert_eq!(redlock.admin().inspect("r").await.unwrap().waiters().len(), 1);
     drop(held);
     sleep(TTL / 10).await;
-    assert!(ticket.is_ready());
+    drop(ticket.acquire().now_or_never().expect("its turn has come").unwrap());
 }
 
 #[tokio::test(start_paused = true)]
@@ -248,19 +253,19 @@ async fn enqueue_fails_when_the_quorum_goes_before_it_has_recorded_the_number() 
     let_node_1_run_ahead(&cluster).await;
     cluster.node(2).stop();
     lengthen(&cluster, millis(100));
-    let asks = tokio::spawn(redlock.lock("r", TTL).enqueue());
+    let asks = tokio::spawn(redlock.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue());
     sleep(millis(120)).await;
     assert!(!asks.is_finished(), "it writes its number back");
     cluster.node(0).stop();
     let outcome = timeout(secs(1), asks).await.unwrap().unwrap();
-    assert!(matches!(outcome, Err(LockError::NoQuorum(_))), "{outcome:?}");
+    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
 }
 
 /// The nodes confirmed a release when it first stood aside. That must not pass for an answer the second time.
 #[tokio::test(start_paused = true)]
 async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
     let cluster = MemoryCluster::new(3);
-    let mut ticket = client(&cluster).await.enqueue("r", secs(1)).await.unwrap();
+    let mut ticket = client(&cluster).await.lock("r", secs(1)).enqueue().await.unwrap();
     sleep(millis(1500)).await;
     cluster.nodes().for_each(|node| node.pause());
     let turn = tokio::spawn(async move { ticket.acquire().await });

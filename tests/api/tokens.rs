@@ -1,9 +1,12 @@
 //! S2: tokens rise across restarts, however far apart the clocks of the nodes are within what is promised.
 
-use redlock_fifo::MemoryCluster;
+use redlock_fifo::testing::MemoryCluster;
 use tokio::time::{sleep, timeout};
 
-use crate::rig::{TTL, assert_no_residue, client, millis, secs, settle};
+use crate::{
+    memory::RawKeys,
+    rig::{TTL, assert_no_residue, client, millis, secs, settle},
+};
 
 #[tokio::test(start_paused = true)]
 async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::join_all};
-use redlock_fifo::{FifoRedlock, LockError, MemoryCluster};
+use redlock_fifo::{Error, FifoRedlock, LockGuard, testing::MemoryCluster};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -11,13 +11,15 @@ use tokio::{
 
 use crate::{
     chance::Chance,
+    cluster::PATIENCE,
+    memory::RawKeys,
     rig::{TTL, client, held, lengthen, millis, nodes, orders, secs, settle, with_defaults},
 };
 
 /// In how many of 100 rounds none of five simultaneous tries wins. The tries reach the nodes in a seeded order.
-async fn rounds_without_a_winner<G: Send + 'static, F>(attempt: impl Fn(FifoRedlock) -> F) -> usize
+async fn rounds_without_a_winner<F>(attempt: impl Fn(FifoRedlock) -> F) -> usize
 where
-    F: Future<Output = Result<Option<G>, LockError>> + Send + 'static,
+    F: Future<Output = Result<Option<LockGuard>, Error>> + Send + 'static,
 {
     let cluster = MemoryCluster::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
@@ -47,7 +49,7 @@ async fn l3_one_of_five_simultaneous_tries_wins() {
 
 #[tokio::test(start_paused = true)]
 async fn l3_one_of_five_simultaneous_tries_of_several_names_wins() {
-    let attempt = |client: FifoRedlock| client.lock_all(["a", "b"], TTL).try_once();
+    let attempt = |client: FifoRedlock| client.lock_all(["a", "b"], TTL).try_acquire();
     assert_eq!(rounds_without_a_winner(attempt).await, 0);
 }
 
@@ -122,7 +124,7 @@ async fn l4_try_lock_that_is_polled_after_its_votes_have_ended_asks_again() {
         sleep(pause).await;
         let guard = asked.await.unwrap();
         guard.expect("it is free").release().await.unwrap();
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.unwrap();
         assert!(cluster.nodes().all(|node| node.get("r").is_none()));
     }
 }
@@ -188,7 +190,7 @@ async fn c3_a_try_does_not_overtake_the_release_of_a_busy_guard() {
     let redlock = FifoRedlock::in_memory(3);
     let guard = redlock.lock("r", TTL).await.unwrap();
     for _ in 0..40 {
-        assert_eq!(guard.is_valid().await, Ok(true));
+        assert_eq!(guard.verify().await, Ok(()));
     }
     drop(guard);
     assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());

@@ -3,10 +3,13 @@
 use std::{error::Error, time::Duration};
 
 use redlock_fifo::{
-    ArgumentError, BuildError, ExtendError, FifoRedlock, FifoRedlockBuilder, Inspection, LeaseLost,
-    LockError, LockGuard, LockRequest, Lost, MemoryCluster, MemoryNode, NodeError, Permit,
-    Positions, ReleaseError, Ticket, WrongServer,
+    BuildError, Builder, FifoRedlock, Health, Lease, LeaseLost, LockGuard, LockRequest, Lost,
+    NodeError, Positions, Semaphore, StillHeld, Ticket, WrongServer,
+    admin::{Admin, Holders, Inspection},
+    testing::{MemoryCluster, MemoryNode},
 };
+
+use crate::cluster::PATIENCE;
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -22,11 +25,16 @@ const _: () = {
     cloned::<FifoRedlock>();
     shared::<LockGuard>();
     shared::<Ticket>();
-    shared::<Permit>();
+    shared::<Lease>();
+    cloned::<Lease>();
+    shared::<Semaphore>();
+    shared::<Health>();
+    shared::<Admin>();
     shared::<MemoryCluster>();
     shared::<MemoryNode>();
     shared::<Inspection>();
-    sent::<FifoRedlockBuilder>();
+    sent::<Builder>();
+    cloned::<Builder>();
 
     sent::<LockRequest>();
     unpinned::<LockRequest>();
@@ -34,18 +42,18 @@ const _: () = {
     unpinned::<Lost>();
     sent::<Positions>();
     unpinned::<Positions>();
+    sent::<Holders>();
+    unpinned::<Holders>();
 
     error::<BuildError>();
-    error::<LockError>();
-    error::<ExtendError>();
-    error::<ReleaseError>();
-    error::<ArgumentError>();
+    error::<redlock_fifo::Error>();
+    error::<StillHeld>();
     error::<LeaseLost>();
     error::<NodeError>();
     error::<WrongServer>();
 
     shown::<FifoRedlock>();
-    shown::<FifoRedlockBuilder>();
+    shown::<Builder>();
     shown::<LockRequest>();
     shown::<Lost>();
     shown::<LockGuard>();
@@ -61,17 +69,17 @@ fn sendable<F: Future + Send>(future: F) -> F {
 async fn every_future_of_the_api_can_be_sent() {
     let client = FifoRedlock::in_memory(3);
     let guard = sendable(client.lock("a", TTL)).await.unwrap();
-    assert!(sendable(guard.is_valid()).await.unwrap());
+    sendable(guard.verify()).await.unwrap();
     sendable(guard.extend(TTL)).await.unwrap();
-    let mut ticket = sendable(client.enqueue("a", TTL)).await.unwrap();
+    let mut ticket = sendable(client.lock("a", TTL).enqueue()).await.unwrap();
     assert!(sendable(client.try_lock("a", TTL)).await.unwrap().is_none());
     sendable(guard.release()).await.unwrap();
     let guard = sendable(ticket.acquire()).await.unwrap();
-    let other = sendable(client.enqueue("a", TTL)).await.unwrap();
+    let other = sendable(client.lock("a", TTL).enqueue()).await.unwrap();
     sendable(other.leave()).await.unwrap();
-    assert!(sendable(client.inspect("a")).await.is_ok());
+    assert!(sendable(client.admin().inspect("a")).await.is_ok());
     drop(guard);
-    sendable(client.shutdown()).await;
+    sendable(client.shutdown(PATIENCE)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,10 +95,10 @@ async fn a_guard_can_be_shared_and_moved_and_watched_by_a_child() {
 }
 
 #[test]
-fn with_lock_may_borrow_and_be_sent() {
+fn work_may_borrow_and_be_sent() {
     async fn work(client: FifoRedlock, mut total: Vec<u64>) -> Vec<u64> {
         let name = String::from("a");
-        let done = client.with_lock(name.as_str(), TTL, async |guard| {
+        let done = client.lock(name.as_str(), TTL).run(async |guard| {
             total.push(guard.fencing_token());
         });
         done.await.expect("free");
