@@ -795,7 +795,8 @@ impl Request {
     pub(crate) fn obstacles(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match (self.failure(node, cx), &vote.standing) {
             (Some(error), _) => Answer::Fails(error.clone()),
-            (None, Standing::Waiting { .. }) => Answer::Agrees,
+            // A request that stands aside has only sent releases.
+            (None, Standing::Waiting { .. } | Standing::Released { .. }) => Answer::Agrees,
             (None, Standing::Voted { counter, .. }) => match grace_left(node, cx) {
                 Some(left) if vote.trust(cx.now).is_none() => {
                     Answer::Fails(NodeError::RestartGrace { left })
