@@ -15,10 +15,14 @@ mod memory;
 #[path = "../common/recorder.rs"]
 mod recorder;
 
+mod admin;
 #[path = "../behaviour/mod.rs"]
 mod behaviour;
 mod cancellation;
+mod config;
+mod forms;
 mod handoff;
+mod health;
 mod layering;
 mod lease;
 mod line;
@@ -40,6 +44,7 @@ mod tickets;
 mod tokens;
 mod try_lock;
 mod types;
+mod work;
 
 /// The nodes that the behaviours run on here.
 type Kind = redlock_fifo::testing::MemoryCluster;

@@ -1,0 +1,76 @@
+//! `health`, and a client that starts before its nodes.
+
+use redlock_fifo::{BuildError, ErrorKind, FifoRedlock, NodeError, testing::MemoryCluster};
+use tokio::time::{Instant, sleep};
+
+use crate::rig::{GRACE, TTL, client, secs};
+
+/// Asserts that the report and an attempt to lock agree.
+async fn assert_ready(redlock: &FifoRedlock, expected: bool) {
+    let health = redlock.health();
+    let attempt = redlock.try_lock("probe", TTL).await;
+    assert_eq!((health.is_ready(), attempt.is_ok()), (expected, expected), "{health}: {attempt:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_turns_bad_and_good_again_and_gives_each_cause() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    assert_ready(&redlock, true).await;
+    cluster.node(0).stop();
+    assert_ready(&redlock, true).await;
+    cluster.node(1).refuse_writes(true);
+    assert_ready(&redlock, false).await;
+    cluster.node(0).restart();
+    sleep(secs(10)).await;
+    assert_ready(&redlock, false).await;
+    assert_eq!(
+        redlock.health().to_string(),
+        "not ready: too few nodes can vote; memory node 0: started recently, can vote in 20.3s; memory node 1: the \
+         server refuses commands with MISCONF (it cannot write to its disk); memory node 2: connected"
+    );
+    sleep(GRACE).await;
+    assert_ready(&redlock, true).await;
+    cluster.node(1).refuse_writes(false);
+    assert!(redlock.health().nodes().iter().all(|node| node.problem().is_none()));
+    redlock.shutdown(TTL).await.unwrap();
+    assert_ready(&redlock, false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
+    let cluster = MemoryCluster::new(3);
+    cluster.nodes().for_each(|node| node.stop());
+    let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
+    assert!(matches!(redlock.health().nodes()[0].problem(), Some(NodeError::Down(_))));
+
+    let began = Instant::now();
+    let error = redlock.lock("r", TTL).wait_timeout(secs(2)).enqueue().await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::NoQuorum { .. }) && error.is_retryable(), "{error}");
+    assert_eq!(began.elapsed(), secs(2));
+
+    let (lock, ticket) =
+        (tokio::spawn(redlock.lock("r", TTL)), tokio::spawn(redlock.lock("q", TTL).enqueue()));
+    sleep(secs(5)).await;
+    cluster.nodes().for_each(|node| node.restart());
+    drop((lock.await.unwrap().unwrap(), ticket.await.unwrap().unwrap()));
+    assert_eq!(began.elapsed().as_secs(), 7, "servers that start together are a new deployment");
+    assert_ready(&redlock, true).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn connect_tries_until_its_limit() {
+    let cluster = MemoryCluster::new(3);
+    cluster.nodes().for_each(|node| node.stop());
+    let builder = FifoRedlock::builder().memory(&cluster).connect_timeout(secs(3));
+    let error = builder.clone().connect().await.unwrap_err();
+    assert!(
+        matches!(&error, BuildError::Unreachable { waited, failures, .. } if *waited == secs(3) && failures.len() == 3)
+    );
+
+    let start = async {
+        sleep(secs(2)).await;
+        cluster.nodes().for_each(|node| node.restart());
+    };
+    assert_ready(&tokio::join!(builder.connect(), start).0.unwrap(), true).await;
+}

@@ -1,0 +1,239 @@
+//! Work under a lease: `run`, `while_held`, `lead`, and the `Lease` that it gets.
+
+use std::{
+    future::pending,
+    sync::atomic::{AtomicU32, Ordering},
+};
+
+use futures::future::join_all;
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockRequest, testing::MemoryCluster};
+use tokio::time::{Instant, advance, sleep, timeout};
+
+use crate::rig::{TTL, assert_no_residue, client, millis, nodes, patient, secs};
+
+/// A request of each kind for the name "r".
+fn kinds(redlock: &FifoRedlock) -> [LockRequest; 5] {
+    [
+        redlock.lock("r", TTL),
+        redlock.lock("r", TTL).shared(),
+        redlock.lock_all(["q", "r"], TTL),
+        redlock.lock_all(["q", "r"], TTL).shared(),
+        redlock.semaphore("r", 3).acquire_many(2, TTL),
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_has_every_way_to_end() {
+    let cluster = nodes(&[1; 3]);
+    let redlock = client(&cluster).await;
+    for way in 0..5 {
+        for request in kinds(&redlock) {
+            let request = request.label("job").max_hold(TTL).auto_extend(false).wait_timeout(TTL);
+            let work = async |lease: redlock_fifo::Lease| assert!(lease.is_held());
+            let ended = match way {
+                0 => request.await.unwrap().run(work).await,
+                1 => request.try_acquire().await.unwrap().unwrap().run(work).await,
+                2 => request.enqueue().await.unwrap().acquire().await.unwrap().run(work).await,
+                3 => request.run(work).await,
+                _ => request.lead(work).await,
+            };
+            ended.unwrap();
+        }
+    }
+    assert_no_residue(&cluster, &[&redlock]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_work_of_every_kind_stops_with_its_lease_and_the_error_names_the_lock() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = patient(&cluster).key_prefix("app:").connect().await.unwrap();
+    for request in kinds(&redlock) {
+        let work = async |_| {
+            cluster.nodes().for_each(|node| node.forget("r"));
+            pending::<()>().await;
+        };
+        let error = request.run(work).await.unwrap_err();
+        assert_eq!(
+            (error.name(), error.kind()),
+            (Some("r"), &ErrorKind::Lost(LeaseLost::QuorumLost))
+        );
+        assert!(!error.is_retryable());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_watches_the_lock_and_does_not_keep_it() {
+    let redlock = FifoRedlock::in_memory(3);
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    let lease = guard.lease();
+    sleep(3 * TTL).await;
+    assert_eq!(
+        (lease.fencing_token(), lease.remaining()),
+        (guard.fencing_token(), guard.remaining())
+    );
+    assert!(lease.is_held());
+    drop(guard);
+    assert_eq!((lease.is_held(), lease.lost().await), (false, LeaseLost::Released));
+    assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_survives_a_loss_that_only_the_release_finds() {
+    let cluster = MemoryCluster::new(3);
+    let redlock = client(&cluster).await;
+    let work = async || {
+        cluster.nodes().for_each(|node| node.forget("r"));
+        "receipt"
+    };
+    assert_eq!(redlock.lock("r", TTL).run(|_| work()).await, Ok("receipt"));
+
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    assert_eq!(guard.while_held(work()).await, Ok("receipt"));
+    assert_eq!(guard.release().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::QuorumLost));
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_work_that_blocks_past_its_lease_and_returns_is_reported() {
+    let redlock = FifoRedlock::in_memory(3);
+    // The first poll of `advance` moves the clock, and no other task runs meanwhile.
+    let block = async |_| assert!(futures::FutureExt::now_or_never(advance(millis(500))).is_none());
+    let request = || redlock.lock("r", millis(200));
+    for outcome in [request().run(block).await, request().lead(block).await] {
+        assert_eq!(outcome.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Expired));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_takes_the_options_of_its_request() {
+    let cluster = MemoryCluster::new(3);
+    let redlock =
+        patient(&cluster).max_hold(secs(4)).wait_timeout(secs(1)).connect().await.unwrap();
+    let terms = AtomicU32::new(0);
+    let work = async |_| {
+        terms.fetch_add(1, Ordering::Relaxed);
+        pending::<()>().await;
+    };
+    for (request, expected) in
+        [(redlock.lock("r", TTL), 3), (redlock.lock("r", TTL).max_hold(None), 1)]
+    {
+        assert!(timeout(secs(10), request.lead(work)).await.is_err());
+        assert_eq!(terms.swap(0, Ordering::Relaxed), expected);
+    }
+    // Only a limit of the request's own ends the candidacy.
+    let _leader = redlock.lock("r", TTL).max_hold(None).await.unwrap();
+    assert!(timeout(secs(60), redlock.lock("r", TTL).lead(work)).await.is_err());
+    let error = redlock.lock("r", TTL).wait_timeout(secs(2)).lead(work).await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::TimedOut { .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() {
+    let cluster = nodes(&[1; 3]);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let busy = other.lock("busy", TTL).await.unwrap();
+    // One job is in line for its second lock when the shutdown begins, and one asks afterwards.
+    let job = |name: &str, pause| {
+        let inner = redlock.clone();
+        tokio::spawn(redlock.lock(name, TTL).run(async move |_| {
+            sleep(pause).await;
+            inner.lock("busy", TTL).run(|_| sleep(secs(1))).await
+        }))
+    };
+    let jobs = [job("a", millis(10)), job("b", secs(2))];
+    let idle = tokio::spawn(redlock.lock("busy", TTL));
+    sleep(secs(1)).await;
+
+    let (began, meanwhile) = (Instant::now(), async {
+        assert_eq!(idle.await.unwrap().unwrap_err().kind(), &ErrorKind::ShutDown);
+        assert_eq!(redlock.lock("free", TTL).await.unwrap_err().kind(), &ErrorKind::ShutDown);
+        sleep(secs(3)).await;
+        drop(busy);
+    });
+    assert_eq!(tokio::join!(redlock.shutdown(secs(25)), meanwhile).0, Ok(()));
+    assert!(began.elapsed() < secs(6));
+    join_all(jobs).await.into_iter().for_each(|job| job.unwrap().unwrap().unwrap());
+
+    // Work under another client's lease gets nothing from a client whose shutdown is over.
+    let late = other.lock("a", TTL).run(|_| redlock.lock("free", TTL)).await.unwrap();
+    assert_eq!(late.unwrap_err().kind(), &ErrorKind::ShutDown);
+    assert_no_residue(&cluster, &[&other]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_that_runs_out_of_time_names_what_is_held_and_ends_what_waits() {
+    let cluster = nodes(&[1; 3]);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let _busy = other.lock("busy", TTL).await.unwrap();
+    let inner = redlock.clone();
+    let job = tokio::spawn(redlock.lock("job", TTL).run(move |_| inner.lock("busy", TTL)));
+    sleep(secs(1)).await;
+    assert_eq!(redlock.shutdown(secs(2)).await.unwrap_err().names(), ["job"]);
+    assert_eq!(job.await.unwrap().unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::ShutDown));
+    sleep(secs(1)).await;
+    assert!(other.admin().inspect("busy").await.unwrap().waiters().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn s2_one_token_serves_all_names_of_a_guard() {
+    let cluster = nodes(&[1; 3]);
+    // The counter of "a" runs ahead of the clocks, so the two names get different tokens.
+    cluster.nodes().for_each(|node| node.step_clock(20.0));
+    let earlier = client(&cluster)
+        .await
+        .lock("a", TTL)
+        .run(async |lease| lease.fencing_token())
+        .await
+        .unwrap();
+    sleep(secs(1)).await;
+    cluster.nodes().for_each(|node| node.step_clock(-20.0));
+
+    let redlock = client(&cluster).await;
+    let both = redlock.lock_all(["a", "b"], TTL).await.unwrap();
+    let token = both.fencing_token();
+    assert!(token > earlier);
+    // The nodes must know the token before the guard exists, because its release may never arrive.
+    for node in cluster.nodes() {
+        node.command(&["DEL", "b"]).unwrap();
+    }
+    assert!(client(&cluster).await.lock("b", TTL).await.unwrap().fencing_token() > token);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c2_a_ticket_for_several_names_keeps_its_places_across_cancelled_waits() {
+    let cluster = nodes(&[1; 3]);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let (a, b) = (other.lock("a", TTL).await.unwrap(), other.lock("b", TTL).await.unwrap());
+    let mut ticket = redlock.lock_all(["b", "a"], TTL).enqueue().await.unwrap();
+    let behind_a = tokio::spawn(other.lock("a", TTL));
+    drop(a);
+    assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+    let behind_b = tokio::spawn(other.lock("b", TTL));
+    assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+    drop(b);
+    sleep(secs(1)).await;
+    let guard = ticket.acquire().await.unwrap();
+    assert!(!behind_a.is_finished() && !behind_b.is_finished());
+    drop(guard);
+    drop((behind_a.await, behind_b.await));
+    assert_no_residue(&cluster, &[&redlock, &other]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c4_a_ticket_for_several_names_that_lies_unused_blocks_nobody() {
+    let cluster = nodes(&[1; 3]);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let b = other.lock("b", TTL).await.unwrap();
+    let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
+    assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+    let a = other.lock("a", TTL).wait_timeout(secs(6)).await.unwrap();
+    drop(b);
+    assert!(timeout(secs(3), ticket.acquire()).await.is_err(), "`a` is another's");
+    drop(a);
+    ticket.acquire().await.unwrap().release().await.unwrap();
+
+    let _b = other.lock("b", TTL).await.unwrap();
+    let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
+    assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+    ticket.leave().await.unwrap();
+    assert_eq!(other.admin().list().await.unwrap(), ["b"]);
+}
