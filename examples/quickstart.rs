@@ -4,9 +4,9 @@
 //! `REDIS_URLS=redis://a,redis://b,redis://c cargo run --example quickstart`.
 #![allow(clippy::disallowed_methods)] // The library itself takes the time from one place only.
 
-use std::{env, error::Error, sync::LazyLock, time::Duration};
+use std::{env, sync::LazyLock, time::Duration};
 
-use redlock_fifo::{BuildError, FifoRedlock, LockError, Ticket};
+use redlock_fifo::{BuildError, Error, FifoRedlock, Ticket};
 use tokio::time::{Instant, sleep};
 
 const TTL: Duration = Duration::from_millis(500);
@@ -14,7 +14,7 @@ const TTL: Duration = Duration::from_millis(500);
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let redlock = connect().await?;
     println!("One lock with a ttl of {} ms:\n", TTL.as_millis());
 
@@ -26,8 +26,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         ("Dan", 200, 10_000),
         ("Eve", 200, 10_000),
     ] {
-        // This returns once the place is recorded: whoever asks from now on is served later.
-        let ticket = redlock.enqueue("quickstart", TTL).await?;
+        // This returns once the place is recorded: later callers are served later.
+        let ticket = redlock.lock("quickstart", TTL).enqueue().await?;
         log(who, &format!("in line, {} waiting ahead", ticket.position()));
         callers.push(tokio::spawn(call(who, ticket, ms(work), ms(hang_up))));
     }
@@ -36,7 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for caller in callers {
         served.extend(caller.await??);
     }
-    redlock.shutdown().await;
+    redlock.shutdown(Duration::from_secs(5)).await?;
 
     served.sort_unstable_by_key(|(when, ..)| *when);
     let names: Vec<&str> = served.iter().map(|(_, who, _)| *who).collect();
@@ -53,7 +53,7 @@ async fn call(
     mut ticket: Ticket,
     work: Duration,
     hang_up: Duration,
-) -> Result<Option<(Instant, &'static str, u64)>, LockError> {
+) -> Result<Option<(Instant, &'static str, u64)>, Error> {
     let guard = tokio::select! {
         guard = ticket.acquire() => guard?,
         () = sleep(hang_up) => {
