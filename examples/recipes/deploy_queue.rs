@@ -7,7 +7,7 @@ use axum::{
     response::sse::{Event, KeepAlive, Sse},
 };
 use futures::{Stream, StreamExt, channel::mpsc};
-use redlock_fifo::{FifoRedlock, LockError};
+use redlock_fifo::{Error, FifoRedlock};
 
 async fn post_deploy(
     State(redlock): State<FifoRedlock>,
@@ -27,7 +27,7 @@ async fn post_deploy(
     Sse::new(events.map(Ok)).keep_alive(KeepAlive::default())
 }
 
-async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<(), LockError> {
+async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<(), Error> {
     let lock = redlock.lock("deploy", Duration::from_secs(10)).wait_forever();
     let mut ticket = lock.enqueue().await?;
     let mut positions = ticket.positions();
@@ -37,7 +37,7 @@ async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<
             Some(ahead) = positions.next() => report(&format!("{ahead} ahead")),
         }
     };
-    guard.run(async |guard| deploy(guard.fencing_token()).await).await
+    guard.run(|lease| deploy(lease.fencing_token())).await
 }
 
 /// Stands in for your work.
@@ -45,14 +45,11 @@ async fn deploy(_fencing_token: u64) {}
 
 /// A caller watches its deploy move up behind two others.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-    let address = listener.local_addr()?;
     let routes = axum::Router::new().route("/deploy", axum::routing::post(post_deploy));
-    let service =
-        tokio::spawn(axum::serve(listener, routes.with_state(redlock.clone())).into_future());
+    let address = crate::http::spawn(routes.with_state(redlock.clone())).await?;
 
     let running = redlock.lock("deploy", Duration::from_secs(10)).await?;
-    let mut next = redlock.enqueue("deploy", Duration::from_secs(10)).await?;
+    let mut next = redlock.lock("deploy", Duration::from_secs(10)).enqueue().await?;
     let mut events = crate::http::post(address, "/deploy").await?;
     assert_eq!(events.line("data: ").await?, "1 ahead");
     drop(running);
@@ -60,6 +57,5 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     assert_eq!(events.line("data: ").await?, "0 ahead");
     drop(running);
     events.line("data: deployed").await?;
-    service.abort();
     Ok(())
 }

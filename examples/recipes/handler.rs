@@ -1,99 +1,69 @@
-//! An axum service: `POST /work/NAME/MS` works for MS milliseconds under the lock NAME.
-//!
-//! `cargo run --example recipes -- handler 127.0.0.1:3000` serves until SIGTERM or Ctrl-C.
+//! An axum handler whose work survives a hang-up, while a waiting request leaves the line.
 
-use std::{io, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
-    Router,
     extract::{Path, State},
     http::StatusCode,
-    routing::post,
 };
-use redlock_fifo::{FifoRedlock, LockError};
-use tokio::{
-    net::TcpListener,
-    signal::unix::{SignalKind, signal},
-};
+use redlock_fifo::{Error, ErrorKind, FifoRedlock};
+use tokio::sync::Mutex;
 
-async fn work(
-    State(redlock): State<FifoRedlock>,
-    Path((name, millis)): Path<(String, u64)>,
-) -> Result<String, (StatusCode, String)> {
-    let lock = redlock.lock(name, Duration::from_secs(3)).wait_timeout(Duration::from_secs(2));
+async fn pay(
+    State((redlock, bank)): State<(FifoRedlock, Bank)>,
+    Path(invoice): Path<u64>,
+) -> Result<(), StatusCode> {
     // If the caller hangs up during this wait, the request leaves the line.
-    let guard = lock.await.map_err(failure)?;
-    // From here on, the work continues even if the caller hangs up.
-    let task = tokio::spawn(async move {
-        let outcome = tokio::select! {
-            biased;
-            why = guard.lost() => Err(failure(LockError::LeaseLost(why))),
-            text = charge(millis, guard.fencing_token()) => Ok(text),
-        };
-        if let Err(error) = guard.release().await {
-            eprintln!("release failed: {error}");
-        }
-        outcome
-    });
-    task.await.expect("the work panicked")
+    let lock = redlock.lock(format!("invoice:{invoice}"), Duration::from_secs(10));
+    let guard = lock.await.map_err(status)?;
+    // The task owns the guard, so from here on the work continues without the caller.
+    let work = tokio::spawn(guard.run(move |lease| charge(bank, invoice, lease.fencing_token())));
+    work.await.expect("the work panicked").map_err(status)
 }
 
-fn failure(error: LockError) -> (StatusCode, String) {
+fn status(error: Error) -> StatusCode {
     // The error can name your servers. Log it, but do not send it to the caller.
     eprintln!("request failed: {error}");
-    match error {
+    match error.kind() {
         // Some or all of the work may be done. After any other error, it never started.
-        LockError::LeaseLost(_) => (StatusCode::INTERNAL_SERVER_ERROR, "interrupted\n".into()),
-        LockError::TimedOut { position, .. } => {
-            (StatusCode::SERVICE_UNAVAILABLE, format!("busy, {position} ahead of you in line\n"))
-        }
-        _ => (StatusCode::SERVICE_UNAVAILABLE, "try again later\n".into()),
+        ErrorKind::Lost(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
     }
 }
 
-async fn serve(redlock: FifoRedlock, listener: TcpListener) -> io::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let routes = Router::new().route("/work/{name}/{millis}", post(work));
-    let service = routes.with_state(redlock.clone());
-    let client = redlock.clone();
-    let stop = async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = tokio::signal::ctrl_c() => {}
-        }
-        println!("draining");
-        client.shutdown().await; // Waiting requests get a 503. Running work continues.
-    };
-    axum::serve(listener, service).with_graceful_shutdown(stop).await?;
-    // axum does not wait for work whose caller has hung up, but this does.
-    redlock.drain(Duration::from_secs(25)).await;
-    println!("drained");
-    Ok(())
+/// These two stand in for your work.
+type Bank = Arc<Mutex<Vec<u64>>>;
+async fn charge(bank: Bank, invoice: u64, _fencing_token: u64) {
+    bank.lock().await.push(invoice);
 }
 
-/// Stands in for your work.
-async fn charge(millis: u64, fencing_token: u64) -> String {
-    tokio::time::sleep(Duration::from_millis(millis)).await;
-    format!("done, token {fencing_token}\n")
-}
-
-/// Without an address, the service gets SIGTERM while one request works and another waits.
+/// The bank is slow. Two callers hang up, a third is served, and the work of a fourth loses its lease.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
-    use rustix::process::{Signal, getpid, kill_process};
+    use crate::{http, until_waiting};
 
-    let listener = TcpListener::bind(crate::argument().as_deref().unwrap_or("127.0.0.1:0")).await?;
-    let address = listener.local_addr()?;
-    println!("listening on {address}");
-    let service = tokio::spawn(serve(redlock.clone(), listener));
-    if crate::argument().is_none() {
-        let mut working = crate::http::post(address, "/work/billing/1000").await?;
-        crate::until_waiting(redlock, "billing", 0).await?;
-        let mut waiting = crate::http::post(address, "/work/billing/1").await?;
-        crate::until_waiting(redlock, "billing", 1).await?;
-        kill_process(getpid(), Signal::TERM)?;
-        assert_eq!(waiting.line("HTTP/1.0 ").await?, "503 Service Unavailable");
-        assert_eq!(waiting.line("try again later").await?, "");
-        assert_eq!(working.line("HTTP/1.0 ").await?, "200 OK");
-    }
-    Ok(service.await??)
+    let bank = Bank::default();
+    let routes = axum::Router::new().route("/pay/{invoice}", axum::routing::post(pay));
+    let service = http::spawn(routes.with_state((redlock.clone(), bank.clone()))).await?;
+
+    let slow_bank = bank.lock().await;
+    let working = http::post(service, "/pay/7").await?;
+    until_waiting(redlock, "invoice:7", 0).await?;
+    let waiting = http::post(service, "/pay/7").await?;
+    until_waiting(redlock, "invoice:7", 1).await?;
+    let mut patient = http::post(service, "/pay/7").await?;
+    until_waiting(redlock, "invoice:7", 2).await?;
+    working.hang_up().await?;
+    waiting.hang_up().await?;
+    until_waiting(redlock, "invoice:7", 1).await?;
+    drop(slow_bank);
+    assert_eq!(patient.status().await?, 200);
+    assert_eq!(*bank.lock().await, [7, 7], "the first caller's charge, and the third's");
+    println!("the work survived its caller's hang-up, and the waiter that hung up left the line");
+
+    let _slow_bank = bank.lock().await;
+    let mut interrupted = http::post(service, "/pay/8").await?;
+    until_waiting(redlock, "invoice:8", 0).await?;
+    crate::revoke(redlock, "invoice:8").await?;
+    assert_eq!(interrupted.status().await?, 500);
+    Ok(())
 }

@@ -1,70 +1,81 @@
-//! Elects one leader among several candidates.
+//! A leader that finishes its step on SIGTERM, and followers that know its address.
 //!
-//! With `REDIS_URLS`, `cargo run --example recipes -- leader NAME` runs a single candidate, which resigns on SIGTERM.
+//! With `REDIS_URLS`, `cargo run --example recipes -- leader ADDRESS` runs one candidate. Each step waits for Enter.
 
-use std::time::Duration;
+use std::{error::Error, time::Duration};
 
-use redlock_fifo::{FifoRedlock, LockError};
-use tokio::sync::watch;
+use futures::{Stream, StreamExt};
+use redlock_fifo::FifoRedlock;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    task::spawn_blocking,
+};
 
-/// Schedules jobs whenever this process is the leader, until `resign` completes.
+/// Calls the blocking `step` again and again while this process leads. Returns after SIGTERM.
 async fn candidate(
-    redlock: &FifoRedlock,
-    scheduler: Scheduler,
-    resign: impl Future,
-) -> Result<(), LockError> {
-    let leader = redlock.lead("leader", Duration::from_secs(3), async move |guard| {
-        scheduler.run(guard.fencing_token()).await;
-    });
+    redlock: FifoRedlock,
+    address: String,
+    step: fn(u64),
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let (stop, stopping) = watch::channel(false);
+    let election = redlock.lock("leader", Duration::from_secs(5)).label(address);
+    let leader = tokio::spawn(election.lead(move |lease| async move {
+        let term = lease.fencing_token();
+        while !*stopping.borrow() {
+            spawn_blocking(move || step(term)).await.expect("the step panicked");
+        }
+    }));
     tokio::select! {
-        outcome = leader => outcome,
-        _ = resign => Ok(()),
+        failed = leader => failed??,
+        _ = terminate.recv() => {}
     }
+    // A leader finishes its step and resigns. A follower leaves the election at once.
+    stop.send_replace(true);
+    Ok(redlock.shutdown(Duration::from_secs(25)).await?)
 }
 
-/// Stands in for your work. It announces its term, then runs until it is stopped.
-struct Scheduler {
-    name: String,
-    term: watch::Sender<u64>,
+/// The leader's address, now and after each change. `None` while no leader is known.
+fn leaders(redlock: &FifoRedlock) -> impl Stream<Item = Option<String>> + use<> {
+    let changes = redlock.admin().watch("leader");
+    changes.map(|holders| Some(holders.ok()?.first()?.label()?.to_owned()))
 }
 
-impl Scheduler {
-    async fn run(&self, term: u64) {
-        println!("{} leads, term {term}", self.name);
-        self.term.send_replace(term);
-        let _stepping_down = SteppingDown(&self.name);
-        std::future::pending().await
-    }
-}
-
-/// Put any cleanup in `Drop`, which runs however the term ends.
-struct SteppingDown<'a>(&'a str);
-
-impl Drop for SteppingDown<'_> {
-    fn drop(&mut self) {
-        println!("{} steps down", self.0);
-    }
-}
-
-/// Without a name, three candidates run in this process, and each resigns as soon as it is elected.
+/// The leader gets SIGTERM in the middle of a step, while the next candidate waits.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
-    use tokio::signal::unix::{SignalKind, signal};
+    use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-    if let Some(name) = crate::argument() {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let scheduler = Scheduler { name: name.clone(), term: watch::Sender::new(0) };
-        crate::spawnable(candidate(redlock, scheduler, terminate.recv())).await?;
-        println!("{name} has resigned");
-        return Ok(());
+    let mut addresses = leaders(redlock).filter_map(std::future::ready);
+    if let Some(address) = crate::argument() {
+        tokio::spawn(async move {
+            while let Some(address) = addresses.next().await {
+                println!("the leader is at {address}");
+            }
+            println!("stopping");
+        });
+        let step = |term| {
+            println!("step begins, term {term}");
+            std::io::stdin().lines().next();
+            println!("step ends");
+        };
+        return candidate(redlock.clone(), address, step).await;
     }
-    let terms = std::cell::RefCell::new(Vec::new());
-    let lead_once = async |name: &str| {
-        let (term, mut elected) = watch::channel(0);
-        candidate(redlock, Scheduler { name: name.into(), term }, elected.changed()).await?;
-        terms.borrow_mut().push(*elected.borrow());
-        crate::Outcome::Ok(())
+    static IS_IN_STEP: AtomicBool = AtomicBool::new(false);
+    let step = |_term| {
+        IS_IN_STEP.store(true, SeqCst);
+        std::thread::sleep(Duration::from_millis(500));
+        IS_IN_STEP.store(false, SeqCst);
     };
-    tokio::try_join!(lead_once("ann"), lead_once("ben"), lead_once("cleo"))?;
-    assert!(matches!(terms.take()[..], [a, b, c] if 0 < a && a < b && b < c), "three rising terms");
-    Ok(())
+    let first = tokio::spawn(candidate(crate::connect().await?, "10.0.0.1:80".into(), step));
+    assert_eq!(addresses.next().await.as_deref(), Some("10.0.0.1:80"));
+    let next = redlock.lock("leader", Duration::from_secs(5)).label("10.0.0.2:80");
+    let mut next = next.enqueue().await?;
+    crate::until("a step begins", async || Ok(IS_IN_STEP.load(SeqCst))).await?;
+    crate::send_sigterm()?;
+    let _second = next.acquire().await?;
+    assert!(!IS_IN_STEP.load(SeqCst), "two leaders overlap");
+    assert_eq!(addresses.next().await.as_deref(), Some("10.0.0.2:80"));
+    println!("the leader finished its step before the next began, and a follower saw both");
+    first.await?
 }

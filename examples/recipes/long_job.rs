@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, LockError};
+use redlock_fifo::{Error, FifoRedlock};
 
-async fn import(redlock: &FifoRedlock, ttl: Duration, rows: &mut u32) -> Result<(), LockError> {
+async fn import(redlock: &FifoRedlock, ttl: Duration, rows: &mut u32) -> Result<(), Error> {
     redlock
         .lock("import", ttl)
         .wait_forever() // The previous job may take hours.
         .max_hold(Duration::from_secs(4 * 3600)) // A job that hangs loses the lock after 4 hours.
-        .run(async |guard| {
+        .run(|lease| async move {
             while *rows < 1_000 {
-                import_row(guard.fencing_token()).await;
+                import_row(lease.fencing_token()).await;
                 *rows += 1;
             }
         })
@@ -23,24 +23,20 @@ async fn import_row(_fencing_token: u64) {
     tokio::time::sleep(Duration::from_millis(20)).await;
 }
 
-/// An operator takes the lock away after the job has outlasted its ttl.
+/// An operator revokes the lease after the job has outlasted its ttl.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
-    use redlock_fifo::{LeaseLost, TakeAway};
-    use tokio::time::sleep;
+    use redlock_fifo::{ErrorKind, LeaseLost};
 
     let (ttl, mut rows) = (Duration::from_secs(1), 0);
     let job = crate::spawnable(import(redlock, ttl, &mut rows));
     let operator = async {
         crate::until_waiting(redlock, "import", 0).await?;
-        sleep(ttl).await;
-        let seen = redlock.inspect("import").await?;
-        let holder = seen.holder().ok_or("the lease was not renewed")?;
-        assert!(redlock.take_away("import", holder.id(), TakeAway::Now).await?.is_quorum());
-        crate::Outcome::Ok(())
+        tokio::time::sleep(ttl).await;
+        crate::revoke(redlock, "import").await
     };
-    let (outcome, taken_away) = tokio::join!(job, operator);
-    taken_away?;
-    assert_eq!(outcome, Err(LockError::LeaseLost(LeaseLost::Revoked)));
+    let (outcome, revoked) = tokio::join!(job, operator);
+    revoked?;
+    assert_eq!(outcome.map_err(|it| it.kind().clone()), Err(ErrorKind::Lost(LeaseLost::Revoked)));
     assert!((1..1_000).contains(&rows));
     println!("the lease was lost, and the job stopped after {rows} of 1000 rows");
     Ok(())

@@ -5,39 +5,38 @@
 //!
 //! Each file starts with the code that `src/docs/recipes.md` shows. The function `demo` after it runs that code.
 
-mod at_most_n;
-mod cached_config;
 mod deploy_queue;
 mod fencing;
 mod handler;
+mod health;
 mod http;
-mod keep_place;
 mod leader;
 mod long_job;
 mod once_per_night;
-mod own_tests;
+mod permits;
+mod sigterm;
 mod transfer;
 
-use std::{env, error::Error};
+use std::{env, error::Error, sync::LazyLock, time::Duration};
 
 use futures::future::LocalBoxFuture;
-use redlock_fifo::{BuildError, FifoRedlock};
+use redlock_fifo::{BuildError, FifoRedlock, admin::Handoff, testing::MemoryCluster};
+use rustix::process::{Signal, getpid, kill_process};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 type Demo = fn(&FifoRedlock) -> LocalBoxFuture<'_, Outcome>;
 
 const RECIPES: &[(&str, Demo)] = &[
-    ("once_per_night", |redlock| Box::pin(once_per_night::demo(redlock))),
     ("handler", |redlock| Box::pin(handler::demo(redlock))),
+    ("health", |redlock| Box::pin(health::demo(redlock))),
+    ("sigterm", |redlock| Box::pin(sigterm::demo(redlock))),
+    ("leader", |redlock| Box::pin(leader::demo(redlock))),
+    ("once_per_night", |redlock| Box::pin(once_per_night::demo(redlock))),
     ("long_job", |redlock| Box::pin(long_job::demo(redlock))),
     ("deploy_queue", |redlock| Box::pin(deploy_queue::demo(redlock))),
-    ("keep_place", |redlock| Box::pin(keep_place::demo(redlock))),
     ("transfer", |redlock| Box::pin(transfer::demo(redlock))),
-    ("cached_config", |redlock| Box::pin(cached_config::demo(redlock))),
-    ("at_most_n", |redlock| Box::pin(at_most_n::demo(redlock))),
-    ("leader", |redlock| Box::pin(leader::demo(redlock))),
+    ("permits", |redlock| Box::pin(permits::demo(redlock))),
     ("fencing", |redlock| Box::pin(fencing::demo(redlock))),
-    ("own_tests", |_| Box::pin(own_tests::demo())),
 ];
 
 #[tokio::main]
@@ -56,15 +55,17 @@ async fn main() -> Outcome {
         }
         let redlock = connect().await?;
         demo(&redlock).await?;
-        redlock.shutdown().await;
+        redlock.shutdown(Duration::from_secs(10)).await?;
     }
     Ok(())
 }
 
+/// A new client. All clients of this program have the same nodes.
 async fn connect() -> Result<FifoRedlock, BuildError> {
+    static CLUSTER: LazyLock<MemoryCluster> = LazyLock::new(|| MemoryCluster::new(3));
     match env::var("REDIS_URLS") {
         Ok(urls) => FifoRedlock::connect(urls.split(',')).await,
-        Err(_) => Ok(FifoRedlock::in_memory(3)),
+        Err(_) => FifoRedlock::builder().memory(&CLUSTER).connect().await,
     }
 }
 
@@ -78,15 +79,34 @@ fn argument() -> Option<String> {
     env::args().nth(2)
 }
 
-/// Waits until the lock `name` is held and has this many waiters.
+/// Sends SIGTERM to this process.
+fn send_sigterm() -> Outcome {
+    Ok(kill_process(getpid(), Signal::TERM)?)
+}
+
+/// Ends the lease on `name`, as an operator would.
+async fn revoke(redlock: &FifoRedlock, name: &str) -> Outcome {
+    let seen = redlock.admin().inspect(name).await?;
+    let holder = seen.holders().first().ok_or("the lock is not held")?;
+    assert!(redlock.admin().revoke(name, holder.id(), Handoff::Now).await?);
+    Ok(())
+}
+
+/// Waits until `name` is held and has this many waiters.
 async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: usize) -> Outcome {
-    for _ in 0..2000 {
-        let seen = redlock.inspect(name).await?;
-        let held = seen.holder().is_some() || !seen.readers().is_empty();
-        if held && seen.waiters().len() == waiters {
+    let is_so = async || {
+        let seen = redlock.admin().inspect(name).await?;
+        Ok(!seen.holders().is_empty() && seen.waiters().len() == waiters)
+    };
+    until(&format!("`{name}` has a holder and {waiters} waiters"), is_so).await
+}
+
+async fn until(what: &str, mut is_so: impl AsyncFnMut() -> Outcome<bool>) -> Outcome {
+    for _ in 0..1000 {
+        if is_so().await? {
             return Ok(());
         }
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    Err(format!("`{name}` never had a holder and {waiters} waiters").into())
+    Err(format!("waited in vain until {what}").into())
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use redlock_fifo::{FifoRedlock, LockError};
+use redlock_fifo::{Error, ErrorKind, FifoRedlock};
 use tokio::{sync::Mutex, time::sleep};
 
 /// Every replica calls this at midnight.
@@ -11,18 +11,18 @@ async fn nightly(
     runs: &Runs,
     night: u32,
     reports: &Mutex<u32>,
-) -> Result<(), LockError> {
+) -> Result<(), Error> {
     loop {
         let lock = redlock.lock("nightly-report", Duration::from_secs(10)).wait_forever();
-        let attempt = lock.run(async |guard| {
-            if runs.record(night, guard.fencing_token(), false).await {
+        let attempt = lock.run(|lease| async move {
+            if runs.record(night, lease.fencing_token(), false).await {
                 write_report(reports).await;
-                runs.record(night, guard.fencing_token(), true).await;
+                runs.record(night, lease.fencing_token(), true).await;
             }
         });
         match attempt.await {
             // The job may not have run anywhere yet, so try again.
-            Err(LockError::NoQuorum(_) | LockError::LeaseLost(_)) => {
+            Err(error) if error.is_retryable() || matches!(error.kind(), ErrorKind::Lost(_)) => {
                 sleep(Duration::from_secs(1)).await
             }
             outcome => return outcome,
@@ -67,7 +67,7 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     for _replica in 0..2 {
         redlock
             .lock("nightly-report", Duration::from_secs(10))
-            .run(async |_| write_report(&reports).await)
+            .run(|_| write_report(&reports))
             .await?;
     }
     assert_eq!(*reports.lock().await, 20 + 2);

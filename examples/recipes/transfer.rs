@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use redlock_fifo::{FifoRedlock, LockError};
+use redlock_fifo::{Error, FifoRedlock};
 use tokio::sync::Mutex;
 
 async fn transfer(
@@ -11,14 +11,13 @@ async fn transfer(
     from: &str,
     to: &str,
     amount: i64,
-) -> Result<(), LockError> {
+) -> Result<(), Error> {
     let accounts = redlock.lock_all([from, to], Duration::from_secs(10));
     accounts
-        .run(async |guard| {
-            // Each account has its own fencing token.
-            let token = |account| guard.fencing_token(account).expect("we locked it");
-            bank.book(from, -amount, token(from)).await;
-            bank.book(to, amount, token(to)).await;
+        .run(|lease| async move {
+            // The one fencing token is good for both accounts.
+            bank.book(from, -amount, lease.fencing_token()).await;
+            bank.book(to, amount, lease.fencing_token()).await;
         })
         .await
 }
@@ -50,7 +49,10 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     let _first_locks = tokio::try_join!(lock("alice"), lock("bob"))?;
     let second = |account| lock(account).wait_timeout(Duration::from_millis(300));
     let outcomes = tokio::join!(second("bob"), second("alice"));
-    assert!(matches!(outcomes, (Err(LockError::TimedOut { .. }), Err(LockError::TimedOut { .. }))));
+    for outcome in <[_; 2]>::from(outcomes) {
+        let error = outcome.expect_err("the other transfer holds this account");
+        assert!(matches!(error.kind(), redlock_fifo::ErrorKind::TimedOut { .. }));
+    }
     println!("with one lock after the other, two transfers blocked each other and timed out");
     Ok(())
 }
