@@ -2,21 +2,24 @@
 
 use std::{
     env,
-    io::{BufRead, BufReader, Lines},
+    io::{BufRead, BufReader, Lines, Write},
     path::PathBuf,
     process::{Child, ChildStdout, Command, Stdio},
     time::Duration,
 };
 
+use redlock_fifo::FifoRedlock;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    task::JoinHandle,
 };
 
 use test_support::Server;
 
-use crate::clients::{client, now, residue, servers};
+use crate::{
+    clients::{PATIENCE, client, now, servers, urls},
+    harness::left,
+};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -45,12 +48,11 @@ struct Program {
 
 impl Program {
     fn start(name: &str, servers: &[Server], args: &[&str]) -> Self {
-        let urls: Vec<String> = servers.iter().map(Server::url).collect();
         let mut child = Command::new(example("recipes"))
             .arg(name)
             .args(args)
-            .env("REDIS_URLS", urls.join(","))
-            .stdin(Stdio::null())
+            .env("REDIS_URLS", urls(servers).join(","))
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .expect("it runs");
@@ -63,6 +65,32 @@ impl Program {
         tokio::task::block_in_place(|| self.said.next().expect("a line").expect("a text"))
     }
 
+    /// What follows `prefix` in the next line that has it. Only lines that name the leader may come before.
+    fn reports(&mut self, prefix: &str) -> String {
+        loop {
+            let line = self.says();
+            match line.strip_prefix(prefix) {
+                Some(rest) => return rest.to_owned(),
+                None => assert!(line.starts_with("the leader is at "), "`{line}`, not `{prefix}`"),
+            }
+        }
+    }
+
+    /// The term of the step that a leader begins next.
+    fn begins_step(&mut self) -> u64 {
+        self.reports("step begins, term ").parse().expect("a number")
+    }
+
+    fn end_step(&mut self) {
+        writeln!(self.child.stdin.as_ref().expect("piped")).expect("it reads");
+        self.reports("step ends");
+    }
+
+    fn terminate_candidate(&mut self) {
+        self.signal("TERM");
+        self.reports("stopping");
+    }
+
     fn signal(&self, name: &str) {
         let id = self.child.id().to_string();
         let sent = Command::new("kill").args(["-s", name, &id]).status();
@@ -71,6 +99,7 @@ impl Program {
 
     /// The rest of its output, once it has ended well.
     fn ends(mut self) -> Vec<String> {
+        drop(self.child.stdin.take());
         tokio::task::block_in_place(|| {
             let rest = self.said.by_ref().map(|line| line.expect("a text")).collect();
             assert!(self.child.wait().expect("it ends").success());
@@ -86,159 +115,124 @@ impl Drop for Program {
     }
 }
 
-/// A service, and where it listens.
-struct Service {
-    program: Program,
-    address: String,
+/// Sends a request such as `GET /`; the answer is still to be read.
+async fn send(address: &str, request: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).await.expect("it listens");
+    stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("sent");
+    stream
 }
 
-impl Service {
-    fn start(servers: &[Server]) -> Self {
-        let mut program = Program::start("handler", servers, &["127.0.0.1:0"]);
-        let address = program.says().strip_prefix("listening on ").expect("an address").to_owned();
-        Self { program, address }
-    }
-
-    /// Sends a request; the answer is still to be read.
-    async fn send(&self, path: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(&self.address).await.expect("it listens");
-        let request = format!(
-            "POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-        );
-        stream.write_all(request.as_bytes()).await.expect("sent");
-        stream
-    }
-
-    async fn ask(&self, path: &str) -> JoinHandle<(u16, String)> {
-        tokio::spawn(answer(self.send(path).await))
-    }
-}
-
-/// Status and body.
-async fn answer(mut stream: TcpStream) -> (u16, String) {
+async fn status(mut stream: TcpStream) -> u16 {
     let mut text = String::new();
     stream.read_to_string(&mut text).await.expect("an answer");
-    let (head, body) = text.split_once("\r\n\r\n").expect("a head");
-    let status = head.split(' ').nth(1).expect("a status");
-    (status.parse().expect("a number"), body.trim().to_owned())
+    text.split(' ').nth(1).expect("a status").parse().expect("a number")
 }
 
-/// Waits until the servers know of so many holders and waiters.
-async fn line(redlock: &redlock_fifo::FifoRedlock, name: &str, holders: usize, waiters: usize) {
-    let deadline = now() + Duration::from_secs(20);
-    loop {
-        let seen = redlock.inspect(name).await.expect("a quorum");
-        let found = (usize::from(seen.holder().is_some()), seen.waiters().len());
-        if found == (holders, waiters) {
-            return;
-        }
-        assert!(now() < deadline, "{name}: {found:?} instead of {:?}", (holders, waiters));
-        tokio::time::sleep(Duration::from_millis(5)).await;
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = now() + PATIENCE;
+    while !holds().await {
+        assert!(now() < deadline, "still not: {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-fn token(body: &str) -> u64 {
-    let token = body.strip_prefix("done, token ").unwrap_or_else(|| panic!("{body}"));
-    token.parse().expect("a number")
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn axum_serves_in_order_and_forgets_who_hangs_up() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    let service = Service::start(&servers);
-    let first = service.ask("/work/a/1000").await;
-    line(&redlock, "a", 1, 0).await;
-    let gone = service.send("/work/a/10").await;
-    line(&redlock, "a", 1, 1).await;
-    let second = service.ask("/work/a/10").await;
-    line(&redlock, "a", 1, 2).await;
-    drop(gone);
-    line(&redlock, "a", 1, 1).await;
-    let ((status, one), (other, two)) = (first.await.unwrap(), second.await.unwrap());
-    assert_eq!((status, other), (200, 200), "{one}, {two}");
-    assert!(token(&one) < token(&two));
-    assert_eq!(residue(&servers, "a"), [""; 0]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn axum_tells_who_waits_for_too_long_its_place_in_line() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    let service = Service::start(&servers);
-    let held = redlock.lock("a", TTL).await.expect("free");
-    let ahead = redlock.enqueue("a", TTL).await.expect("room");
-    let (status, body) = service.ask("/work/a/10").await.await.unwrap();
-    assert_eq!((status, &*body), (503, "busy, 1 ahead of you in line"));
-    line(&redlock, "a", 1, 1).await;
-    drop((held, ahead));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn axum_stops_work_whose_lease_is_lost() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    let service = Service::start(&servers);
-    let works = service.ask("/work/a/600000").await;
-    line(&redlock, "a", 1, 0).await;
-    for server in &servers[..2] {
-        server.command(&["SET", "a", "somebody else"]);
-    }
-    let (status, body) = works.await.unwrap();
-    assert_eq!((status, &*body), (500, "interrupted"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn axum_drains_on_sigterm() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    let mut service = Service::start(&servers);
-    let works = service.ask("/work/a/1500").await;
-    line(&redlock, "a", 1, 0).await;
-    let waits = service.ask("/work/a/10").await;
-    line(&redlock, "a", 1, 1).await;
-    service.program.signal("TERM");
-    assert_eq!(service.program.says(), "draining");
-    let (status, body) = waits.await.unwrap();
-    assert_eq!((status, &*body), (503, "try again later"));
-    assert!(!works.is_finished(), "those who work are not waited for by those who wait");
-    let (status, body) = works.await.unwrap();
-    assert_eq!(status, 200, "{body}");
-    assert_eq!(service.program.ends(), ["drained"]);
-    assert_eq!(residue(&servers, "a"), [""; 0]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_steps_down_when_told_to_or_when_its_lease_is_lost() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    let mut ann = Program::start("leader", &servers, &["ann"]);
-    let leads = |line: String, name: &str| -> u64 {
-        let term = line.strip_prefix(&format!("{name} leads, term "));
-        term.unwrap_or_else(|| panic!("{line}")).parse().expect("a number")
+/// Waits until `name` has a holder and that many waiters.
+async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: usize) {
+    let holds = async || {
+        let seen = redlock.admin().inspect(name).await.expect("a quorum");
+        (seen.holders().len(), seen.waiters().len()) == (1, waiters)
     };
-    let first = leads(ann.says(), "ann");
-    let mut ben = Program::start("leader", &servers, &["ben"]);
-    line(&redlock, "leader", 1, 1).await;
-    let told = now();
-    ann.signal("TERM");
-    assert_eq!(ann.ends(), ["ann steps down", "ann has resigned"]);
-    let second = leads(ben.says(), "ben");
-    assert!(now() - told < Duration::from_secs(3), "at once, not after the ttl");
-    assert!(first < second);
+    until(&format!("{waiters} wait for {name}"), holds).await;
+}
 
-    let mut cleo = Program::start("leader", &servers, &["cleo"]);
-    line(&redlock, "leader", 1, 1).await;
-    // A leader that stands still is succeeded, and knows it before it does anything else.
-    ben.signal("STOP");
-    let third = leads(cleo.says(), "cleo");
-    ben.signal("CONT");
-    assert_eq!(ben.says(), "ben steps down");
-    assert!(second < third);
-    line(&redlock, "leader", 1, 1).await;
-    ben.signal("TERM");
-    assert_eq!(ben.ends(), ["ben has resigned"]);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_starts_without_its_servers_and_healthz_follows_them() {
+    // The program's own client needs servers, too. The service has the others.
+    let (servers, nodes) = (servers(1), servers(3));
+    nodes.iter().for_each(Server::kill);
+    let settings = format!("nodes = {:?}\nrestart_grace = '2s'", urls(&nodes));
+    let mut service = Program::start("health", &servers, &[&settings]);
+    let address = service.reports("listening on ");
+    let healthz = async || status(send(&address, "GET /healthz").await).await;
+    assert_eq!(healthz().await, 503);
+    nodes.iter().for_each(Server::restart);
+    until("ready", async || healthz().await == 200).await;
+    nodes[..2].iter().for_each(Server::kill);
+    until("not ready", async || healthz().await == 503).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_sigterm_waiters_are_refused_and_work_gets_its_further_locks() {
+    let servers = servers(3);
+    let redlock = client(&servers).await;
+    let mut service = Program::start("sigterm", &servers, &["127.0.0.1:0"]);
+    let address = service.reports("listening on ");
+    let stock = redlock.lock("stock", TTL).await.expect("free");
+    let working = send(&address, "POST /order/7").await;
+    until_waiting(&redlock, "stock", 1).await;
+    let waiting = send(&address, "POST /order/7").await;
+    until_waiting(&redlock, "order:7", 1).await;
+
+    service.signal("TERM");
+    assert_eq!(status(waiting).await, 503);
+    assert_eq!(status(send(&address, "POST /order/8").await).await, 503);
+    stock.release().await.expect("held");
+    assert_eq!(status(working).await, 200);
+    assert_eq!(service.ends(), ["reserved order 7", "shipped order 7"]);
+    assert_eq!(redlock.admin().list().await.expect("a quorum"), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_sigterm_a_leader_finishes_its_step_before_the_next_begins() {
+    let servers = servers(3);
+    let redlock = client(&servers).await;
+    let mut ann = Program::start("leader", &servers, &["ann:80"]);
+    let first = ann.begins_step();
+    let mut ben = Program::start("leader", &servers, &["ben:80"]);
+    until_waiting(&redlock, "leader", 1).await;
+    let mut cleo = Program::start("leader", &servers, &["cleo:80"]);
+    assert_eq!(cleo.says(), "the leader is at ann:80");
+    until_waiting(&redlock, "leader", 2).await;
+
+    ann.terminate_candidate();
+    let mut before = Duration::MAX;
+    let is_renewed = async || {
+        let seen = redlock.admin().inspect("leader").await.expect("a quorum");
+        let leader = seen.holders().first().expect("a leader");
+        assert_eq!(leader.label(), Some("ann:80"));
+        std::mem::replace(&mut before, leader.remaining()) < leader.remaining()
+    };
+    until("the lease is renewed during the last step", is_renewed).await;
+    ann.end_step();
+    assert_eq!(ann.ends(), [""; 0]);
+    let seen = redlock.admin().inspect("leader").await.expect("a quorum");
+    assert!(seen.holders().iter().all(|it| it.label() != Some("ann:80")), "released, not expired");
+    assert!(first < ben.begins_step());
+    assert_eq!(cleo.says(), "the leader is at ben:80");
+
+    // A follower does not wait for the leader.
     cleo.signal("TERM");
-    assert_eq!(cleo.ends(), ["cleo steps down", "cleo has resigned"]);
-    assert_eq!(residue(&servers, "leader"), [""; 0]);
+    cleo.ends();
+    ben.terminate_candidate();
+    ben.end_step();
+    ben.ends();
+    assert_eq!(left(&servers), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paused_leader_is_succeeded_and_begins_no_further_step() {
+    let servers = servers(3);
+    let redlock = client(&servers).await;
+    let mut ann = Program::start("leader", &servers, &["ann:80"]);
+    let first = ann.begins_step();
+    let mut ben = Program::start("leader", &servers, &["ben:80"]);
+    until_waiting(&redlock, "leader", 1).await;
+
+    ann.signal("STOP");
+    assert!(first < ben.begins_step());
+    ann.signal("CONT");
+    ann.end_step();
+    until_waiting(&redlock, "leader", 1).await;
+    ann.signal("TERM");
+    assert!(!ann.ends().iter().any(|line| line.starts_with("step")));
 }
