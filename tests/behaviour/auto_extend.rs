@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{ArgumentError, ExtendError, FifoRedlock, LeaseLost, LockGuard};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockGuard};
 use tokio::time::sleep;
 
-use crate::cluster::run;
+use crate::cluster::{Outcome, run};
 
 const TTL: Duration = Duration::from_millis(1500);
-const EVERY: Duration = Duration::from_millis(400);
 
 /// A guard that does not extend itself.
 async fn lock_plainly(client: &FifoRedlock, ttl: Duration) -> LockGuard {
@@ -22,7 +21,7 @@ fn a_guard_outlives_its_ttl_by_itself() {
         let client = cluster.client().await;
         let guard = client.lock("shorts", TTL).await.unwrap();
         sleep(TTL * 2).await;
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         assert!(client.try_lock("shorts", TTL).await.unwrap().is_none());
     });
 }
@@ -32,10 +31,10 @@ fn started_extension_outlives_the_ttl_until_it_is_stopped() {
     run(3, async |cluster| {
         let client = cluster.client().await;
         let guard = lock_plainly(&client, TTL).await;
-        guard.start_auto_extend(EVERY, TTL).unwrap();
+        guard.set_auto_extend(true);
         sleep(TTL * 2).await;
-        assert!(guard.is_valid().await.unwrap());
-        guard.stop_auto_extend();
+        guard.verify().await.unwrap();
+        guard.set_auto_extend(false);
         assert_eq!(guard.lost().await, LeaseLost::Expired);
         assert!(client.lock("shorts", TTL).await.is_ok());
     });
@@ -47,55 +46,24 @@ fn extension_can_be_started_and_stopped_again() {
         let client = cluster.client().await;
         let guard = lock_plainly(&client, TTL).await;
         for _ in 0..2 {
-            guard.start_auto_extend(EVERY, TTL).unwrap();
-            guard.stop_auto_extend();
-            guard.stop_auto_extend();
+            guard.set_auto_extend(true);
+            guard.set_auto_extend(false);
+            guard.set_auto_extend(false);
         }
-        guard.start_auto_extend(EVERY, TTL).unwrap();
+        guard.set_auto_extend(true);
         sleep(TTL * 2).await;
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
     });
 }
 
 #[test]
-fn extension_started_twice_is_an_error() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let guard = lock_plainly(&client, TTL).await;
-        guard.start_auto_extend(EVERY, TTL).unwrap();
-        let twice = guard.start_auto_extend(EVERY, TTL);
-        assert_eq!(twice, Err(ExtendError::AutoExtendRunning));
-        let guard = client.lock("trousers", TTL).await.unwrap();
-        let twice = guard.start_auto_extend(EVERY, TTL);
-        assert_eq!(twice, Err(ExtendError::AutoExtendRunning));
-        assert!(guard.is_held());
-    });
-}
-
-#[test]
-fn extension_of_a_lost_lease_cannot_be_started() {
+fn starting_the_extension_does_not_revive_a_lost_lease() {
     run(3, async |cluster| {
         let client = cluster.client().await;
         let guard = lock_plainly(&client, Duration::from_millis(300)).await;
         guard.lost().await;
-        let late = guard.start_auto_extend(EVERY, TTL);
-        assert_eq!(late, Err(ExtendError::Lost(LeaseLost::Expired)));
-    });
-}
-
-#[test]
-fn an_interval_in_which_the_lease_would_end_is_refused() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let guard = lock_plainly(&client, TTL).await;
-        for every in [TTL * 2, TTL, TTL * 3 / 4] {
-            let refused = guard.start_auto_extend(every, TTL);
-            let too_long = |error| {
-                matches!(error, ExtendError::Argument(ArgumentError::IntervalTooLong { .. }))
-            };
-            assert!(refused.is_err_and(too_long), "{every:?}");
-        }
-        guard.start_auto_extend(TTL / 2, TTL).unwrap();
+        guard.set_auto_extend(true);
+        assert_eq!(guard.verify().await.kind(), Err(ErrorKind::Lost(LeaseLost::Expired)));
     });
 }
 
@@ -107,7 +75,7 @@ fn a_lease_that_cannot_be_extended_is_lost() {
         cluster.stop(0);
         cluster.stop(1);
         assert_eq!(guard.lost().await, LeaseLost::Expired);
-        assert!(!guard.is_valid().await.unwrap());
+        assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
     });
 }
 
@@ -118,14 +86,14 @@ fn extension_never_brings_a_flushed_lock_back() {
         let guard = client.lock("shorts", TTL).await.unwrap();
         (0..3).for_each(|place| cluster.flush(place));
         assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
-        assert!(!guard.is_valid().await.unwrap());
+        assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
         sleep(TTL).await;
         assert_eq!(cluster.values("shorts"), [None, None, None]);
         let next = client.try_lock("shorts", TTL).await.unwrap();
         let next = next.expect("it is free");
         drop(guard);
         sleep(TTL).await;
-        assert!(next.is_valid().await.unwrap());
+        next.verify().await.unwrap();
     });
 }
 
@@ -137,7 +105,7 @@ fn extension_repairs_a_minority_that_forgot() {
         cluster.until_everywhere("shorts").await;
         cluster.flush(1);
         cluster.until_everywhere("shorts").await;
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
     });
 }
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{ArgumentError, ExtendError, LeaseLost};
+use redlock_fifo::{ErrorKind, LeaseLost};
 use tokio::time::sleep;
 
-use crate::cluster::run;
+use crate::cluster::{Outcome, run};
 
 const TTL: Duration = Duration::from_secs(10);
 const SHORT: Duration = Duration::from_millis(500);
@@ -19,7 +19,7 @@ fn an_extended_lock_outlives_its_first_ttl() {
         guard.extend(TTL).await.unwrap();
         sleep(SHORT + Duration::from_millis(100)).await;
         assert!(guard.is_held());
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
     });
 }
 
@@ -30,8 +30,8 @@ fn an_expired_lock_cannot_be_extended() {
         let guard = client.lock("shorts", SHORT).auto_extend(false).await;
         let guard = guard.unwrap();
         sleep(SHORT + Duration::from_millis(250)).await;
-        assert_eq!(guard.extend(TTL).await, Err(ExtendError::Lost(LeaseLost::Expired)));
-        assert!(!guard.is_valid().await.unwrap());
+        assert_eq!(guard.extend(TTL).await.kind(), Err(ErrorKind::Lost(LeaseLost::Expired)));
+        assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
         assert_eq!(cluster.values("shorts"), [None, None, None]);
     });
 }
@@ -43,7 +43,7 @@ fn an_extension_never_shortens_a_lease() {
         let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
         guard.extend(SHORT).await.unwrap();
         sleep(SHORT * 2).await;
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
     });
 }
 
@@ -54,12 +54,9 @@ fn an_extension_to_zero_is_refused_and_keeps_the_lock() {
         let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
         for ttl in [Duration::ZERO, Duration::from_millis(2)] {
             let refused = guard.extend(ttl).await;
-            assert!(
-                matches!(refused, Err(ExtendError::Argument(ArgumentError::TtlTooShort { .. }))),
-                "{refused:?}"
-            );
+            assert!(matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))), "{refused:?}");
         }
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
     });
 }
 
@@ -68,11 +65,11 @@ fn validity_is_the_ttl_less_the_drift_and_the_time_that_passed() {
     run(3, async |cluster| {
         let client = cluster.client().await;
         let guard = client.lock("pants", TTL).auto_extend(false).await.unwrap();
-        let (validity, drift) = (guard.validity(), Duration::from_millis(102));
+        let (validity, drift) = (guard.remaining(), Duration::from_millis(102));
         assert!(validity <= TTL - drift, "{validity:?}");
         assert!(validity > TTL - Duration::from_secs(5), "{validity:?}");
         sleep(Duration::from_millis(20)).await;
-        assert!(guard.validity() <= validity - Duration::from_millis(20));
+        assert!(guard.remaining() <= validity - Duration::from_millis(20));
     });
 }
 
@@ -84,13 +81,13 @@ fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
         cluster.until_everywhere("pants").await;
         cluster.delete(0, "pants");
         cluster.delete(1, "pants");
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         // A minority is put right; a majority is not.
         cluster.until_everywhere("pants").await;
         // Nor by what is still under way for the minority.
         sleep(SHORT).await;
         (0..3).for_each(|node| cluster.delete(node, "pants"));
-        assert!(!guard.is_valid().await.unwrap());
+        assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
         assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
     });
 }
@@ -104,9 +101,9 @@ fn a_lock_is_valid_while_one_node_is_down_or_hangs() {
         cluster.until_everywhere("pants").await;
         cluster.stop(0);
         cluster.pause(1);
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         guard.extend(ttl).await.unwrap();
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         cluster.resume(1);
         guard.release().await.unwrap();
     });
@@ -120,10 +117,10 @@ fn without_a_quorum_nobody_can_tell_and_the_lease_lives_on() {
         let guard = client.lock("pants", ttl).auto_extend(false).await.unwrap();
         cluster.stop(0);
         cluster.stop(1);
-        let unknown = guard.is_valid().await;
-        assert!(matches!(unknown, Err(ExtendError::NoQuorum(_))), "{unknown:?}");
+        let unknown = guard.verify().await;
+        assert!(matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })), "{unknown:?}");
         let unknown = guard.extend(ttl).await;
-        assert!(matches!(unknown, Err(ExtendError::NoQuorum(_))), "{unknown:?}");
+        assert!(matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })), "{unknown:?}");
         assert!(guard.is_held());
         assert_eq!(guard.lost().await, LeaseLost::Expired);
     });

@@ -2,10 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redlock_fifo::{FifoRedlock, LockError, Ticket, Waiter};
+use redlock_fifo::{ErrorKind, FifoRedlock, Ticket, admin::Request};
 use tokio::{sync::Mutex, task::JoinSet};
 
-use crate::cluster::{Cluster, run, until};
+use crate::cluster::{Cluster, Outcome, PATIENCE, run, until};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -41,16 +41,15 @@ async fn clients<const N: usize>(cluster: &Cluster) -> [FifoRedlock; N] {
 
 /// Who is in line, once all nodes say the same.
 async fn agreed_order(client: &FifoRedlock) -> Vec<usize> {
-    let names = |waiters: &[Waiter]| -> Vec<usize> {
-        let name = |waiter: &Waiter| waiter.client_name()?.parse().ok();
+    let names = |waiters: &[Request]| -> Vec<usize> {
+        let name = |waiter: &Request| waiter.client_name()?.parse().ok();
         waiters.iter().filter_map(name).collect()
     };
     let mut agreed = Vec::new();
     until("all nodes agree", async || {
-        let inspection = client.inspect("shorts").await.expect("all nodes answer");
+        let inspection = client.admin().inspect("shorts").await.expect("all nodes answer");
         agreed = names(inspection.waiters());
-        let nodes = inspection.nodes();
-        nodes.iter().all(|node| names(node.waiters()) == agreed)
+        inspection.nodes().all(|(_, view)| view.is_ok_and(|view| names(view.waiters()) == agreed))
     })
     .await;
     agreed
@@ -60,12 +59,11 @@ async fn agreed_order(client: &FifoRedlock) -> Vec<usize> {
 fn three_are_served_in_order_when_each_lets_its_lease_run_out() {
     run(3, async |cluster| {
         let ttl = Duration::from_millis(400);
-        let client =
-            cluster.client_with(|builder| builder.auto_extend(false).fifo_retry_count(None)).await;
+        let client = cluster.client_with(|builder| builder.fifo_retry_count(None)).await;
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = JoinSet::new();
         for name in 0..3 {
-            let mut ticket = client.enqueue("shorts", ttl).await.unwrap();
+            let mut ticket = client.lock("shorts", ttl).auto_extend(false).enqueue().await.unwrap();
             let order = order.clone();
             tasks.spawn(async move {
                 let guard = ticket.acquire().await.unwrap();
@@ -86,7 +84,7 @@ fn those_who_come_one_after_another_are_served_so() {
         let mut lines = Vec::new();
         for name in 0..16 {
             let client = &clients[name % 4];
-            lines.push((name, client.enqueue("shorts", TTL).await.unwrap()));
+            lines.push((name, client.lock("shorts", TTL).enqueue().await.unwrap()));
         }
         guard.release().await.unwrap();
         assert_eq!(serve(lines).await, (0..16).collect::<Vec<_>>());
@@ -98,7 +96,7 @@ fn a_burst_of_sixteen_is_served_in_the_order_that_the_nodes_agreed_on() {
     run(5, async |cluster| {
         let clients: [_; 16] = clients(cluster).await;
         let guard = clients[0].lock("shorts", TTL).await.unwrap();
-        let enqueued = clients.iter().map(|client| client.enqueue("shorts", TTL));
+        let enqueued = clients.iter().map(|client| client.lock("shorts", TTL).enqueue());
         let tickets = futures::future::try_join_all(enqueued).await.unwrap();
         let agreed = agreed_order(&clients[0]).await;
         assert_eq!(agreed.len(), 16);
@@ -112,7 +110,7 @@ fn nobody_barges() {
     run(3, async |cluster| {
         let [patient, eager] = clients(cluster).await;
         let guard = patient.lock("shorts", TTL).await.unwrap();
-        let mut ticket = patient.enqueue("shorts", TTL).await.unwrap();
+        let mut ticket = patient.lock("shorts", TTL).enqueue().await.unwrap();
         let late = tokio::spawn(eager.lock("shorts", TTL));
         cluster.until_waiting(&eager, "shorts", 2).await;
         guard.release().await.unwrap();
@@ -133,10 +131,10 @@ fn a_waiter_that_gives_up_leaves_no_key() {
         let guard = client.lock("pants", TTL).await.unwrap();
         let patience = Duration::from_millis(100);
         let refused = other.lock("pants", TTL).wait_timeout(patience).await;
-        assert!(matches!(refused, Err(LockError::TimedOut { .. })));
+        assert!(matches!(refused.kind(), Err(ErrorKind::TimedOut { .. })));
         cluster.until_waiting(&client, "pants", 0).await;
         guard.release().await.unwrap();
-        client.shutdown().await;
+        client.shutdown(PATIENCE).await.unwrap();
         assert_eq!(cluster.values("pants"), [None, None, None]);
     });
 }
@@ -146,9 +144,9 @@ fn a_ticket_that_leaves_moves_the_others_up() {
     run(3, async |cluster| {
         let [client] = clients(cluster).await;
         let guard = client.lock("pants", TTL).await.unwrap();
-        let first = client.enqueue("pants", TTL).await.unwrap();
-        let second = client.enqueue("pants", TTL).await.unwrap();
-        let mut third = client.enqueue("pants", TTL).await.unwrap();
+        let first = client.lock("pants", TTL).enqueue().await.unwrap();
+        let second = client.lock("pants", TTL).enqueue().await.unwrap();
+        let mut third = client.lock("pants", TTL).enqueue().await.unwrap();
         until("all know their place", async || {
             [first.position(), second.position(), third.position()] == [0, 1, 2]
         })

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{LeaseLost, LockError, ReleaseError};
+use redlock_fifo::{ErrorKind, LeaseLost};
 
 use crate::{
     Kind,
-    cluster::{Nodes, run, until},
+    cluster::{Nodes, Outcome, PATIENCE, run, until},
 };
 
 const TTL: Duration = Duration::from_secs(10);
@@ -31,14 +31,14 @@ fn a_held_lock_excludes_and_the_second_caller_learns_why() {
         let guard = client.lock("shorts", TTL).await.unwrap();
         let patience = Duration::from_millis(300);
         let refused = other.lock("shorts", TTL).wait_timeout(patience).await;
-        match refused.unwrap_err() {
-            LockError::TimedOut { position, holder_ttl, waited } => {
+        match *refused.unwrap_err().kind() {
+            ErrorKind::TimedOut { position, holder_ttl, waited, .. } => {
                 assert!(waited > patience / 2, "{waited:?}");
                 assert_eq!(position, 0);
                 let left = holder_ttl.expect("somebody holds");
                 assert!(Duration::ZERO < left && left <= TTL, "{left:?}");
             }
-            error => panic!("{error:?}"),
+            ref kind => panic!("{kind:?}"),
         }
         assert!(other.try_lock("shorts", TTL).await.unwrap().is_none());
         assert!(guard.is_held());
@@ -50,11 +50,11 @@ fn the_second_caller_learns_how_many_are_ahead() {
     run(3, async |cluster| {
         let client = cluster.client().await;
         let _guard = client.lock("shorts", TTL).await.unwrap();
-        let _first = client.enqueue("shorts", TTL).await.unwrap();
-        let _second = client.enqueue("shorts", TTL).await.unwrap();
+        let _first = client.lock("shorts", TTL).enqueue().await.unwrap();
+        let _second = client.lock("shorts", TTL).enqueue().await.unwrap();
         let patience = Duration::from_millis(300);
         let third = client.lock("shorts", TTL).wait_timeout(patience).await;
-        assert!(matches!(third, Err(LockError::TimedOut { position: 2, .. })), "{third:?}");
+        assert!(matches!(third.kind(), Err(ErrorKind::TimedOut { position: 2, .. })), "{third:?}");
     });
 }
 
@@ -100,14 +100,14 @@ fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
         cluster.until_everywhere("trousers").await;
         let held = [cluster.values("shorts"), cluster.values("trousers")];
 
-        let lost = Err(ReleaseError::Lost(LeaseLost::Expired));
-        assert_eq!(released.release().await, lost);
+        let lost = Err(ErrorKind::Lost(LeaseLost::Expired));
+        assert_eq!(released.release().await.kind(), lost);
         drop(dropped);
-        client.shutdown().await;
+        client.shutdown(PATIENCE).await.unwrap();
 
         assert_eq!([cluster.values("shorts"), cluster.values("trousers")], held);
-        assert!(shorts.is_valid().await.unwrap());
-        assert!(trousers.is_valid().await.unwrap());
+        shorts.verify().await.unwrap();
+        trousers.verify().await.unwrap();
     });
 }
 
@@ -120,7 +120,7 @@ fn another_clients_value_survives_our_release() {
         cluster.delete(1, "shorts");
         assert!(cluster.set_nx(1, "shorts", "abcde", TTL));
         guard.release().await.unwrap();
-        client.shutdown().await;
+        client.shutdown(PATIENCE).await.unwrap();
         let theirs = Some("abcde".to_owned());
         assert_eq!(cluster.values("shorts"), [None, theirs, None]);
         cluster.delete(1, "shorts");
@@ -135,7 +135,7 @@ fn a_quorum_of_many_nodes_locks() {
             cluster.stop(place);
         }
         let guard = client.lock("shorts", TTL).await.unwrap();
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         guard.release().await.unwrap();
         assert!(client.lock("shorts", TTL).await.is_ok());
     });
@@ -149,10 +149,10 @@ fn half_of_many_nodes_does_not_lock_and_keeps_no_key() {
         (0..down).for_each(|place| cluster.stop(place));
         let lock = client.lock("shorts", TTL).wait_timeout(Duration::from_secs(1));
         let refused = lock.await.unwrap_err();
-        match &refused {
-            LockError::NoQuorum(why) => {
-                assert_eq!(why.needed(), Kind::MANY / 2 + 1);
-                assert!(why.failures().len() >= down, "{refused}");
+        match refused.kind() {
+            ErrorKind::NoQuorum { needed, failures, .. } => {
+                assert_eq!(*needed, Kind::MANY / 2 + 1);
+                assert!(failures.len() >= down, "{refused}");
             }
             error => panic!("{error:?}"),
         }
@@ -218,7 +218,7 @@ fn ttls_down_to_a_hundred_milliseconds_work() {
             assert!(guard.fencing_token() > last);
             last = guard.fencing_token();
             let released = guard.release().await;
-            assert!(matches!(released, Ok(()) | Err(ReleaseError::Lost(_))), "{released:?}");
+            assert!(matches!(released.kind(), Ok(()) | Err(ErrorKind::Lost(_))), "{released:?}");
         }
     });
 }
@@ -239,7 +239,7 @@ fn unrelated_names_do_not_block_each_other() {
         for suffix in ["queue", "waiters", "seq"] {
             let derived = format!("{{a}}:redlock-fifo:{suffix}");
             let refused = client.try_lock(derived, TTL).await;
-            assert!(matches!(refused, Err(LockError::Argument(_))), "{refused:?}");
+            assert!(matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))), "{refused:?}");
         }
     });
 }

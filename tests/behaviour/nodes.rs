@@ -17,9 +17,9 @@ fn a_hung_minority_is_not_waited_for() {
         cluster.pause(3);
         let start = now();
         let guard = client.lock("shorts", ttl).await.unwrap();
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         guard.extend(ttl).await.unwrap();
-        let queued = client.enqueue("shorts", ttl).await.unwrap();
+        let queued = client.lock("shorts", ttl).enqueue().await.unwrap();
         guard.release().await.unwrap();
         let mut queued = queued;
         let next = queued.acquire().await.unwrap();
@@ -38,7 +38,7 @@ fn a_dead_minority_is_not_waited_for() {
         let start = now();
         for _ in 0..3 {
             let guard = client.lock("shorts", timeout * 3).await.unwrap();
-            let mut next = client.enqueue("shorts", timeout * 3).await.unwrap();
+            let mut next = client.lock("shorts", timeout * 3).enqueue().await.unwrap();
             guard.release().await.unwrap();
             next.acquire().await.unwrap().release().await.unwrap();
         }
@@ -67,7 +67,7 @@ fn a_restarted_node_takes_part_again() {
         cluster.stop(1);
         let lock = client.lock("shorts", Duration::from_secs(2));
         let guard = lock.await.unwrap();
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         guard.release().await.unwrap();
     });
 }
@@ -79,7 +79,7 @@ fn a_lease_survives_nodes_that_restart_one_by_one() {
         let ttl = Duration::from_secs(3);
         let guard = client.lock("shorts", ttl).await.unwrap();
         cluster.until_everywhere("shorts").await;
-        let mut waiter = client.enqueue("shorts", ttl).await.unwrap();
+        let mut waiter = client.lock("shorts", ttl).enqueue().await.unwrap();
         let held = cluster.value(0, "shorts");
         for place in 0..3 {
             cluster.restart(place);
@@ -87,7 +87,7 @@ fn a_lease_survives_nodes_that_restart_one_by_one() {
             until("the node has the lease again", async || cluster.value(place, "shorts") == held)
                 .await;
         }
-        assert!(guard.is_valid().await.unwrap());
+        guard.verify().await.unwrap();
         guard.release().await.unwrap();
         waiter.acquire().await.unwrap().release().await.unwrap();
     });

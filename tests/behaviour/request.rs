@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use redlock_fifo::{LeaseLost, LockError};
+use redlock_fifo::{ErrorKind, LeaseLost};
 
-use crate::cluster::{now, run};
+use crate::cluster::{Outcome, now, run};
 
 const TTL: Duration = Duration::from_secs(20);
 const SOON: Duration = Duration::from_millis(500);
@@ -18,9 +18,9 @@ fn a_ticket_has_the_options_of_its_request() {
         let mut late = client.lock("pants", TTL).wait_timeout(SOON).enqueue().await.unwrap();
         let mut next = client.lock("pants", TTL).max_hold(SOON).enqueue().await.unwrap();
         let start = now();
-        assert!(matches!(late.acquire().await, Err(LockError::TimedOut { .. })));
+        assert!(matches!(late.acquire().await.kind(), Err(ErrorKind::TimedOut { .. })));
         assert!(start.elapsed() < TTL / 2, "{:?}", start.elapsed());
-        assert!(!next.is_ready());
+
         held.release().await.unwrap();
         let guard = next.acquire().await.unwrap();
         assert_eq!(guard.lost().await, LeaseLost::MaxHold);
@@ -28,36 +28,20 @@ fn a_ticket_has_the_options_of_its_request() {
 }
 
 #[test]
-fn a_ticket_tells_when_its_turn_has_come() {
-    run(3, async |cluster| {
-        let client = cluster.client().await;
-        let held = client.lock("pants", TTL).await.unwrap();
-        let ticket = client.enqueue("pants", TTL).await.unwrap();
-        assert_eq!((ticket.position(), ticket.is_ready()), (0, false));
-        held.release().await.unwrap();
-        let start = now();
-        while !ticket.is_ready() {
-            assert!(start.elapsed() < TTL, "still not");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    });
-}
-
-#[test]
 fn an_attempt_and_work_have_the_options_of_their_request() {
     run(3, async |cluster| {
         let client = cluster.client().await;
-        let once = client.lock("pants", TTL).max_hold(SOON).try_once();
+        let once = client.lock("pants", TTL).max_hold(SOON).try_acquire();
         let held = once.await.unwrap().expect("it is free");
-        assert!(client.lock("pants", TTL).try_once().await.unwrap().is_none());
+        assert!(client.lock("pants", TTL).try_acquire().await.unwrap().is_none());
         assert_eq!(held.lost().await, LeaseLost::MaxHold);
 
         let work =
             client.lock("pants", TTL).wait_forever().run(async |guard| guard.fencing_token());
         assert!(work.await.unwrap() > held.fencing_token());
-        let endless = async |_: &_| std::future::pending::<()>().await;
+        let endless = async |_| std::future::pending::<()>().await;
         let work = client.lock("pants", TTL).max_hold(SOON).run(endless);
-        assert_eq!(work.await, Err(LockError::LeaseLost(LeaseLost::MaxHold)));
+        assert_eq!(work.await.kind(), Err(ErrorKind::Lost(LeaseLost::MaxHold)));
     });
 }
 
@@ -67,9 +51,9 @@ fn requests_wait_for_as_long_as_the_client_is_told() {
         let client = cluster.client_with(|builder| builder.wait_timeout(SOON)).await;
         let _held = client.lock("pants", TTL).await.unwrap();
         let start = now();
-        assert!(matches!(client.lock("pants", TTL).await, Err(LockError::TimedOut { .. })));
-        let mut ticket = client.enqueue("pants", TTL).await.unwrap();
-        assert!(matches!(ticket.acquire().await, Err(LockError::TimedOut { .. })));
+        assert!(matches!(client.lock("pants", TTL).await.kind(), Err(ErrorKind::TimedOut { .. })));
+        let mut ticket = client.lock("pants", TTL).enqueue().await.unwrap();
+        assert!(matches!(ticket.acquire().await.kind(), Err(ErrorKind::TimedOut { .. })));
         assert!(start.elapsed() < TTL / 2, "{:?}", start.elapsed());
     });
 }

@@ -7,10 +7,10 @@ use std::{
 };
 
 use futures::{FutureExt, future::join_all};
-use redlock_fifo::{ArgumentError, FifoRedlock, LeaseLost, LockError};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost};
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, now, run};
+use crate::cluster::{Cluster, Outcome, now, run};
 
 const TTL: Duration = Duration::from_secs(10);
 const SOON: Duration = Duration::from_millis(300);
@@ -25,22 +25,18 @@ fn several_locks_are_had_and_released_together() {
     run(3, async |cluster| {
         let (client, other) = (cluster.client().await, cluster.client().await);
         let guard = client.lock_all(["b", "a", "b"], TTL).await.unwrap();
-        let names: Vec<_> = guard.guards().iter().map(|guard| guard.resource()).collect();
-        assert_eq!(names, ["a", "b"]);
-        let before = ["a", "b"].map(|name| guard.fencing_token(name).unwrap());
-        assert_eq!(guard.fencing_token("c"), None);
-        for name in names {
+        assert_eq!(guard.name(), "a");
+        let before = guard.fencing_token();
+        for name in ["a", "b"] {
             assert!(other.try_lock(name, TTL).await.unwrap().is_none());
         }
-        assert!(other.lock_all(["b", "c"], TTL).try_once().await.unwrap().is_none());
+        assert!(other.lock_all(["b", "c"], TTL).try_acquire().await.unwrap().is_none());
         drop(other.lock("c", TTL).wait_timeout(SOON).await.expect("c5: it keeps nothing"));
         guard.release().await.unwrap();
-        let guard = other.lock_all(["a", "b"], TTL).try_once().await.unwrap().expect("all free");
-        for (name, before) in ["a", "b"].into_iter().zip(before) {
-            assert!(guard.fencing_token(name).unwrap() > before, "s2");
-        }
+        let guard = other.lock_all(["a", "b"], TTL).try_acquire().await.unwrap().expect("all free");
+        assert!(guard.fencing_token() > before, "s2");
         guard.extend(TTL).await.unwrap();
-        assert!(guard.is_held() && guard.validity() > TTL / 2);
+        assert!(guard.is_held() && guard.remaining() > TTL / 2);
     });
 }
 
@@ -55,11 +51,11 @@ fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_no_late
         assert!(other.try_lock("a", TTL).await.unwrap().is_none());
         held.release().await.unwrap();
         cluster.until_waiting(&other, "c", 1).await;
-        let mut later = other.enqueue("c", TTL).await.unwrap();
+        let mut later = other.lock("c", TTL).enqueue().await.unwrap();
         meanwhile.release().await.unwrap();
         let guard = all.await.unwrap().unwrap();
         assert!(later.acquire().now_or_never().is_none());
-        let last = guard.fencing_token("c").unwrap();
+        let last = guard.fencing_token();
         guard.release().await.unwrap();
         assert!(later.acquire().await.unwrap().fencing_token() > last);
     });
@@ -78,10 +74,9 @@ fn l7_callers_that_want_the_same_names_never_wait_for_each_other() {
                     let (first, second) = (caller + turn, 3 * caller + turn / 2 + 1);
                     let wanted = [first, second, first + 2].map(|name| names[name % 4]);
                     let guard = client.lock_all(&wanted[..1 + turn % 3], TTL).await.unwrap();
-                    let mine: Vec<_> =
-                        guard.guards().iter().map(|it| it.resource().to_owned()).collect();
+                    let mine: BTreeSet<_> = wanted[..1 + turn % 3].iter().copied().collect();
                     for name in &mine {
-                        assert!(held.lock().unwrap().insert(name.clone()), "s1: {name} twice");
+                        assert!(held.lock().unwrap().insert(*name), "s1: {name} twice");
                     }
                     sleep(Duration::from_millis(5)).await;
                     assert!(guard.is_held());
@@ -103,8 +98,8 @@ fn several_locks_are_lost_with_the_first_of_them() {
         let guard = client.lock_all(["a", "b"], TTL).await.unwrap();
         (0..3).for_each(|node| cluster.delete(node, "b"));
         assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
-        assert!(!guard.is_held() && guard.guards()[0].is_held());
-        assert!(guard.validity().is_zero());
+        assert!(!guard.is_held());
+        assert!(guard.remaining().is_zero());
     });
 }
 
@@ -121,7 +116,7 @@ fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
         };
         let (guard, ()) = tokio::join!(all, release);
         let guard = guard.unwrap();
-        assert!(guard.validity() > ttl / 2, "{:?}", guard.validity());
+        assert!(guard.remaining() > ttl / 2, "{:?}", guard.remaining());
         assert_eq!(guard.lost().await, LeaseLost::Expired);
     });
 }
@@ -132,7 +127,7 @@ fn c5_whoever_gives_up_waiting_for_several_locks_leaves_none_behind() {
         let (client, other) = (cluster.client().await, cluster.client().await);
         let held = other.lock("b", TTL).await.unwrap();
         let all = client.lock_all(["a", "b", "c"], TTL).wait_timeout(SOON).await;
-        assert!(matches!(all, Err(LockError::TimedOut { .. })), "{all:?}");
+        assert!(matches!(all.kind(), Err(ErrorKind::TimedOut { .. })), "{all:?}");
         let free = other.lock_all(["a", "c"], TTL).wait_timeout(SOON).await.unwrap();
         drop((held, free));
     });
@@ -219,20 +214,26 @@ fn a_permit_is_had_at_once_or_not_at_all() {
         let vendor = client.semaphore("vendor", 20);
         let mut permits = Vec::new();
         while permits.len() < 20 {
-            permits.extend(vendor.acquire(TTL).try_once().await.unwrap());
+            permits.extend(vendor.acquire(TTL).try_acquire().await.unwrap());
         }
-        assert!(vendor.acquire(TTL).try_once().await.unwrap().is_none());
+        assert!(vendor.acquire(TTL).try_acquire().await.unwrap().is_none());
         // The name is its own.
         drop(client.try_lock("vendor", TTL).await.unwrap().expect("unrelated"));
 
-        let endless = vendor.acquire(TTL).max_hold(Duration::ZERO).await.unwrap_err();
-        assert_eq!(endless, LockError::Argument(ArgumentError::ZeroMaxHold), "while all are held");
-        let none = client.semaphore("vendor", 0).acquire(TTL).await;
-        assert!(matches!(none, Err(LockError::Argument(ArgumentError::NoPermits))));
-        let many = client.semaphore("vendor", u32::MAX).acquire(TTL).await;
-        let too_many = LockError::Argument(ArgumentError::TooManyPermits { most: 1000 });
-        assert_eq!(many.unwrap_err(), too_many);
-        assert_eq!(client.semaphore("vendor", u32::MAX).available().await.unwrap_err(), too_many);
+        let outcomes = [
+            vendor.acquire(TTL).max_hold(Duration::ZERO).await.kind(),
+            client.semaphore("vendor", 0).acquire(TTL).await.kind(),
+            client.semaphore("vendor", u32::MAX).acquire(TTL).await.kind(),
+            client.semaphore("vendor", u32::MAX).available().await.kind(),
+        ];
+        for (outcome, reason) in
+            outcomes.into_iter().zip(["max_hold", "1 to 1000", "1 to 1000", "1 to 1000"])
+        {
+            assert!(
+                matches!(&outcome, Err(ErrorKind::InvalidArgument(it)) if it.contains(reason)),
+                "{outcome:?}"
+            );
+        }
     });
 }
 
@@ -241,7 +242,7 @@ fn whoever_leads_steps_down_when_the_lease_is_lost_and_leads_again() {
     run(3, async |cluster| {
         let client = cluster.client().await;
         let terms = Mutex::new(Vec::new());
-        let lead = client.lead("leader", TTL, async |term| {
+        let lead = client.lock("leader", TTL).lead(async |term| {
             terms.lock().unwrap().push(term.fencing_token());
             let count = terms.lock().unwrap().len();
             if count < 3 {
@@ -256,7 +257,7 @@ fn whoever_leads_steps_down_when_the_lease_is_lost_and_leads_again() {
         // As beside a server.
         let other = client.clone();
         let lead =
-            async move { other.lead("leader", TTL, async |term| term.fencing_token()).await };
+            async move { other.lock("leader", TTL).lead(async |term| term.fencing_token()).await };
         assert!(tokio::spawn(lead).await.unwrap().unwrap() > terms[2]);
     });
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{Builder, FifoRedlock};
 
 use crate::cluster::{now, run};
 
 const TTL: Duration = Duration::from_secs(20);
 const EPHEMERAL: Duration = Duration::from_secs(3);
 
-fn short_lived(builder: FifoRedlockBuilder) -> FifoRedlockBuilder {
+fn short_lived(builder: Builder) -> Builder {
     builder.fifo_ephemeral_ttl(EPHEMERAL).fifo_retry_count(None)
 }
 
@@ -22,7 +22,7 @@ fn a_dead_waiter_is_skipped_and_the_others_keep_their_order_however_fast_one_pol
             .client_with(|builder| short_lived(builder).fifo_retry_delay(Duration::ZERO))
             .await;
         let held = a.lock("pants", TTL).await.unwrap();
-        let dies = async |b: FifoRedlock| b.enqueue("pants", TTL).await.unwrap();
+        let dies = async |b: FifoRedlock| b.lock("pants", TTL).enqueue().await.unwrap();
         cluster.dies(short_lived, dies).await;
         let third = tokio::spawn(c.lock("pants", TTL));
         cluster.until_waiting(&a, "pants", 2).await;
@@ -33,7 +33,7 @@ fn a_dead_waiter_is_skipped_and_the_others_keep_their_order_however_fast_one_pol
         let third = third.await.unwrap().unwrap();
         cluster.until_waiting(&a, "pants", 1).await;
         assert!(!fourth.is_finished());
-        assert!(third.is_valid().await.unwrap());
+        third.verify().await.unwrap();
         third.release().await.unwrap();
         fourth.await.unwrap().unwrap().release().await.unwrap();
     });
@@ -46,10 +46,11 @@ fn several_dead_waiters_cost_one_waiter_lease_together() {
         let held = client.lock("pants", TTL).await.unwrap();
         let dead = 5;
         for _ in 0..dead {
-            let dies = async |client: FifoRedlock| client.enqueue("pants", TTL).await.unwrap();
+            let dies =
+                async |client: FifoRedlock| client.lock("pants", TTL).enqueue().await.unwrap();
             cluster.dies(short_lived, dies).await;
         }
-        let mut alive = client.enqueue("pants", TTL).await.unwrap();
+        let mut alive = client.lock("pants", TTL).enqueue().await.unwrap();
         let start = now();
         held.release().await.unwrap();
         let guard = alive.acquire().await.unwrap();
@@ -66,8 +67,8 @@ fn a_dead_holder_before_dead_waiters_costs_its_ttl_and_one_waiter_lease() {
         let ttl = Duration::from_secs(1);
         let dies = async |client: FifoRedlock| {
             let guard = client.lock("pants", ttl).await.unwrap();
-            let first = client.enqueue("pants", ttl).await.unwrap();
-            (guard, first, client.enqueue("pants", ttl).await.unwrap())
+            let first = client.lock("pants", ttl).enqueue().await.unwrap();
+            (guard, first, client.lock("pants", ttl).enqueue().await.unwrap())
         };
         cluster.dies(short_lived, dies).await;
         let start = now();
@@ -82,12 +83,12 @@ fn waiters_have_short_leases_and_the_holder_the_ttl_it_asked_for() {
     run(3, async |cluster| {
         let client = cluster.client_with(short_lived).await;
         let _guard = client.lock("pants", TTL).await.unwrap();
-        let mut waiter = client.enqueue("pants", TTL).await.unwrap();
-        let inspection = client.inspect("pants").await.unwrap();
-        let lease = inspection.waiters().first().expect("it waits").ttl();
+        let mut waiter = client.lock("pants", TTL).enqueue().await.unwrap();
+        let inspection = client.admin().inspect("pants").await.unwrap();
+        let lease = inspection.waiters().first().expect("it waits").remaining();
         // The node's stamp is rounded up.
         assert!(lease <= EPHEMERAL + Duration::from_millis(1), "{lease:?}");
-        let left = inspection.holder().expect("held").ttl();
+        let left = inspection.holders().first().expect("held").remaining();
         assert!(left <= TTL && left > TTL / 2, "{left:?}");
         drop(_guard);
         let guard = waiter.acquire().await.unwrap();
@@ -104,7 +105,7 @@ fn a_waiter_that_lives_keeps_its_place_for_longer_than_its_lease() {
         let client =
             cluster.client_with(|builder| short_lived(builder).fifo_ephemeral_ttl(brief)).await;
         let guard = client.lock("pants", TTL).await.unwrap();
-        let mut ticket = client.enqueue("pants", TTL).await.unwrap();
+        let mut ticket = client.lock("pants", TTL).enqueue().await.unwrap();
         let late = tokio::spawn(client.lock("pants", TTL));
         cluster.until_waiting(&client, "pants", 2).await;
         tokio::time::sleep(brief * 3).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{Builder, FifoRedlock};
 use rustix::time::{ClockId, clock_gettime};
 
 use test_support::Server;
@@ -32,14 +32,13 @@ pub(crate) fn servers(count: usize) -> Vec<Server> {
 }
 
 /// A builder without nodes that sets no bounds on waiting.
-pub(crate) fn patient() -> FifoRedlockBuilder {
+pub(crate) fn patient() -> Builder {
     FifoRedlock::builder().fifo_retry_count(None).fifo_queue_length(None)
 }
 
 /// The same with `servers` for nodes.
-pub(crate) fn builder(servers: &[Server]) -> FifoRedlockBuilder {
-    let urls = servers.iter().map(Server::url);
-    urls.fold(patient(), FifoRedlockBuilder::node)
+pub(crate) fn builder(servers: &[Server]) -> Builder {
+    patient().nodes(urls(servers))
 }
 
 /// A client of all of `servers`, that waits without bounds.

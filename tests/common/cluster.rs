@@ -12,13 +12,13 @@ use std::{
 };
 
 use futures::future::LocalBoxFuture;
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock};
 use tokio::{runtime::Runtime, time::Instant};
 
 use crate::Kind;
 
 /// How long a condition is waited for; on real nodes the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Independent nodes that can be made to fail. A place is a number from 0.
 pub(crate) trait Nodes: Send + Sync {
@@ -29,7 +29,7 @@ pub(crate) trait Nodes: Send + Sync {
     fn start(nodes: usize) -> Self;
 
     /// A builder that has all nodes.
-    fn builder(&self) -> FifoRedlockBuilder;
+    fn builder(&self) -> Builder;
 
     /// Kills the node; calls fail at once.
     fn stop(&self, place: usize);
@@ -71,6 +71,18 @@ pub(crate) trait Nodes: Send + Sync {
 
     /// Brings this runtime's clock up to another one's, where each has its own.
     async fn catch_up(with: Instant);
+}
+
+/// Lets a test match the outcome of a call against an [`ErrorKind`].
+pub(crate) trait Outcome {
+    /// The kind of the error, without the value.
+    fn kind(&self) -> Result<(), ErrorKind>;
+}
+
+impl<T> Outcome for Result<T, Error> {
+    fn kind(&self) -> Result<(), ErrorKind> {
+        self.as_ref().map(drop).map_err(|error| error.kind().clone())
+    }
 }
 
 /// Nodes, and the clients that were made on them.
@@ -130,10 +142,7 @@ impl Cluster {
     }
 
     /// A client with other settings.
-    pub(crate) async fn client_with(
-        &self,
-        tweak: impl FnOnce(FifoRedlockBuilder) -> FifoRedlockBuilder,
-    ) -> FifoRedlock {
+    pub(crate) async fn client_with(&self, tweak: impl FnOnce(Builder) -> Builder) -> FifoRedlock {
         let client = tweak(self.nodes.builder()).connect().await;
         let client = client.expect("a quorum is up");
         lock(&self.clients).push(client.clone());
@@ -145,7 +154,7 @@ impl Cluster {
     /// have seen its connections close.
     pub(crate) async fn dies<T: Send>(
         &self,
-        tweak: impl FnOnce(FifoRedlockBuilder) -> FifoRedlockBuilder + Send,
+        tweak: impl FnOnce(Builder) -> Builder + Send,
         work: impl AsyncFnOnce(FifoRedlock) -> T + Send,
     ) {
         self.somebody_died.store(true, Ordering::Relaxed);
@@ -220,8 +229,8 @@ impl Cluster {
     /// Waits until `client` has an answer of every node.
     pub(crate) async fn until_all_answer(&self, client: &FifoRedlock) {
         until("all nodes answer", async || {
-            let inspection = client.inspect("nobody's").await;
-            inspection.is_ok_and(|all| all.nodes().iter().all(|node| node.error().is_none()))
+            let inspection = client.admin().inspect("nobody's").await;
+            inspection.is_ok_and(|all| all.nodes().all(|(_, view)| view.is_ok()))
         })
         .await;
     }
@@ -238,7 +247,7 @@ impl Cluster {
     /// Waits until `count` wait for `resource`.
     pub(crate) async fn until_waiting(&self, client: &FifoRedlock, resource: &str, count: usize) {
         until("all are in line", async || {
-            let inspection = client.inspect(resource).await;
+            let inspection = client.admin().inspect(resource).await;
             inspection.is_ok_and(|all| all.waiters().len() == count)
         })
         .await;
@@ -255,7 +264,8 @@ impl Cluster {
         }
         let clients = std::mem::take(&mut *lock(&self.clients));
         for client in clients {
-            client.shutdown().await;
+            let outcome = client.shutdown(PATIENCE).await;
+            assert!(outcome.is_ok() || states.contains(&State::Down), "{outcome:?}");
         }
         let up = (0..states.len()).filter(|&place| states[place] != State::Down);
         for place in up {

@@ -171,7 +171,7 @@ pub(crate) fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'stati
         let level = ["ERROR", "WARN", "INFO", "DEBUG"].into_iter().find(|&known| known == level)?;
         let mut fields: BTreeSet<_> = code(fields).into_iter().collect();
         if event.contains('●') {
-            fields.extend(["resource", "holder_id", "ticket"]);
+            fields.extend(["lock", "holder_id", "ticket"]);
         }
         fields.insert("message");
         Some((code(event)[0], (level, fields)))

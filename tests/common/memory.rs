@@ -2,10 +2,55 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, MemoryCluster};
+use redlock_fifo::{
+    Builder, FifoRedlock,
+    testing::{MemoryCluster, MemoryNode},
+};
 use tokio::{runtime::Runtime, time::Instant};
 
 use crate::cluster::{Nodes, now};
+
+/// The bare commands of another Redis client.
+pub(crate) trait RawKeys {
+    /// `FLUSHALL`.
+    fn flush(&self);
+
+    /// `GET key`.
+    fn get(&self, key: &str) -> Option<String>;
+
+    /// `PTTL key`; `None` if there is no such key.
+    fn ttl(&self, key: &str) -> Option<Duration>;
+
+    /// `DEL key`.
+    fn delete(&self, key: &str);
+
+    /// `SET key value NX PX ttl`.
+    fn set_nx(&self, key: &str, value: &str, ttl: Duration) -> bool;
+}
+
+impl RawKeys for MemoryNode {
+    fn flush(&self) {
+        self.command(&["FLUSHALL"]).expect("a known command");
+    }
+
+    fn get(&self, key: &str) -> Option<String> {
+        self.command(&["GET", key]).expect("a string key")
+    }
+
+    fn ttl(&self, key: &str) -> Option<Duration> {
+        let left = self.command(&["PTTL", key]).expect("a known command")?;
+        left.parse().ok().map(Duration::from_millis)
+    }
+
+    fn delete(&self, key: &str) {
+        self.command(&["DEL", key]).expect("a known command");
+    }
+
+    fn set_nx(&self, key: &str, value: &str, ttl: Duration) -> bool {
+        let ttl = ttl.as_millis().to_string();
+        self.command(&["SET", key, value, "NX", "PX", &ttl]).expect("a valid ttl").is_some()
+    }
+}
 
 impl Nodes for MemoryCluster {
     const MANY: usize = 100;
@@ -14,7 +59,7 @@ impl Nodes for MemoryCluster {
         Self::new(nodes)
     }
 
-    fn builder(&self) -> FifoRedlockBuilder {
+    fn builder(&self) -> Builder {
         FifoRedlock::builder().memory(self)
     }
 

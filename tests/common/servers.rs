@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use redis::{FromRedisValue, Value};
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{Builder, FifoRedlock};
 use tokio::{runtime::Runtime, time::Instant};
 
 use test_support::Server;
@@ -38,9 +38,8 @@ impl Nodes for Servers {
         Self(starting.into_iter().map(start).collect())
     }
 
-    fn builder(&self) -> FifoRedlockBuilder {
-        let urls = self.urls();
-        urls.iter().fold(FifoRedlock::builder(), |builder, url| builder.node(url))
+    fn builder(&self) -> Builder {
+        FifoRedlock::builder().nodes(self.urls())
     }
 
     fn stop(&self, place: usize) {
