@@ -15,6 +15,12 @@ const NOW: &str = "The first waiter gets the lock at its next poll. If the old h
 pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Failure> {
     let name = &args.name;
     let id = match args.holder {
+        // `show` escapes control characters, such as the tab before a label.
+        Some(shown) if shown.contains('\\') => {
+            let seen = admin.inspect(name).await?;
+            let holder = seen.holders().iter().find(|holder| plain(holder.id()) == shown);
+            holder.map_or(shown, |holder| holder.id().to_owned())
+        }
         Some(id) => id,
         None => {
             let seen = admin.inspect(name).await?;
