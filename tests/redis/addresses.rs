@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{BuildError, FifoRedlock, LockError, WrongServer};
+use redlock_fifo::{BuildError, FifoRedlock};
 use tokio::{runtime::Builder, time::sleep};
 
 use test_support::Server;
@@ -48,9 +48,9 @@ async fn s1_a_client_follows_an_address_that_moves_while_the_old_server_lives() 
     let (listener, _guard) = Listener::listen();
     let servers = servers(2);
     let alias = Alias::of(&servers[0]);
-    let early = watchful().node(alias.url()).connect().await.unwrap();
+    let early = watchful().nodes([alias.url()]).connect().await.unwrap();
     alias.lead_to(&servers[1]);
-    let late = unhurried().node(alias.url()).connect().await.unwrap();
+    let late = unhurried().nodes([alias.url()]).connect().await.unwrap();
     let _held = late.lock("r", PATIENCE).await.unwrap();
     awaited(&listener, "address leads to another server").await;
     assert_eq!(awaited(&listener, "node is back").await.get("server"), "another");
@@ -64,11 +64,11 @@ async fn l6_a_client_keeps_its_connection_and_warns_if_new_ones_are_refused() {
     let server = Server::start();
     server.command(&["ACL", "SETUSER", "ann", "on", ">old", "~*", "&*", "+@all"]);
     let url = format!("{}?user=ann&pass=old", server.url());
-    let redlock = watchful().node(url).connect().await.unwrap();
+    let redlock = watchful().nodes([url]).connect().await.unwrap();
     let held = redlock.lock("r", PATIENCE).await.unwrap();
     server.command(&["ACL", "SETUSER", "ann", ">new", "<old"]);
     let warned = awaited(&listener, "new connections fail").await;
-    assert!(warned.get("cause").contains("authentication"), "{warned:?}");
+    assert!(warned.get("cause").contains("password"), "{warned:?}");
     held.release().await.unwrap();
     assert!(told(&listener, "node lost").is_empty());
 }
@@ -78,7 +78,7 @@ async fn a_server_that_comes_back_after_another_gives_a_balancer_away() {
     let (listener, _guard) = Listener::listen();
     let servers = servers(2);
     let alias = Alias::of(&servers[0]);
-    let _redlock = unhurried().node(alias.url()).connect().await.unwrap();
+    let _redlock = unhurried().nodes([alias.url()]).connect().await.unwrap();
     let warning = "several servers behind one address";
     for (times, from, to) in [(1, 0, 1), (2, 1, 0)] {
         assert!(told(&listener, warning).is_empty());
@@ -98,21 +98,19 @@ async fn scattering(scatters: fn(&Call) -> bool) -> Fake {
 #[tokio::test]
 async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_servers() {
     let connect = async |proxy: &Fake| -> Result<FifoRedlock, BuildError> {
-        unhurried().node(proxy.url()).connect().await
+        unhurried().nodes([proxy.url()]).connect().await
     };
     let always = scattering(|call| call.script.is_some()).await;
     let Err(BuildError::WrongServer { problem, .. }) = connect(&always).await else {
         panic!("it is no node");
     };
-    assert_eq!(problem, WrongServer::SeveralServers);
+    assert!(problem.to_string().contains("several servers"), "{problem}");
 
     // The handshake may be lucky.
     let (listener, _guard) = Listener::listen();
     let later = scattering(Call::is_request).await;
-    let redlock = unhurried().retry_count(1).node(later.url()).connect().await.unwrap();
-    let Err(LockError::NoQuorum(failed)) = redlock.try_lock("r", PATIENCE).await else {
-        panic!("it gives no vote");
-    };
+    let redlock = unhurried().retry_count(1).nodes([later.url()]).connect().await.unwrap();
+    let failed = redlock.try_lock("r", PATIENCE).await.expect_err("it gives no vote");
     assert!(failed.to_string().contains("several servers"), "{failed}");
     let lost = awaited(&listener, "node lost").await;
     assert!(lost.get("cause").contains("several servers"), "{lost:?}");
@@ -151,7 +149,7 @@ impl Site {
 
     async fn on(&self, first: &str, third: &str) -> FifoRedlock {
         let nodes = [first, &self.servers[1].url(), third];
-        let builder = nodes.iter().fold(patient(), |builder, url| builder.node(url));
+        let builder = patient().nodes(nodes);
         builder.restart_grace(GRACE).connect().await.expect("connected")
     }
 
@@ -173,7 +171,7 @@ async fn s5_a_server_that_takes_the_place_of_another_has_no_vote_at_first() {
         let site = Site::new();
         let (holding, waiting) = (site.holding().await, site.waiting().await);
         let guard = holding.lock("r", GRACE).await.expect("free");
-        let mut ticket = waiting.enqueue("r", GRACE).await.expect("in line");
+        let mut ticket = waiting.lock("r", GRACE).enqueue().await.expect("in line");
         site.move_on();
         if resets {
             // Once the client is connected there: by the next connection it must not take the server for the former
@@ -195,7 +193,7 @@ async fn s5_a_client_that_was_cut_off_from_the_former_server_knows_it_as_well() 
     site.servers[0].command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     sleep(GRACE + Duration::from_millis(500)).await;
     let guard = site.holding().await.lock("r", GRACE).await.expect("free");
-    let mut ticket = waiting.enqueue("r", GRACE).await.expect("in line");
+    let mut ticket = waiting.lock("r", GRACE).enqueue().await.expect("in line");
     site.move_on();
     let next = ticket.acquire().await.expect("served in the end");
     assert!(!guard.is_held(), "S1: both are valid, {guard:?} and {next:?}");

@@ -7,7 +7,7 @@ use redlock_fifo::{FifoRedlock, LockGuard};
 
 use test_support::Server;
 
-use crate::clients::{builder, now, servers, until};
+use crate::clients::{PATIENCE, builder, now, servers, until};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -43,7 +43,7 @@ async fn l1_a_burst_of_free_names_is_slow_and_never_refused() {
     const NAMES: usize = 5_000;
     let servers = servers(3);
     let redlock = unhurried_client(&servers).await;
-    redlock.inspect("r").await.expect("all are connected");
+    redlock.admin().inspect("r").await.expect("all are connected");
     let before: Vec<_> = servers.iter().map(connections).collect();
     let started = now();
     let locks = (0..NAMES).map(|name| tokio::spawn(redlock.lock(format!("r{name}"), TTL)));
@@ -63,7 +63,7 @@ async fn l1_a_burst_of_free_names_is_slow_and_never_refused() {
     let grown = before.iter().zip(&after).all(|(old, new)| new - old == 1);
     assert!(grown, "connections: {before:?}, then {after:?}");
     drop(guards);
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -100,7 +100,7 @@ async fn c1_many_waiters_that_are_dropped_at_once_leave_the_line() {
     let held = other.lock("r", TTL).await.expect("free");
     let mut waiting = Vec::new();
     for _ in 0..WAITERS / 500 {
-        let tickets = join_all((0..500).map(|_| redlock.enqueue("r", TTL))).await;
+        let tickets = join_all((0..500).map(|_| redlock.lock("r", TTL).enqueue())).await;
         waiting.extend(tickets.into_iter().map(|ticket| ticket.expect("enqueued")));
     }
     let dropped = now();

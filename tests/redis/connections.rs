@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures::future::poll_fn;
-use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, ReleaseError};
+use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, LockGuard};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, UnixListener, UnixStream},
@@ -49,7 +49,7 @@ fn a_release_that_was_carried_out_unheard_is_no_lost_lease() {
             servers.iter().all(|it| it.number(&["EXISTS", "r"]) == 1)
         })
         .await;
-        assert_eq!(guard.is_valid().await, Ok(true));
+        guard.verify().await.expect("held");
         links[0].set(Way::AnswersHeld);
         links[1].set(Way::AnswersHeld);
         links[2].set(Way::Held);
@@ -61,7 +61,10 @@ fn a_release_that_was_carried_out_unheard_is_no_lost_lease() {
         cut(&links[..2], &servers, Way::Open).await;
         let outcome = timeout(PATIENCE, released).await.expect("in time");
         let outcome = outcome.expect("no panic");
-        assert!(!matches!(outcome, Err(ReleaseError::Lost(_))), "{outcome:?}");
+        assert!(
+            !matches!(outcome.as_ref().map_err(Error::kind), Err(ErrorKind::Lost(_))),
+            "{outcome:?}"
+        );
     });
 }
 
@@ -158,7 +161,7 @@ async fn a_connection_that_ends_within_an_answer_is_no_wrong_server() {
     let servers = servers(3);
     for bytes in (1..300).step_by(7).chain([1000, 2000, 2930, 2940]) {
         let cut = cut_after(bytes, socket(&servers[2])).await;
-        let connected = builder(&servers[..2]).node(&cut).connect().await;
+        let connected = builder(&servers[..2]).nodes([&cut]).connect().await;
         assert!(connected.is_ok(), "after {bytes} bytes: {connected:?}");
     }
 }
@@ -194,8 +197,8 @@ async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_t
     let redlock =
         builder.fifo_retry_count(None).node_timeout(SLACK).connect().await.expect("connected");
     let guard = redlock.lock("r", hour).await.expect("free");
-    let mut next = redlock.enqueue("r", hour).await.expect("enqueued");
-    let _later = redlock.enqueue("r", hour).await.expect("enqueued");
+    let mut next = redlock.lock("r", hour).enqueue().await.expect("enqueued");
+    let _later = redlock.lock("r", hour).enqueue().await.expect("enqueued");
     servers[0].pause();
     guard.release().await.expect_err("not confirmed");
     servers[0].resume();
@@ -211,7 +214,7 @@ async fn a_server_that_closes_each_connection_is_dialled_rarely_and_told_of_seld
     });
     let hasty = Fake::start(manner).await;
     let others = servers(2);
-    let redlock = builder(&others).node(hasty.url()).connect().await.unwrap();
+    let redlock = builder(&others).nodes([hasty.url()]).connect().await.unwrap();
     let dialled = || hasty.counts.connections.load(Ordering::Relaxed);
     let often = async {
         while dialled() < 14 {
@@ -222,7 +225,7 @@ async fn a_server_that_closes_each_connection_is_dialled_rarely_and_told_of_seld
     assert!(dialled() > 4, "it is tried again");
     let lost = told(&listener, "node lost");
     assert!(lost.len() <= 5, "{lost:?}");
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 }
 
 /// Less than a waiter ttl, which is the least that a request left behind would cost.
@@ -261,8 +264,8 @@ async fn c1_a_hung_node_is_cleaned_up_once_it_goes_on() {
         next.release().await.expect("held");
     }
     servers[2].resume();
-    first.shutdown().await;
-    second.shutdown().await;
+    first.shutdown(PATIENCE).await.expect("nothing is held");
+    second.shutdown(PATIENCE).await.expect("nothing is held");
     assert_eq!(residue(&servers, "r"), [""; 0]);
 }
 
@@ -312,15 +315,16 @@ async fn c1_a_node_that_never_connects_keeps_no_task_and_no_connection() {
     let idle = alive(&open);
     let next = client(&servers).await;
     for polls in 1..=3 {
-        let redlock = builder(&servers).node(&url).connect().await.unwrap();
+        let redlock = builder(&servers).nodes([&url]).connect().await.unwrap();
         drop(polled(redlock.lock("r", TTL), polls).await);
         let guard = timeout(QUICKLY, next.lock("r", TTL)).await;
         guard.expect("the next one is served").unwrap().release().await.unwrap();
         // What was never sent need not be taken back.
-        timeout(QUICKLY, redlock.shutdown()).await.expect("nothing is owed to it");
+        let shut_down = timeout(QUICKLY, redlock.shutdown(PATIENCE)).await;
+        shut_down.expect("nothing is owed to it").expect("nothing is held");
         assert!(open.load(Ordering::Relaxed) <= 2, "one, and one that just closes");
     }
-    next.shutdown().await;
+    next.shutdown(PATIENCE).await.expect("nothing is held");
     drop(next);
     until("all connections are closed", || open.load(Ordering::Relaxed) == 0).await;
     until("all tasks are gone", || alive(&open) <= idle).await;
@@ -341,7 +345,7 @@ async fn a_kept_lost_keeps_no_connection() {
     let lost = guard.lost();
     assert_eq!(connections(), 1);
     guard.release().await.expect("held");
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
     drop(redlock);
     until("the connection is gone", || connections() == 0).await;
     assert_eq!(lost.await, LeaseLost::Released);

@@ -10,7 +10,7 @@ use test_support::Server;
 
 use crate::{
     clients::{PATIENCE, builder, client, residue, servers, until},
-    harness::{connect, until_in_line},
+    harness::{all_vote, connect, until_in_line},
 };
 
 /// What the scripts call; the servers count that too, and it is no round trip.
@@ -29,8 +29,11 @@ fn reset(servers: &[Server]) {
 fn sent(server: &Server) -> (u64, u64, Vec<String>) {
     let mut calls: BTreeMap<String, u64> = server.commandstats();
     let scripts = calls.remove("evalsha").unwrap_or_default();
-    let pings = match scripts {
-        0 => calls.remove("time").unwrap_or_default(),
+    let beats = match scripts {
+        0 => {
+            let [time, write] = ["time", "set"].map(|name| calls.remove(name).unwrap_or_default());
+            time.max(write)
+        }
         // The scripts ask for it as well.
         _ => 0,
     };
@@ -40,7 +43,7 @@ fn sent(server: &Server) -> (u64, u64, Vec<String>) {
     let others = others
         .filter(|name| !own.contains(&name.as_str()))
         .filter(|name| scripts == 0 || !WITHIN_SCRIPTS.split(' ').any(|known| known == name));
-    (scripts, pings, others.collect())
+    (scripts, beats, others.collect())
 }
 
 async fn cycle(redlock: &FifoRedlock) {
@@ -72,7 +75,7 @@ async fn an_uncontended_cycle_takes_two_calls_per_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_client_sends_nothing_but_pings() {
+async fn an_idle_client_sends_nothing_but_heartbeats() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     cycle(&redlock).await;
@@ -81,9 +84,9 @@ async fn an_idle_client_sends_nothing_but_pings() {
     reset(&servers);
     sleep(Duration::from_secs(6)).await;
     for server in &servers {
-        let (scripts, pings, others) = sent(server);
+        let (scripts, beats, others) = sent(server);
         assert_eq!((scripts, others), (0, Vec::new()));
-        assert!(pings <= 7, "{pings}");
+        assert!(beats <= 7, "{beats}");
     }
 }
 
@@ -114,7 +117,7 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
     for number in 0..100 {
         let resource = format!("r{number}");
         guards.push(lock(&redlock, &resource, ttl).await);
-        tickets.push(redlock.enqueue(resource, ttl).await.expect("enqueued"));
+        tickets.push(redlock.lock(resource, ttl).enqueue().await.expect("enqueued"));
     }
     reset(&servers);
     sleep(ttl).await;
@@ -145,16 +148,7 @@ async fn quiet_client(servers: &[Server]) -> FifoRedlock {
     let builder = builder(servers).fifo_ephemeral_ttl(LONG).fifo_retry_delay(LONG / 10);
     let redlock = connect(builder.restart_grace(LONG).node_timeout(PATIENCE)).await;
     // `connect` waits only for a quorum.
-    while redlock
-        .inspect("r")
-        .await
-        .expect("a quorum")
-        .nodes()
-        .iter()
-        .any(|it| it.error().is_some())
-    {
-        sleep(Duration::from_millis(2)).await;
-    }
+    until("all are connected", || all_vote(&redlock)).await;
     redlock
 }
 
@@ -213,7 +207,7 @@ async fn a_handoff_takes_one_call_per_node_and_no_extension() {
         let mut guard = lock(&clients[0], "r", LONG).await;
         let mut counted = Vec::new();
         for turn in 1..=10 {
-            let mut ticket = clients[turn % 2].enqueue("r", LONG).await.expect("enqueued");
+            let mut ticket = clients[turn % 2].lock("r", LONG).enqueue().await.expect("enqueued");
             until_in_line(&servers, 1).await;
             sleep(SETTLE).await;
             reset(&servers);
@@ -239,8 +233,7 @@ async fn f5_one_release_admits_64_readers_in_one_call() {
     let mut readers = try_join_all(readers).await.expect("enqueued");
     reset(&servers);
     writer.release().await.expect("held");
-    until("all readers have their turn", || readers.iter().all(Ticket::is_ready)).await;
-    assert_eq!((sent(&servers[0]).0, servers[0].commandstats()["publish"]), (1, 64));
     let guards = try_join_all(readers.iter_mut().map(Ticket::acquire)).await.expect("admitted");
+    assert_eq!((sent(&servers[0]).0, servers[0].commandstats()["publish"]), (1, 64));
     assert!(guards.iter().all(LockGuard::is_held));
 }

@@ -227,7 +227,7 @@ async fn f3_the_waiters_of_a_dead_process_cost_nothing_also_beside_a_stranger_th
         dies.order("lock r 10000");
         until_in_line(&servers, place).await;
     }
-    let mut next = redlock.enqueue("r", ttl).await.expect("enqueued");
+    let mut next = redlock.lock("r", ttl).enqueue().await.expect("enqueued");
     until_in_line(&servers, DEAD + 1).await;
     dies.kill();
     until("the servers notice", || listeners(&servers) == 1).await;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures::{StreamExt, future::join_all, stream};
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockError};
+use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock};
 use tokio::time::timeout;
 
 use test_support::Server;
@@ -45,8 +45,8 @@ fn panics() -> usize {
 }
 
 /// A client of `honest` and `fakes`. Fakes say that they started just now, whenever that is.
-fn beside(honest: &[Server], fakes: &[Fake]) -> FifoRedlockBuilder {
-    let builder = fakes.iter().map(Fake::url).fold(builder(honest), FifoRedlockBuilder::node);
+fn beside(honest: &[Server], fakes: &[Fake]) -> Builder {
+    let builder = builder(honest).nodes(fakes.iter().map(Fake::url));
     builder.restart_grace(Duration::ZERO).fifo_ephemeral_ttl(TTL)
 }
 
@@ -77,9 +77,9 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
     let before = panics();
     let honest = servers(2);
     let third = servers(1);
-    let healthy = builder(&honest).node(third[0].url()).connect().await.unwrap();
+    let healthy = builder(&honest).nodes([third[0].url()]).connect().await.unwrap();
     let (usual, _) = cycles(&healthy, 50, "healthy").await;
-    healthy.shutdown().await;
+    healthy.shutdown(PATIENCE).await.expect("nothing is held");
     // Half of what a node is waited for, and far more than what a busy machine adds.
     let most = Duration::from_millis(250);
 
@@ -95,7 +95,7 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
         }
         // A waiter is served as soon as the holder is gone.
         let guard = redlock.lock(plain(&name), TTL).await.unwrap();
-        let mut ticket = redlock.enqueue(plain(&name), TTL).await.unwrap();
+        let mut ticket = redlock.lock(plain(&name), TTL).enqueue().await.unwrap();
         guard.release().await.unwrap();
         let asked = now();
         let next = timeout(PATIENCE, ticket.acquire()).await;
@@ -111,7 +111,7 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
         };
         timeout(PATIENCE, asked).await.unwrap_or_else(|_| panic!("{name:?}: it was never asked"));
         ends.push(async move {
-            redlock.shutdown().await;
+            redlock.shutdown(PATIENCE).await.expect("nothing is held");
             drop(hostile);
         });
     }
@@ -140,16 +140,18 @@ async fn s1_two_hostile_nodes_of_three_get_nobody_the_lock() {
         let tried = redlock.try_lock(&resource, TTL).await;
         assert!(matches!(tried, Ok(None) | Err(_)), "{name:?}: {tried:?}");
         let locked = redlock.lock(&resource, TTL).wait_timeout(TTL).await;
-        let refused =
-            matches!(locked, Err(LockError::NoQuorum { .. } | LockError::TimedOut { .. }));
+        let refused = matches!(
+            locked.as_ref().map_err(Error::kind),
+            Err(ErrorKind::NoQuorum { .. } | ErrorKind::TimedOut { .. })
+        );
         assert!(refused, "{name:?}: {locked:?}");
-        if let Ok(mut ticket) = redlock.enqueue(&resource, TTL).await {
+        if let Ok(mut ticket) = redlock.lock(&resource, TTL).wait_timeout(TTL).enqueue().await {
             let acquired = timeout(TTL, ticket.acquire()).await;
             assert!(!matches!(acquired, Ok(Ok(_))), "{name:?}: {acquired:?}");
             // Not left: it is dropped, in the middle of things.
         }
         assert!(hostile.iter().all(|fake| fake.requests() > 0), "{name:?}: never asked");
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.expect("nothing is held");
     };
     // Not all at once: what a machine cannot do in a second looks like a hung node.
     let mut attempts = stream::iter(all()).map(attempt).buffer_unordered(24);
@@ -189,7 +191,7 @@ async fn a_hung_node_does_not_pile_up_requests() {
             cycles
         };
         let cycles: usize = join_all((0..LOCKERS).map(work)).await.iter().sum();
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.expect("nothing is held");
         let took = (now() - start).as_secs_f64();
 
         let counts = &hung.counts;

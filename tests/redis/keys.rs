@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use redlock_fifo::{LockError, LockGuard, NodeError, NodeFailure};
+use redlock_fifo::{LockGuard, NodeError};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     clients::{PATIENCE, builder, client, servers, until},
     events::Listener,
     harness::{
+        causes,
         links::{Way, carrier, links, over},
         told,
     },
@@ -50,7 +51,7 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
                 assert!(error.to_string().contains(&format!("`{name}`")), "{words:?}: {error}")
             }
         }
-        if let Err(error) = redlock.inspect(&name).await {
+        if let Err(error) = redlock.admin().inspect(&name).await {
             assert!(
                 error.to_string().contains(&format!("`{name}`")),
                 "inspect, {words:?}: {error}"
@@ -58,7 +59,7 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
         }
     }
     let warned = told(&listener, "key is not a lock");
-    assert_eq!(warned[0].get("resource"), "r0");
+    assert_eq!(warned[0].get("lock"), "r0");
 }
 
 /// Lua rounds this counter up to 2^63, which the server may send as a negative number.
@@ -82,17 +83,15 @@ async fn a_name_that_somebody_else_uses_is_told_at_once() {
     all(&["HSET", "map", "card", "4111"]);
     for name in ["theirs", "map"] {
         let lock = timeout(PATIENCE, redlock.lock(name, ttl).wait_forever()).await;
-        let Err(LockError::NoQuorum(failed)) = lock.unwrap() else {
-            panic!("{name} is no lock");
-        };
-        let no_lock = |failure: &NodeFailure| *failure.error() == NodeError::NotALock;
-        assert!(failed.failures().iter().filter(|it| no_lock(it)).count() >= 2, "{failed}");
-        assert!(failed.to_string().contains(&format!("`{name}`")), "{failed}");
-        assert!(matches!(redlock.try_lock(name, ttl).await, Err(LockError::NoQuorum(_))));
-        let seen = redlock.inspect(name).await;
+        let lock = lock.unwrap();
+        let not_a_lock = causes(&lock).into_iter().filter(|it| *it == NodeError::NotALock);
+        assert!(not_a_lock.count() >= 2, "{lock:?}");
+        assert_eq!(lock.unwrap_err().name(), Some(name));
+        assert!(causes(&redlock.try_lock(name, ttl).await).contains(&NodeError::NotALock));
+        let seen = redlock.admin().inspect(name).await;
         assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");
     }
-    assert_eq!(listener.only("key is not a lock").get("resource"), "theirs");
+    assert_eq!(listener.only("key is not a lock").get("lock"), "theirs");
     // One node is a minority, whatever is there.
     servers[0].command(&["SET", "mixed", "theirs"]);
     redlock.lock("mixed", ttl).await.unwrap().release().await.unwrap();
@@ -100,7 +99,7 @@ async fn a_name_that_somebody_else_uses_is_told_at_once() {
         assert_eq!(server.text(&["GET", "theirs"]), "{\"card\": 4111}");
     }
     assert_eq!(servers[0].text(&["GET", "mixed"]), "theirs");
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 }
 
 /// Somebody uses the name, or the key of its counter, for something else.
@@ -116,13 +115,12 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
     for turn in 0..20 {
         for name in ["hash", "high"] {
             let refused = redlock.lock(name, long).await;
-            assert!(matches!(refused, Err(LockError::NoQuorum(_))), "{refused:?}");
+            assert!(causes(&refused).len() >= 2, "{refused:?}");
         }
         let guard = redlock.lock(format!("good {turn}"), TTL).await;
         guard.unwrap().release().await.unwrap();
     }
-    let shutdown = timeout(TTL / 2, redlock.shutdown()).await;
-    shutdown.expect("refusals are no reason to wait for a span");
+    redlock.shutdown(TTL / 2).await.expect("refusals are no reason to wait for a span");
 }
 
 /// Of one batch, one key is somebody else's: the script ends there, and what it did before is done.
@@ -151,7 +149,7 @@ fn s1_a_deletion_on_one_server_makes_no_second_holder_of_a_lease_that_began_on_a
     links[2].set(Way::Slow(Duration::from_millis(10)));
     carrier.block_on(async {
         let (far, near) = (over(&links).await.expect("connected"), client(&servers).await);
-        far.inspect("r").await.expect("all are connected");
+        far.admin().inspect("r").await.expect("all are connected");
         sleep(Duration::from_millis(200)).await;
         let first = tokio::spawn(far.lock("r", ttl));
         until("it has two of three votes", || {
@@ -190,10 +188,10 @@ async fn a_search_for_names_ends_when_it_is_dropped() {
     servers[0].command(&["EVAL", "for i = 1, 20000 do redis.call('SET', i, '') end", "0"]);
     let redlock = builder(&servers).node_timeout(PATIENCE).connect().await.unwrap();
     let scans = || servers[0].commandstats().get("scan").copied().unwrap_or(0);
-    redlock.resources().await.unwrap();
+    redlock.admin().list().await.unwrap();
     let whole = scans();
-    assert!(redlock.resources().now_or_never().is_none());
+    assert!(redlock.admin().list().now_or_never().is_none());
     // A search that went on would keep pace with this one.
-    redlock.resources().await.unwrap();
+    redlock.admin().list().await.unwrap();
     assert!(scans() < whole * 5 / 2, "{} steps, {whole} for one search", scans());
 }

@@ -7,7 +7,7 @@ use redis::Value;
 use test_support::Server;
 
 use crate::{
-    clients::{client, servers},
+    clients::{PATIENCE, client, servers},
     harness::until_in_line,
 };
 
@@ -52,9 +52,9 @@ async fn s1_our_guard_excludes_a_peer() {
     assert!(granted.count() < 3, "no quorum for the peer");
     let unlocked = servers.iter().filter(|server| peer_unlocks(server));
     assert!(unlocked.count() < 3);
-    assert!(guard.is_valid().await.expect("all answer"));
+    guard.verify().await.expect("held");
     guard.release().await.expect("held");
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
     assert!(servers.iter().all(|server| peer_locks(server, "60000")));
 }
 
@@ -69,7 +69,7 @@ async fn a_peer_whose_value_is_no_text_is_told_as_the_holder() {
     }
     let tried = redlock.try_lock("r", TTL).await.expect("all answer");
     assert!(tried.is_none(), "{tried:?}");
-    let inspection = redlock.inspect("r").await.expect("all answer");
-    let holder = inspection.holder().expect("the peer");
+    let inspection = redlock.admin().inspect("r").await.expect("all answer");
+    let holder = inspection.holders().first().expect("the peer");
     assert_eq!((holder.id(), holder.client_name()), ("a\u{fffd}\0", None));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::{FutureExt, future::try_join_all};
 use tokio::time::timeout;
 
 use crate::{
@@ -20,8 +20,8 @@ async fn s8_a_thousand_callers_at_once_get_a_thousand_permits_and_nobody_gets_mo
     let vendor = redlock.semaphore("vendor", 1000);
     let permits = try_join_all((0..1000).map(|_| vendor.acquire(TTL))).await.expect("all are free");
     assert_eq!(vendor.available().await.expect("a quorum"), 0);
-    assert_eq!(redlock.inspect("vendor").await.expect("a quorum").permits().len(), 1000);
-    assert!(!matches!(vendor.acquire(TTL).try_once().await, Ok(Some(_))), "S8");
+    assert_eq!(redlock.admin().inspect("vendor").await.expect("a quorum").holders().len(), 1000);
+    assert!(!matches!(vendor.acquire(TTL).try_acquire().await, Ok(Some(_))), "S8");
     drop(permits);
     until("only the counters are left", || left(&servers).is_empty()).await;
 }
@@ -35,7 +35,7 @@ async fn l8_permits_that_lapse_go_to_the_head_of_the_line_which_nobody_passes() 
     let mut head = vendor.acquire_many(4, TTL).enqueue().await.expect("room");
     let mut small = vendor.acquire(TTL).enqueue().await.expect("room");
     let all = timeout(PATIENCE, head.acquire()).await.expect("in time").expect("served");
-    assert!(!lapses.is_held() && !small.is_ready(), "S8");
+    assert!(!lapses.is_held() && small.acquire().now_or_never().is_none(), "S8");
     all.release().await.expect("held");
-    assert_eq!(small.acquire().await.expect("served").permits(), 1);
+    let _small = small.acquire().await.expect("served");
 }

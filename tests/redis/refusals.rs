@@ -1,15 +1,14 @@
 //! Servers that refuse every write, or every write that needs memory.
 
 use std::{
+    fmt::Debug,
     fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use futures::future::join_all;
-use redlock_fifo::{
-    ExtendError, FifoRedlock, LeaseLost, LockError, NoQuorum, NodeError, ReleaseError, Ticket,
-};
+use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, NodeError, Ticket};
 use tokio::time::{sleep, timeout};
 
 use test_support::Server;
@@ -17,7 +16,7 @@ use test_support::Server;
 use crate::{
     clients::{PATIENCE, builder, now, servers, until},
     events::Listener,
-    harness::{calls, left, waiting},
+    harness::{calls, causes, left, waiting},
 };
 
 const TTL: Duration = Duration::from_secs(4);
@@ -81,10 +80,10 @@ impl Cause {
     }
 
     /// Whether this is why too few of three nodes answered, and nothing else.
-    fn is_why(self, failed: &NoQuorum) -> bool {
+    fn is_why<T: Debug>(self, outcome: &Result<T, Error>) -> bool {
         let refused = NodeError::Refused(self.code().to_owned());
-        let failures = failed.failures();
-        failures.len() >= 2 && failures.iter().all(|failure| *failure.error() == refused)
+        let failures = causes(outcome);
+        failures.len() >= 2 && failures.iter().all(|failure| *failure == refused)
     }
 }
 
@@ -140,7 +139,7 @@ async fn line(clients: &[FifoRedlock], servers: &[Server], length: usize) -> Vec
     let mut line = Vec::new();
     for turn in 0..length {
         let client = &clients[turn % clients.len()];
-        line.push(client.enqueue("r", TTL).await.expect("enqueued"));
+        line.push(client.lock("r", TTL).enqueue().await.expect("enqueued"));
     }
     until("all stand in line everywhere", || {
         servers.iter().all(|server| waiting(server) == length as i64)
@@ -170,7 +169,7 @@ async fn serve(line: &mut [Ticket], mut last: u64) -> u64 {
 /// Ends all clients. Nothing may be left on the servers then.
 async fn end(clients: Vec<FifoRedlock>, servers: &[Server]) {
     for client in clients {
-        timeout(PATIENCE, client.shutdown()).await.expect("ends");
+        client.shutdown(PATIENCE).await.expect("nothing is held");
     }
     assert_eq!(left(servers), [""; 0], "C1, C3");
 }
@@ -189,7 +188,7 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
         }
     };
     timeout(PATIENCE, asked).await.expect("warned of");
-    client.shutdown().await;
+    client.shutdown(PATIENCE).await.expect("nothing is held");
     let told = listener.only("node refuses commands");
     assert_eq!((told.level.as_str(), told.get("code")), ("WARN", "MISCONF"));
     assert_eq!(told.get("node"), servers[1].url().replace("redis+unix://", "unix:"));
@@ -245,22 +244,20 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         let since = now();
 
         let tried = clients[1].try_lock("other", TTL).await;
-        assert!(
-            matches!(&tried, Err(LockError::NoQuorum(failed)) if cause.is_why(failed)),
-            "L1: {tried:?}"
-        );
+        assert!(cause.is_why(&tried), "L1: {tried:?}");
         let extended = guard.extend(TTL).await;
-        assert!(
-            matches!(&extended, Err(ExtendError::NoQuorum(failed)) if cause.is_why(failed)),
-            "L6: {extended:?}"
-        );
+        assert!(cause.is_why(&extended), "L6: {extended:?}");
         assert!(guard.is_held(), "L6: it has what it had");
         let lost = timeout(PATIENCE, guard.lost()).await;
         assert_eq!(lost, Ok(LeaseLost::Expired), "S3");
         assert!(now() - since < 2 * TTL, "S3: {:?}", now() - since);
         assert!(!guard.is_held(), "S3");
         let released = guard.release().await;
-        assert_eq!(released, Err(ReleaseError::Lost(LeaseLost::Expired)), "C3: {cause:?}");
+        assert_eq!(
+            released.unwrap_err().kind(),
+            &ErrorKind::Lost(LeaseLost::Expired),
+            "C3: {cause:?}"
+        );
         until("all has run out", || left(&servers).is_empty()).await;
         for ticket in &mut line {
             let early = timeout(Duration::ZERO, ticket.acquire()).await;
@@ -307,25 +304,19 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
         let kept = holding.lock("kept", LONG).await.expect("free");
         let released = holding.lock("r", LONG).await.expect("free");
         let dropped = holding.lock("dropped", LONG).await.expect("free");
-        let leaves = waits.enqueue("r", LONG).await.expect("enqueued");
-        let mut next = waits.enqueue("r", LONG).await.expect("enqueued");
-        let mut other = waits.enqueue("dropped", LONG).await.expect("enqueued");
+        let leaves = waits.lock("r", LONG).enqueue().await.expect("enqueued");
+        let mut next = waits.lock("r", LONG).enqueue().await.expect("enqueued");
+        let mut other = waits.lock("dropped", LONG).enqueue().await.expect("enqueued");
         until("all stand in line everywhere", || servers.iter().all(|server| waiting(server) == 2))
             .await;
         let tokens = [released.fencing_token(), dropped.fencing_token()];
         cause.befall_all(&servers).await;
 
         let extended = kept.extend(LONG).await;
-        assert!(
-            matches!(&extended, Err(ExtendError::NoQuorum(failed)) if cause.is_why(failed)),
-            "L6: {extended:?}"
-        );
+        assert!(cause.is_why(&extended), "L6: {extended:?}");
         assert!(kept.is_held(), "L6: it has what it had");
         for refused in [released.release().await, leaves.leave().await] {
-            assert!(
-                matches!(&refused, Err(ReleaseError::Unconfirmed(failed)) if cause.is_why(failed)),
-                "C1, C3: {refused:?}"
-            );
+            assert!(cause.is_why(&refused), "C1, C3: {refused:?}");
         }
         drop(dropped);
         let count = || servers.iter().map(calls);
@@ -363,7 +354,7 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
     let mut line: Vec<Ticket> = Vec::new();
     for turn in 0..5 {
         let client = [&one, &two][turn % 2];
-        line.push(client.enqueue("r", TTL).await.expect("enqueued"));
+        line.push(client.lock("r", TTL).enqueue().await.expect("enqueued"));
     }
     until("all stand in line everywhere", || servers.iter().all(|server| waiting(server) == 5))
         .await;
@@ -371,7 +362,7 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
     sleep(4 * LEASE).await;
     recover();
     let kept: Vec<_> = servers.iter().map(waiting).collect();
-    let mut newcomer = holding.enqueue("r", TTL).await.expect("enqueued");
+    let mut newcomer = holding.lock("r", TTL).enqueue().await.expect("enqueued");
     assert!(held.is_held(), "L6: keeping a lease needs no memory");
     held.release().await.expect("held");
     let mut last = 0;

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockGuard};
+use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -48,7 +48,7 @@ async fn l5_a_held_lease_survives_a_restart_of_every_node() {
     let mut waiting = Vec::new();
     for place in 0..3 {
         let redlock = named(&servers, &format!("waiter {place}")).await;
-        let mut ticket = redlock.enqueue("r", TTL).await.expect("enqueued");
+        let mut ticket = redlock.lock("r", TTL).enqueue().await.expect("enqueued");
         let sender = sender.clone();
         waiting.push((
             redlock,
@@ -67,7 +67,7 @@ async fn l5_a_held_lease_survives_a_restart_of_every_node() {
         })
         .await;
     }
-    assert!(guard.is_valid().await.expect("all answer"));
+    guard.verify().await.expect("held");
     assert!(served.try_recv().is_err(), "nobody was served meanwhile");
 
     let mut token = guard.fencing_token();
@@ -81,9 +81,9 @@ async fn l5_a_held_lease_survives_a_restart_of_every_node() {
     }
     for (redlock, task) in waiting {
         task.await.expect("no panic");
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.expect("nothing is held");
     }
-    holding.shutdown().await;
+    holding.shutdown(PATIENCE).await.expect("nothing is held");
     assert_eq!(residue(&servers, "r"), [""; 0]);
 }
 
@@ -172,7 +172,7 @@ async fn s5_a_vote_that_was_handed_over_is_forgotten_only_for_as_long_as_the_gra
     let newcomer = connect(graceful()).await;
     let asked = timeout(PATIENCE, newcomer.lock("r", ttl).wait_forever()).await;
     let second = asked.expect("L1: the grace ends").expect("served");
-    let shown = handed.validity();
+    let shown = handed.remaining();
     assert!(
         !(second.is_held() && handed.is_held()),
         "S1: two holders at once, the first for another {shown:?}"
@@ -198,9 +198,9 @@ async fn s5_no_setting_makes_a_vote_outlive_the_restart_grace() {
     let handed = waiter.await.expect("no panic").expect("served");
     let left: Vec<_> = servers.iter().map(|server| server.number(&["PTTL", "r"])).collect();
     assert!(
-        handed.validity() <= grace && left.iter().all(|left| *left <= 30_000),
+        handed.remaining() <= grace && left.iter().all(|left| *left <= 30_000),
         "{:?} of validity, {left:?} ms on the servers",
-        handed.validity()
+        handed.remaining()
     );
 }
 
@@ -227,7 +227,7 @@ async fn s2_a_stall_during_the_handshake_starts_no_counter_in_the_future() {
         })
     }))
     .await;
-    let builder = builder(&[]).node(fake.url()).node_timeout(Duration::from_secs(3));
+    let builder = builder(&[]).nodes([fake.url()]).node_timeout(Duration::from_secs(3));
     let redlock = builder.restart_grace(Duration::ZERO).connect().await.expect("connected");
     let _ = redlock.try_lock("r", Duration::from_secs(9)).await;
     // A hint is 500 ms ahead of the clock (R8).
@@ -239,7 +239,7 @@ fn s1_s5_a_lease_whose_ttl_is_above_the_grace_ends_before_restarted_nodes_vote()
     let (carrier, servers) = (carrier(), servers(3));
     let links = links(&carrier, &servers);
     carrier.block_on(async {
-        let holding = links.iter().map(Link::url).fold(patient(), FifoRedlockBuilder::node);
+        let holding = patient().nodes(links.iter().map(Link::url));
         let holding = connect(holding.restart_grace(GRACE)).await;
         let first = holding.lock("r", 10 * PATIENCE).await.expect("free");
         cut(&links, &servers, Way::Cut).await;

@@ -109,8 +109,7 @@ async fn s1_l6_f2_all_servers_are_replaced_under_their_names_beside_a_lease_and_
 #[tokio::test]
 async fn clients_have_the_same_name_only_if_their_nodes_and_settings_agree() {
     let servers = servers(3);
-    let on =
-        |nodes: &[usize]| nodes.iter().fold(patient(), |it, node| it.node(servers[*node].url()));
+    let on = |nodes: &[usize]| patient().nodes(nodes.iter().map(|node| servers[*node].url()));
     let builders = [
         (on(&[0, 1]), 1),
         (on(&[1, 0]), 1),

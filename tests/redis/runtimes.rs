@@ -41,8 +41,7 @@ fn small() -> Runtime {
 }
 
 async fn client_at(urls: &[String]) -> FifoRedlock {
-    let builder = urls.iter().fold(patient(), |builder, url| builder.node(url));
-    builder.connect().await.expect("connected")
+    patient().nodes(urls).connect().await.expect("connected")
 }
 
 /// A guard whose client lives on a runtime that is blocked until the sender is dropped.
@@ -80,7 +79,7 @@ async fn s3_lost_completes_in_time_while_the_clients_runtime_is_blocked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s3_with_lock_stops_its_work_while_the_clients_runtime_is_blocked() {
+async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
     let servers = servers(3);
     let next = client(&servers).await;
     let urls = urls(&servers);
@@ -101,11 +100,11 @@ async fn s3_with_lock_stops_its_work_while_the_clients_runtime_is_blocked() {
     });
     let redlock = redlock.recv().expect("connected");
     let work = tokio::spawn(async move {
-        let work = async |_: &LockGuard| {
+        let work = async |_| {
             now_block.send(()).expect("it listens");
             std::future::pending::<()>().await;
         };
-        redlock.with_lock("r", TTL, work).await
+        redlock.lock("r", TTL).run(work).await
     });
     until("the lock is held", || servers.iter().all(|server| server.number(&["EXISTS", "r"]) == 1))
         .await;
@@ -148,7 +147,7 @@ async fn s3_lost_completes_within_a_second_after_a_suspend() {
 struct Left {
     redlock: FifoRedlock,
     guard: LockGuard,
-    ticket: Ticket,
+    tickets: [Ticket; 2],
 }
 
 fn outlives_its_runtime(servers: &[Server]) -> Left {
@@ -158,8 +157,9 @@ fn outlives_its_runtime(servers: &[Server]) -> Left {
             let redlock = client_at(&urls).await;
             let ttl = Duration::from_secs(30);
             let guard = redlock.lock("held", ttl).await.expect("free");
-            let ticket = redlock.enqueue("held", ttl).await.expect("enqueued");
-            Left { redlock, guard, ticket }
+            let ticket = async || redlock.lock("held", ttl).enqueue().await.expect("enqueued");
+            let tickets = [ticket().await, ticket().await];
+            Left { redlock, guard, tickets }
         })
     });
     left.expect("locked")
@@ -183,21 +183,23 @@ async fn every_call_of_a_client_says_that_its_runtime_has_ended() {
     says_so("lock", redlock.lock("r", TTL)).await;
     says_so("lock", redlock.lock("r", TTL).wait_forever()).await;
     says_so("try_lock", redlock.try_lock("r", TTL)).await;
-    says_so("enqueue", redlock.enqueue("r", TTL)).await;
-    says_so("inspect", redlock.inspect("r")).await;
-    says_so("with_lock", redlock.with_lock("r", TTL, async |_| ())).await;
-    let shut_down = timeout(AT_ONCE, redlock.shutdown()).await;
+    says_so("enqueue", redlock.lock("r", TTL).enqueue()).await;
+    says_so("inspect", redlock.admin().inspect("r")).await;
+    says_so("run", redlock.lock("r", TTL).run(async |_| ())).await;
+    drop(left);
+    let shut_down = timeout(AT_ONCE, redlock.shutdown(PATIENCE)).await;
     assert!(shut_down.is_ok(), "shutdown hangs");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_of_a_guard_and_a_ticket_says_that_the_clients_runtime_has_ended() {
     let servers = servers(3);
-    let Left { redlock: _redlock, guard, mut ticket } = outlives_its_runtime(&servers);
+    let Left { redlock: _redlock, guard, tickets: [mut ticket, other] } =
+        outlives_its_runtime(&servers);
     says_so("extend", guard.extend(Duration::from_secs(60))).await;
-    says_so("is_valid", guard.is_valid()).await;
+    says_so("verify", guard.verify()).await;
     says_so("acquire", ticket.acquire()).await;
-    says_so("leave", ticket.leave()).await;
+    says_so("leave", other.leave()).await;
     says_so("release", guard.release()).await;
 }
 
@@ -237,12 +239,11 @@ async fn ends_in_the_middle(runtime: Runtime, servers: &[Server]) {
     let urls: Vec<String> = servers.iter().map(Server::url).collect();
     let ended = std::thread::spawn(move || {
         let left = runtime.block_on(async {
-            let nodes =
-                urls.iter().fold(crate::clients::patient(), |builder, url| builder.node(url));
+            let nodes = patient().nodes(&urls);
             let redlock = nodes.fifo_ephemeral_ttl(TTL).connect().await.unwrap();
             let guard = redlock.lock("r", TTL).await.unwrap();
             let waiter = tokio::spawn(redlock.lock("r", TTL).wait_forever());
-            let ticket = redlock.enqueue("r", TTL).await.unwrap();
+            let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
             let mut polled_once = tokio_test::task::spawn(redlock.lock("r", TTL).wait_forever());
             assert!(polled_once.poll().is_pending());
             let never_polled = redlock.lock("r", TTL);
@@ -272,7 +273,7 @@ async fn c1_a_runtime_that_ends_leaves_leases_that_run_out_and_no_connection() {
         // What is left of the lease, and of the places of all who waited behind it.
         assert!(now() - asked < 3 * TTL, "{:?}", now() - asked);
         guard.release().await.unwrap();
-        next.shutdown().await;
+        next.shutdown(PATIENCE).await.expect("nothing is held");
         until("it has run out", || residue(&servers, "r").is_empty()).await;
     }
 }

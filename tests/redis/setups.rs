@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder, WrongServer};
+use redlock_fifo::{BuildError, Builder, FifoRedlock, WrongServer};
 use tokio::time::timeout;
 
 use test_support::Server;
@@ -21,12 +21,12 @@ const TTL: Duration = Duration::from_secs(30);
 const TUNING: &str = include_str!("../../src/docs/tuning.md");
 
 async fn client_at(url: &str) -> FifoRedlock {
-    let connected = patient().node(url).connect().await;
+    let connected = patient().nodes([url]).connect().await;
     connected.unwrap_or_else(|error| panic!("{error}"))
 }
 
 async fn refusal(url: &str) -> WrongServer {
-    match patient().node(url).connect().await {
+    match patient().nodes([url]).connect().await {
         Err(BuildError::WrongServer { problem, .. }) => problem,
         other => panic!("{other:?}"),
     }
@@ -35,24 +35,24 @@ async fn refusal(url: &str) -> WrongServer {
 /// Everything that a client asks of a node, with a handoff that comes by push.
 async fn all_works(url: &str) {
     let client = || {
-        let nodes = FifoRedlockBuilder::node(patient(), url);
+        let nodes = patient().nodes([url]);
         nodes.fifo_retry_delay(Duration::from_secs(20)).connect()
     };
     let (one, other) = (client().await.expect("a node"), client().await.expect("a node"));
     let guard = one.lock("r", TTL).await.expect("free");
     guard.extend(2 * TTL).await.expect("held");
-    assert!(guard.is_valid().await.expect("answered"));
-    let mut ticket = other.enqueue("r", TTL).await.expect("enqueued");
-    let inspection = one.inspect("r").await.expect("answered");
-    assert!(inspection.holder().is_some(), "{inspection:?}");
+    guard.verify().await.expect("held");
+    let mut ticket = other.lock("r", TTL).enqueue().await.expect("enqueued");
+    let inspection = one.admin().inspect("r").await.expect("answered");
+    assert!(!inspection.holders().is_empty(), "{inspection:?}");
     guard.release().await.expect("held");
     let next = timeout(PATIENCE / 6, ticket.acquire()).await;
     let next = next.expect("told at once").expect("served");
-    let last = other.enqueue("r", TTL).await.expect("enqueued");
+    let last = other.lock("r", TTL).enqueue().await.expect("enqueued");
     last.leave().await.expect("answered");
     next.release().await.expect("held");
-    one.shutdown().await;
-    other.shutdown().await;
+    one.shutdown(PATIENCE).await.expect("nothing is held");
+    other.shutdown(PATIENCE).await.expect("nothing is held");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -105,7 +105,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_line() {
     let (one, other) = (client().await.expect("let in"), client().await.expect("let in"));
     let ttl = Duration::from_secs(2);
     let guard = one.lock("r", ttl).await.expect("free");
-    let mut ticket = other.enqueue("r", ttl).await.expect("enqueued");
+    let mut ticket = other.lock("r", ttl).enqueue().await.expect("enqueued");
     user(">new");
     *password.lock().expect("no panic") = "new";
     user("<old");
@@ -114,7 +114,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_line() {
         until("both are back", || listening(server) == 2).await;
     }
     assert!(timeout(2 * ttl, guard.lost()).await.is_err(), "L6");
-    assert_eq!(other.inspect("r").await.expect("answered").waiters().len(), 1, "F2");
+    assert_eq!(other.admin().inspect("r").await.expect("answered").waiters().len(), 1, "F2");
     guard.release().await.expect("held");
     let next = timeout(PATIENCE, ticket.acquire()).await;
     next.expect("in time").expect("served").release().await.expect("held");
@@ -145,12 +145,12 @@ async fn databases_of_a_server_have_locks_of_their_own() {
     assert!(other.is_some());
     assert!(third.try_lock("r", TTL).await.expect("answered").is_none());
     let missing = refusal(&format!("{}/99", server.url())).await;
-    assert_eq!(missing, WrongServer::NoDatabase);
+    assert_eq!(missing, WrongServer::Unsupported("the server has no such database".into()));
     let spaces = server.text(&["INFO", "keyspace"]);
     assert!(spaces.contains("db3:keys=2"), "{spaces}");
     drop((guard, other));
-    third.shutdown().await;
-    zeroth.shutdown().await;
+    third.shutdown(PATIENCE).await.expect("nothing is held");
+    zeroth.shutdown(PATIENCE).await.expect("nothing is held");
 }
 
 /// The rules of the user in the documentation, one each.
@@ -204,7 +204,7 @@ async fn no_documented_right_is_more_than_is_needed() {
     for right in rights.filter(|right| !spared.contains(right)) {
         let rule = format!("+{right}");
         let others: Vec<&str> = rules.iter().copied().filter(|other| *other != rule).collect();
-        let missing = WrongServer::MissingRights { right: right.to_owned() };
+        let missing = WrongServer::MissingRights(right.to_owned());
         assert_eq!(refusal(&login(&server, &others)).await, missing);
     }
 }
@@ -218,18 +218,19 @@ async fn a_command_that_was_renamed_away_is_named() {
         let Err(BuildError::WrongServer { problem, .. }) = outcome else {
             panic!("{command}: {outcome:?}");
         };
-        assert_eq!(problem, WrongServer::MissingCommand { command: command.to_lowercase() });
+        let named = format!("does not support `{}`", command.to_lowercase());
+        assert!(problem.to_string().ends_with(&named), "{problem}");
     }
 }
 
 /// How long the waiters of one client took after the holder of another released, in turn.
-async fn handoffs(servers: &[Server], waiting: FifoRedlockBuilder) -> Vec<Duration> {
+async fn handoffs(servers: &[Server], waiting: Builder) -> Vec<Duration> {
     let holding = builder(servers).connect().await.expect("connected");
     let waiting: FifoRedlock = waiting.connect().await.expect("connected");
     let mut guard = holding.lock("r", TTL).await.expect("free");
     let mut handoffs = Vec::new();
     for in_line_everywhere in [true, false, true, false] {
-        let mut ticket = waiting.enqueue("r", TTL).await.expect("enqueued");
+        let mut ticket = waiting.lock("r", TTL).enqueue().await.expect("enqueued");
         let waiter =
             tokio::spawn(async move { ticket.acquire().await.map(|guard| (guard, now())) });
         if in_line_everywhere {
@@ -243,8 +244,8 @@ async fn handoffs(servers: &[Server], waiting: FifoRedlockBuilder) -> Vec<Durati
         guard = next;
     }
     guard.release().await.expect("held");
-    holding.shutdown().await;
-    waiting.shutdown().await;
+    holding.shutdown(PATIENCE).await.expect("nothing is held");
+    waiting.shutdown(PATIENCE).await.expect("nothing is held");
     assert_eq!(residue(servers, "r"), [""; 0]);
     println!("handoffs: {handoffs:?}");
     handoffs
@@ -253,7 +254,7 @@ async fn handoffs(servers: &[Server], waiting: FifoRedlockBuilder) -> Vec<Durati
 /// How often a client that is not told of its turn asks.
 const POLL: Duration = Duration::from_millis(500);
 
-async fn comes_with_a_poll(servers: &[Server], waiting: FifoRedlockBuilder) {
+async fn comes_with_a_poll(servers: &[Server], waiting: Builder) {
     for handoff in handoffs(servers, waiting.fifo_retry_delay(POLL)).await {
         assert!(handoff <= 3 * POLL, "{handoff:?}");
     }
@@ -263,7 +264,7 @@ async fn comes_with_a_poll(servers: &[Server], waiting: FifoRedlockBuilder) {
 async fn a_waiter_over_resp2_asks_for_its_turn() {
     let servers = servers(3);
     let urls = servers.iter().map(|server| format!("{}?protocol=resp2", server.url()));
-    comes_with_a_poll(&servers, urls.fold(patient(), FifoRedlockBuilder::node)).await;
+    comes_with_a_poll(&servers, patient().nodes(urls)).await;
 }
 
 fn driver(server: &Server) -> redis::Client {

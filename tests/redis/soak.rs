@@ -16,7 +16,7 @@ use tokio::{runtime::Handle, time::timeout};
 
 use test_support::Server;
 
-use crate::clients::{builder, now, servers, until};
+use crate::clients::{PATIENCE, builder, now, servers, until};
 
 const TTL: Duration = Duration::from_secs(3);
 const LOCKERS: usize = 40;
@@ -84,7 +84,7 @@ async fn soak(leases: usize, resources: usize) {
     let after = Use::now(&servers);
     println!("before: {before:?}\nafter:  {after:?}");
     assert!(after.memory < before.memory + KEPT, "{before:?} {after:?}");
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
     drop(redlock);
     until("no connection is left", || servers.iter().all(|server| connections(server) == 1)).await;
 }
@@ -135,8 +135,8 @@ async fn befall(
 /// Waits until all nodes answer, and until nothing is left on them but counters, which expire.
 async fn settle(redlock: &FifoRedlock, servers: &[Server]) {
     let all_answer = async || {
-        let inspection = redlock.inspect("nobody's").await;
-        inspection.is_ok_and(|all| all.nodes().iter().all(|node| node.error().is_none()))
+        let inspection = redlock.admin().inspect("nobody's").await;
+        inspection.is_ok_and(|all| all.nodes().all(|(_, view)| view.is_ok()))
     };
     while !all_answer().await {
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use redis::aio::ConnectionManager;
-use redlock_fifo::{BuildError, FifoRedlock, WrongServer};
+use redlock_fifo::FifoRedlock;
 use tokio::time::timeout;
 
 use test_support::Server;
@@ -27,9 +27,9 @@ async fn manager(server: &Server) -> ConnectionManager {
 async fn s2_s5_a_server_that_restarts_behind_a_manager_has_no_vote_during_its_grace() {
     let server = Server::start();
     let mut manager = manager(&server).await;
-    let builder = patient().restart_grace(GRACE).cold_start_grace(true).auto_extend(false);
+    let builder = patient().restart_grace(GRACE).cold_start_grace(true);
     let redlock = builder.connection(manager.clone()).connect().await.expect("connected");
-    let first = redlock.lock("r", GRACE).await.expect("free");
+    let first = redlock.lock("r", GRACE).auto_extend(false).await.expect("free");
 
     let stopped = now();
     server.restart();
@@ -60,11 +60,9 @@ async fn s5_servers_that_restart_one_by_one_behind_managers_are_no_new_deploymen
 #[tokio::test]
 async fn s1_a_server_behind_a_manager_and_a_url_is_refused() {
     let server = Server::start();
-    let builder = patient().node(server.url()).connection(manager(&server).await);
+    let builder = patient().nodes([server.url()]).connection(manager(&server).await);
     let refused = builder.connect().await.expect_err("one server with two votes");
-    let is_same =
-        matches!(refused, BuildError::WrongServer { problem: WrongServer::SameServer { .. }, .. });
-    assert!(is_same, "{refused:?}");
+    assert!(refused.to_string().contains("is the same as node"), "{refused}");
 }
 
 #[tokio::test]
@@ -74,9 +72,8 @@ async fn s5_a_manager_is_refused_if_its_server_reports_no_run_id() {
     let client = redis::Client::open(fake.url()).expect("a url");
     let manager = client.get_connection_manager().await.expect("connected");
     let refused = patient().connection(manager).connect().await.expect_err("no run id");
-    let has_none = matches!(refused, BuildError::WrongServer { problem: WrongServer::NoRunId, .. });
-    assert!(has_none, "{refused:?}");
-    patient().node(fake.url()).connect().await.expect("its URL works");
+    assert!(refused.to_string().contains("reports no run id"), "{refused}");
+    patient().nodes([fake.url()]).connect().await.expect("its URL works");
 }
 
 #[tokio::test]
@@ -91,5 +88,5 @@ async fn a_supplied_connection_to_a_server_that_evicts_keys_is_warned_of() {
     let warned = listener.only("node may evict locks");
     assert_eq!(warned.get("node"), "connection 0");
     assert_eq!(warned.get("policy"), "volatile-random");
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 }

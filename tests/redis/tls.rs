@@ -9,7 +9,7 @@ use std::{
 };
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-use redlock_fifo::{BuildError, FifoRedlockBuilder, WrongServer};
+use redlock_fifo::{BuildError, Builder, WrongServer};
 use rustls::crypto::{CryptoProvider, ring};
 use tokio::{runtime::Runtime, time::timeout};
 
@@ -108,10 +108,19 @@ fn fresh_name() -> String {
     format!("{}-{place}", std::process::id())
 }
 
+/// A client certificate that never changes.
+fn fixed(
+    certificate: impl Into<Vec<u8>>,
+    key: impl Into<Vec<u8>>,
+) -> impl Fn() -> (Vec<u8>, Vec<u8>) {
+    let identity = (certificate.into(), key.into());
+    move || identity.clone()
+}
+
 /// What is wrong with the TLS of the one node of `builder`.
-async fn problem(builder: FifoRedlockBuilder) -> String {
+async fn problem(builder: Builder) -> String {
     match builder.connect().await {
-        Err(BuildError::WrongServer { problem: WrongServer::Tls { reason }, node }) => {
+        Err(BuildError::WrongServer { problem: WrongServer::Tls(reason), node, .. }) => {
             assert!(node.starts_with("rediss://"), "{node}");
             reason
         }
@@ -128,13 +137,14 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
     for host in ["localhost", "127.0.0.1"] {
         let client = || {
             let urls = nodes.iter().map(|node| node.url(host));
-            urls.fold(patient(), FifoRedlockBuilder::node)
+            patient()
+                .nodes(urls)
                 .tls_ca_pem(authority.pem.clone())
                 .fifo_retry_delay(Duration::from_secs(10))
         };
         let (holding, waiting) = (connect(client()).await, connect(client()).await);
         let guard = holding.lock("r", TTL).await.expect("free");
-        let mut ticket = waiting.enqueue("r", TTL).await.expect("enqueued");
+        let mut ticket = waiting.lock("r", TTL).enqueue().await.expect("enqueued");
         let waiter = tokio::spawn(async move { (ticket.acquire().await, now()) });
         let released = now();
         guard.release().await.expect("held");
@@ -143,8 +153,8 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
         println!("{host}: {handoff:?}");
         assert!(handoff < Duration::from_secs(5), "{host}: {handoff:?}");
         next.expect("served").release().await.expect("held");
-        holding.shutdown().await;
-        waiting.shutdown().await;
+        holding.shutdown(PATIENCE).await.expect("nothing is held");
+        waiting.shutdown(PATIENCE).await.expect("nothing is held");
     }
 }
 
@@ -152,7 +162,7 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
 async fn a_server_of_another_authority_is_refused() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let node = Encrypted::start(&other.sign(&["localhost"]), &other, false);
-    let client = || patient().node(node.url("localhost"));
+    let client = || patient().nodes([node.url("localhost")]);
     let reason = problem(client().tls_ca_pem(ours.pem.clone())).await;
     assert!(reason.contains("UnknownIssuer"), "{reason}");
     // Nor does the platform know it.
@@ -166,7 +176,7 @@ async fn a_certificate_for_another_host_is_refused() {
     let authority = Authority::new("ours");
     let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
     let client = |host| {
-        let builder = patient().node(node.url(host));
+        let builder = patient().nodes([node.url(host)]);
         builder.tls_ca_pem(authority.pem.clone())
     };
     let reason = problem(client("127.0.0.1")).await;
@@ -179,17 +189,17 @@ async fn a_client_shows_its_certificate_where_it_is_asked_for() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let node = Encrypted::start(&ours.sign(&["localhost"]), &ours, true);
     let client = || {
-        let builder = patient().node(node.url("localhost"));
+        let builder = patient().nodes([node.url("localhost")]);
         builder.tls_ca_pem(ours.pem.clone())
     };
     let (mine, foreign) = (ours.sign(&["client"]), other.sign(&["client"]));
-    let redlock = connect(client().tls_client_pem(mine.certificate, mine.key)).await;
+    let redlock = connect(client().tls_client_pem(fixed(mine.certificate, mine.key))).await;
     drop(redlock.lock("r", TTL).await.expect("free"));
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 
     let none = client().connect().await.expect_err("refused");
     assert!(none.to_string().contains("CertificateRequired"), "{none}");
-    let foreign = client().tls_client_pem(foreign.certificate, foreign.key);
+    let foreign = client().tls_client_pem(fixed(foreign.certificate, foreign.key));
     let foreign = foreign.connect().await.expect_err("refused");
     assert!(foreign.to_string().contains("UnknownCA"), "{foreign}");
 }
@@ -203,13 +213,13 @@ async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_line() {
     let identity = Arc::new(Mutex::new(pem(former.sign(&["client"]))));
     let now = identity.clone();
     let urls = nodes.iter().map(|node| node.url("localhost"));
-    let client = urls.fold(patient(), FifoRedlockBuilder::node).tls_ca_pem(former.pem.clone());
-    let client = client.tls_client_pem_from(move || now.lock().expect("no panic").clone());
+    let client = patient().nodes(urls).tls_ca_pem(former.pem.clone());
+    let client = client.tls_client_pem(move || now.lock().expect("no panic").clone());
     let redlock = connect(client).await;
     let ttl = Duration::from_secs(2);
     let guard = redlock.lock("r", ttl).await.expect("free");
-    let first = redlock.enqueue("r", ttl).await.expect("in line");
-    let second = redlock.enqueue("r", ttl).await.expect("in line");
+    let first = redlock.lock("r", ttl).enqueue().await.expect("in line");
+    let second = redlock.lock("r", ttl).enqueue().await.expect("in line");
     *identity.lock().expect("no panic") = pem(latter.sign(&["client"]));
     for node in &nodes {
         // From now on the server refuses the former certificate.
@@ -233,14 +243,15 @@ async fn who_does_not_speak_tls_is_refused() {
     let authority = Authority::new("ours");
     let plain = Server::start_tcp(&[]);
     let url = plain.url().replace("redis://", "rediss://");
-    let plain = patient().node(url).tls_ca_pem(authority.pem.clone());
+    let client = |url| patient().nodes([url]).connect_timeout(Duration::from_millis(1500));
+    let plain = client(url).tls_ca_pem(authority.pem.clone());
     // It waits for the end of a line that never comes.
     let refused = plain.connect().await.expect_err("no node");
-    assert!(matches!(refused, BuildError::NoQuorum(_)), "{refused:?}");
+    assert!(matches!(refused, BuildError::Unreachable { .. }), "{refused:?}");
 
     let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
     let url = node.url("localhost").replace("rediss://", "redis://");
-    assert!(patient().node(url).connect().await.is_err());
+    assert!(client(url).connect().await.is_err());
 }
 
 /// A certificate of version 1, as `openssl x509 -req` makes it without extensions, and its key.
@@ -268,8 +279,8 @@ QadWXRv31vvVAI+swGyPzVgIbGGhRANCAAQSqaYJ8bB5947RoU9zaO2pJ6CRcTa0
 #[tokio::test]
 async fn a_certificate_of_an_old_version_is_refused_as_such() {
     let authority = Authority::new("ours");
-    let builder = patient().node("rediss://localhost").tls_ca_pem(authority.pem.clone());
-    let refused = builder.tls_client_pem(OLD.0, OLD.1).connect().await;
+    let builder = patient().nodes(["rediss://localhost"]).tls_ca_pem(authority.pem.clone());
+    let refused = builder.tls_client_pem(fixed(OLD.0, OLD.1)).connect().await;
     let Err(BuildError::InvalidSetting { reason, .. }) = refused else {
         panic!("{refused:?}");
     };
@@ -282,15 +293,18 @@ async fn what_is_no_certificate_or_key_is_refused_without_showing_it() {
     let (mine, yours) = (authority.sign(&["a"]), authority.sign(&["b"]));
     let secrets = [&mine.key, &yours.key].map(|key| key.lines().nth(1).expect("its text"));
     let broken = format!("{}{}", "-----BEGIN PRIVATE KEY-----\n", secrets[0]);
-    let client = || patient().node("rediss://localhost");
+    let client = || patient().nodes(["rediss://localhost"]);
     let cases = [
         (client().tls_ca_pem("no"), "tls_ca_pem"),
         (client().tls_ca_pem(mine.key.clone()), "tls_ca_pem"),
-        (client().tls_client_pem("no", mine.key.clone()), "tls_client_pem"),
-        (client().tls_client_pem(mine.certificate.clone(), broken), "tls_client_pem"),
-        (client().tls_client_pem(mine.certificate.clone(), yours.key.clone()), "tls_client_pem"),
+        (client().tls_client_pem(fixed("no", mine.key.clone())), "tls_client_pem"),
+        (client().tls_client_pem(fixed(mine.certificate.clone(), broken)), "tls_client_pem"),
+        (
+            client().tls_client_pem(fixed(mine.certificate.clone(), yours.key.clone())),
+            "tls_client_pem",
+        ),
         // Whoever sets them believes that the connections are encrypted.
-        (patient().node("redis://a").tls_ca_pem(authority.pem.clone()), "tls_ca_pem"),
+        (patient().nodes(["redis://a"]).tls_ca_pem(authority.pem.clone()), "tls_ca_pem"),
     ];
     for (place, (builder, expected)) in cases.into_iter().enumerate() {
         let builder = match expected {
@@ -310,7 +324,7 @@ async fn what_is_no_certificate_or_key_is_refused_without_showing_it() {
     }
     // A socket needs no TLS, and is none.
     let socket = servers(1);
-    connect(patient().node(socket[0].url())).await;
+    connect(patient().nodes([socket[0].url()])).await;
 }
 
 /// The provider is process-wide, so each case needs a process of its own.
@@ -334,7 +348,7 @@ fn the_installed_crypto_provider_is_used_and_none_is_needed() {
     }
     let authority = Authority::new("ours");
     let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
-    let client = patient().node(node.url("localhost")).tls_ca_pem(authority.pem);
+    let client = patient().nodes([node.url("localhost")]).tls_ca_pem(authority.pem);
     Runtime::new().expect("a runtime").block_on(connect(client));
     let installed = CryptoProvider::get_default().expect("installed");
     assert_eq!(installed.cipher_suites, provider.cipher_suites);

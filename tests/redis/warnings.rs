@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockError};
+use redlock_fifo::{Builder, FifoRedlock};
 use tokio::time::{sleep, timeout};
 
 use test_support::Server;
@@ -13,7 +13,7 @@ use crate::{
     clients::{PATIENCE, builder, servers, until, urls},
     events::Listener,
     harness::{
-        awaited,
+        awaited, causes,
         fake::{Act, Call, Fake, Manner, now_millis},
         told, unhurried,
     },
@@ -24,8 +24,8 @@ const TTL: Duration = Duration::from_secs(30);
 const EVICTS: &str = "node may evict locks";
 const APART: &str = "clocks of nodes are far apart";
 
-fn on(servers: &[Server]) -> FifoRedlockBuilder {
-    urls(servers).iter().fold(unhurried(), FifoRedlockBuilder::node)
+fn on(servers: &[Server]) -> Builder {
+    unhurried().nodes(urls(servers))
 }
 
 #[tokio::test]
@@ -44,12 +44,10 @@ async fn no_quorum_names_every_node_that_is_down() {
     let redlock = on(&servers).retry_count(1).connect().await.unwrap();
     servers.iter().for_each(Server::kill);
     // This waits for all nodes, so the client knows afterwards that they are gone.
-    redlock.inspect("r").await.unwrap_err();
+    redlock.admin().inspect("r").await.unwrap_err();
     for _ in 0..200 {
-        let Err(LockError::NoQuorum(failed)) = redlock.try_lock("r", TTL).await else {
-            panic!("all nodes are down");
-        };
-        assert_eq!((failed.answered(), failed.failures().len()), (0, 3), "{failed}");
+        let tried = redlock.try_lock("r", TTL).await;
+        assert_eq!(causes(&tried).len(), 3, "{tried:?}");
     }
 }
 
@@ -95,7 +93,7 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
     set("maxmemory-policy", "allkeys-lfu");
     back(3).await;
     assert_eq!(listener.only(EVICTS).get("policy"), "allkeys-lfu");
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 }
 
 /// A server whose clock is so many milliseconds ahead.
@@ -112,13 +110,12 @@ async fn ahead(by: u64) -> Fake {
     Fake::start(manner).await
 }
 
-fn of(nodes: &[Fake]) -> FifoRedlockBuilder {
-    let builder = FifoRedlock::builder();
-    nodes.iter().fold(builder, |builder, node| builder.node(node.url()))
+fn of(nodes: &[Fake]) -> Builder {
+    FifoRedlock::builder().nodes(nodes.iter().map(Fake::url))
 }
 
 /// What a client of nodes says of their clocks: node, other, by how much the former is ahead, and the limit.
-async fn said(builder: FifoRedlockBuilder) -> Vec<(String, String, i64, u64)> {
+async fn said(builder: Builder) -> Vec<(String, String, i64, u64)> {
     let (listener, _guard) = Listener::listen();
     let redlock = builder.connect().await.unwrap();
     // `connect` waits for a quorum.
@@ -128,7 +125,7 @@ async fn said(builder: FifoRedlockBuilder) -> Vec<(String, String, i64, u64)> {
         }
     };
     timeout(PATIENCE, all).await.unwrap();
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
     let warned = told(&listener, APART);
     assert!(warned.iter().all(|told| told.level == "WARN"));
     let fields = warned.iter().map(|told| {
@@ -190,5 +187,5 @@ async fn connections_are_counted_and_a_node_that_was_never_reached_has_none() {
         }
     };
     timeout(PATIENCE, gone).await.unwrap();
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{FifoRedlock, LockError, LockGuard};
+use redlock_fifo::{Error, ErrorKind, FifoRedlock, LockGuard};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -140,8 +140,8 @@ impl Contender {
         id: u64,
         resource: String,
         ttl: Duration,
-    ) -> Result<Option<LockGuard>, LockError> {
-        let mut ticket = self.redlock.enqueue(resource, ttl).await?;
+    ) -> Result<Option<LockGuard>, Error> {
+        let mut ticket = self.redlock.lock(resource, ttl).enqueue().await?;
         tell("recorded", id);
         loop {
             // Dropped and called again, its place is kept (C2).
@@ -167,7 +167,7 @@ impl Contender {
         loop {
             let asked = now();
             // What it vouches for is counted from before it was asked, so it is never overstated.
-            let validity = guard.validity();
+            let validity = guard.remaining();
             if !guard.is_held() {
                 if timeout(SILENCE, &mut lost).await.is_ok() {
                     tell("lost", id);
@@ -196,11 +196,11 @@ impl Contender {
     }
 }
 
-pub(super) fn fail(id: u64, error: &LockError) {
-    let name = match error {
-        LockError::TimedOut { .. } => "timed-out",
-        LockError::NoQuorum(_) => "no-quorum",
-        LockError::LeaseLost(_) => "lease-lost",
+pub(super) fn fail(id: u64, error: &Error) {
+    let name = match error.kind() {
+        ErrorKind::TimedOut { .. } => "timed-out",
+        ErrorKind::NoQuorum { .. } => "no-quorum",
+        ErrorKind::Lost(_) => "lease-lost",
         other => panic!("not an error of a fault: {other}"),
     };
     report(&format!("failed {id} {} {name}", now().as_nanos()));

@@ -2,9 +2,9 @@
 //!
 //! A request is reported only once it has a guard, with one entry per name.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use redlock_fifo::{FifoRedlock, Guard, LockError, LockGuard, LockRequest};
+use redlock_fifo::{Error, FifoRedlock, LockGuard, LockRequest};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -36,7 +36,7 @@ struct Mixer {
 }
 
 impl Mixer {
-    async fn request(&mut self) -> Result<(), LockError> {
+    async fn request(&mut self) -> Result<(), Error> {
         sleep(self.chance.millis(0, 60)).await;
         match self.chance.below(4) {
             0 => self.permit().await,
@@ -45,10 +45,10 @@ impl Mixer {
         }
     }
 
-    async fn single(&mut self) -> Result<(), LockError> {
+    async fn single(&mut self) -> Result<(), Error> {
         let (name, ttl, asked) = (self.name(), self.ttl(), now());
-        let request = self.redlock.lock(name, ttl);
-        let request = if self.chance.once_in(3) { request } else { request.shared() };
+        let (request, is_shared) = (self.redlock.lock(&name, ttl), !self.chance.once_in(3));
+        let request = if is_shared { request.shared() } else { request };
         let (recorded, guard) = if self.chance.once_in(2) {
             let mut ticket = request.enqueue().await?;
             (Some(now()), Some(ticket.acquire().await?))
@@ -56,30 +56,30 @@ impl Mixer {
             (None, self.acquire(request).await?)
         };
         if let Some(guard) = guard {
-            let id = locked("lock", asked, &guard);
+            let id = locked("lock", &name, is_shared, asked, &guard);
             if let Some(at) = recorded {
                 report(&format!("recorded {id} {}", at.as_nanos()));
             }
-            self.work(&[id], || guard.validity()).await;
+            self.work(&[id], || guard.remaining()).await;
             self.release(guard).await;
         }
         Ok(())
     }
 
-    async fn several(&mut self) -> Result<(), LockError> {
-        let names: Vec<_> = (0..2 + self.chance.below(3)).map(|_| self.name()).collect();
+    async fn several(&mut self) -> Result<(), Error> {
+        let names: BTreeSet<_> = (0..2 + self.chance.below(3)).map(|_| self.name()).collect();
         let (ttl, asked) = (self.ttl(), now());
-        let request = self.redlock.lock_all(names, ttl);
-        let request = if self.chance.once_in(3) { request.shared() } else { request };
+        let (request, is_shared) = (self.redlock.lock_all(&names, ttl), self.chance.once_in(3));
+        let request = if is_shared { request.shared() } else { request };
         if let Some(all) = self.acquire(request).await? {
-            let ids = all.guards().iter().map(|guard| locked("lock_all", asked, guard));
-            self.work(&ids.collect::<Vec<_>>(), || all.validity()).await;
+            let ids = names.iter().map(|name| locked("lock_all", name, is_shared, asked, &all));
+            self.work(&ids.collect::<Vec<_>>(), || all.remaining()).await;
             self.release(all).await;
         }
         Ok(())
     }
 
-    async fn permit(&mut self) -> Result<(), LockError> {
+    async fn permit(&mut self) -> Result<(), Error> {
         // A lock has this name too, and must not be affected.
         let semaphore = self.redlock.semaphore("m0", PERMITS);
         let weight = 1 + u32::from(self.chance.once_in(3));
@@ -92,22 +92,22 @@ impl Mixer {
         if let Some(permit) = permit {
             let id = enter("permits", asked);
             report(&format!("shared {id}"));
-            report(&format!("weighs {id} permits={}", permit.permits()));
+            report(&format!("weighs {id} permits={weight}"));
             acquired(id, "semaphore", permit.fencing_token());
             // Permits are held for longer than locks, or they would rarely run short.
             sleep(self.chance.millis(0, 150)).await;
-            self.work(&[id], || permit.validity()).await;
+            self.work(&[id], || permit.remaining()).await;
             self.release(permit).await;
         }
         Ok(())
     }
 
     /// Most requests wait without a limit, so a deadlock keeps the process from stopping (L7).
-    async fn acquire<G: Guard>(&mut self, request: LockRequest<G>) -> Result<Option<G>, LockError> {
+    async fn acquire(&mut self, request: LockRequest) -> Result<Option<LockGuard>, Error> {
         let request = request.auto_extend(!self.chance.once_in(4));
         let patience = self.chance.millis(0, 150);
         match self.chance.below(8) {
-            0 => request.try_once().await,
+            0 => request.try_acquire().await,
             1 => timeout(patience, request).await.ok().transpose(),
             2 => request.wait_timeout(patience).await.map(Some),
             _ => request.wait_forever().await.map(Some),
@@ -134,7 +134,7 @@ impl Mixer {
         ids.iter().for_each(|id| tell("released", *id));
     }
 
-    async fn release(&mut self, guard: impl Guard) {
+    async fn release(&mut self, guard: LockGuard) {
         if !self.chance.once_in(4) {
             // Faults may make this fail. The test checks what is left in the end.
             let _ = guard.release().await;
@@ -151,9 +151,9 @@ impl Mixer {
     }
 }
 
-fn locked(call: &str, asked: Duration, guard: &LockGuard) -> u64 {
-    let id = enter(guard.resource(), asked);
-    if guard.is_shared() {
+fn locked(call: &str, name: &str, is_shared: bool, asked: Duration, guard: &LockGuard) -> u64 {
+    let id = enter(name, asked);
+    if is_shared {
         report(&format!("shared {id}"));
     }
     acquired(id, call, guard.fencing_token());
@@ -165,6 +165,6 @@ fn acquired(id: u64, call: &str, token: u64) {
     report(&format!("acquired {id} {} {token}", now().as_nanos()));
 }
 
-fn failed(error: LockError) {
+fn failed(error: Error) {
     fail(enter("none", now()), &error);
 }

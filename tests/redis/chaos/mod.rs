@@ -19,7 +19,7 @@ use std::{
 
 use crate::{
     chance::Chance,
-    clients::{PATIENCE, now, patient},
+    clients::{PATIENCE, builder, now},
     harness::links::Way,
 };
 
@@ -193,17 +193,14 @@ fn serve(rig: &Rig) {
     }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let mut builder = patient().restart_grace(GRACE).cold_start_grace(true);
-        for server in &rig.servers {
-            builder = builder.node(server.url());
-        }
+        let builder = builder(&rig.servers).restart_grace(GRACE).cold_start_grace(true);
         let redlock = builder.connect().await.expect("connected");
         for resource in 0..RESOURCES {
             let lock = redlock.lock(format!("r{resource}"), LONGEST_TTL);
             let guard = tokio::time::timeout(PATIENCE, lock).await.expect("L1: it is free");
             guard.expect("locked").release().await.expect("released");
         }
-        redlock.shutdown().await;
+        redlock.shutdown(PATIENCE).await.expect("nothing is held");
     });
     assert_eq!(rig.residue(), [""; 0], "C3");
 }

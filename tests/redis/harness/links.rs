@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{BuildError, FifoRedlock};
 use tokio::runtime::{Builder, Runtime};
 
 use test_support::Server;
@@ -30,9 +30,7 @@ pub(crate) fn link(carrier: &Runtime, server: &Server) -> Link {
 
 /// A client over these ways, whose waiters never give up.
 pub(crate) async fn over(links: &[Link]) -> Result<FifoRedlock, BuildError> {
-    let urls = links.iter().map(Link::url);
-    let builder = urls.fold(patient(), FifoRedlockBuilder::node);
-    builder.connect().await
+    patient().nodes(links.iter().map(Link::url)).connect().await
 }
 
 pub(crate) fn links(carrier: &Runtime, servers: &[Server]) -> Vec<Link> {

@@ -1,8 +1,8 @@
 //! What the tests share: links that fail, servers that misbehave, child processes, and looks at a server.
 
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock, NodeError};
 
 use test_support::Server;
 
@@ -18,17 +18,31 @@ mod proxy;
 pub(crate) mod worker;
 
 /// A client whose calls do not time out on a busy machine.
-pub(crate) fn unhurried() -> FifoRedlockBuilder {
+pub(crate) fn unhurried() -> Builder {
     patient().node_timeout(Duration::from_secs(10))
 }
 
 /// A client that checks its nodes about once a second.
-pub(crate) fn watchful() -> FifoRedlockBuilder {
+pub(crate) fn watchful() -> Builder {
     unhurried().fifo_ephemeral_ttl(Duration::from_millis(100))
 }
 
-pub(crate) async fn connect(builder: FifoRedlockBuilder) -> FifoRedlock {
+pub(crate) async fn connect(builder: Builder) -> FifoRedlock {
     builder.connect().await.expect("connected")
+}
+
+/// Whether every node of this client can vote.
+pub(crate) fn all_vote(redlock: &FifoRedlock) -> bool {
+    redlock.health().nodes().iter().all(|node| node.problem().is_none())
+}
+
+/// Why each node failed, in a call that must have found no quorum.
+#[track_caller]
+pub(crate) fn causes<T: Debug>(outcome: &Result<T, Error>) -> Vec<NodeError> {
+    let Err(ErrorKind::NoQuorum { failures, .. }) = outcome.as_ref().map_err(Error::kind) else {
+        panic!("expected no quorum: {outcome:?}");
+    };
+    failures.iter().map(|(_, cause)| cause.clone()).collect()
 }
 
 /// All that was told under `name`.

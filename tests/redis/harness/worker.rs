@@ -10,13 +10,13 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{BuildError, FifoRedlock, FifoRedlockBuilder, LockGuard};
+use redlock_fifo::{BuildError, Builder, FifoRedlock, LockGuard};
 use tokio::{sync::watch, task::JoinSet};
 
 use super::process::Acquisition;
 use crate::{
     chaos,
-    clients::{now, patient},
+    clients::{PATIENCE, now, patient},
     lost_updates, rollouts,
 };
 
@@ -84,7 +84,7 @@ async fn work(order: &str, mut orders: tokio::sync::mpsc::UnboundedReceiver<Vec<
             ["load", resource, tasks, times] => {
                 let (tasks, times) = (tasks.parse().expect("tasks"), times.parse().expect("times"));
                 load(&redlock, resource, tasks, times).await;
-                redlock.shutdown().await;
+                redlock.shutdown(PATIENCE).await.expect("nothing is held");
                 report("done");
             }
             // Contends as `chaos` has it.
@@ -101,7 +101,7 @@ async fn work(order: &str, mut orders: tokio::sync::mpsc::UnboundedReceiver<Vec<
             ["rounds"] => rollouts::contend(&redlock, &mut toil),
             ["stop"] => {
                 toil.stop().await;
-                redlock.shutdown().await;
+                redlock.shutdown(PATIENCE).await.expect("nothing is held");
                 report("done");
             }
             _ => panic!("not an order: {words:?}"),
@@ -141,16 +141,16 @@ async fn connect(order: &str) -> FifoRedlock {
     let (settings, urls) = order.split_once(' ').expect("urls");
     let settings = || settings.split(',').filter(|setting| !setting.is_empty());
     loop {
-        let builder = urls.split(' ').fold(patient(), FifoRedlockBuilder::node);
+        let builder = patient().nodes(urls.split(' '));
         match settings().fold(builder, set).connect().await {
-            Err(BuildError::NoQuorum(_)) => {}
+            Err(BuildError::Unreachable { .. }) => {}
             connected => return connected.expect("connected"),
         }
     }
 }
 
 /// Makes a setting: a name, a URL, or a span in milliseconds.
-fn set(builder: FifoRedlockBuilder, setting: &str) -> FifoRedlockBuilder {
+fn set(builder: Builder, setting: &str) -> Builder {
     let (name, value) = setting.split_once('=').expect("a value");
     let span = || Duration::from_millis(value.parse().expect("ms"));
     match name {
@@ -184,7 +184,7 @@ async fn acquire(redlock: &FifoRedlock, resource: &str, by_ticket: bool) {
     const TTL: Duration = Duration::from_secs(10);
     let asked = now();
     let (guard, recorded) = if by_ticket {
-        let mut ticket = redlock.enqueue(resource, TTL).await.expect("enqueued");
+        let mut ticket = redlock.lock(resource, TTL).enqueue().await.expect("enqueued");
         let recorded = now();
         (ticket.acquire().await.expect("acquired"), Some(recorded))
     } else {

@@ -138,8 +138,8 @@ impl Scene {
         let holding = named(servers, "holder").await;
         let waiting = named(servers, "waiter").await;
         let guard = locked(&holding).await;
-        let first = waiting.enqueue(NAME, TTL).await.expect("in line");
-        let second = waiting.enqueue(NAME, TTL).await.expect("in line");
+        let first = waiting.lock(NAME, TTL).enqueue().await.expect("in line");
+        let second = waiting.lock(NAME, TTL).enqueue().await.expect("in line");
         Self { guard, tickets: [first, second], line: line(servers, 2).await }
     }
 
@@ -159,7 +159,7 @@ async fn the_state_of_a_resource_is_told() {
     let before = std::time::SystemTime::now();
     let (holding, waiting) = (named(&servers, "web-1:1").await, named(&servers, "web-2").await);
     let guard = locked(&holding).await;
-    let _ticket = waiting.enqueue(NAME, TTL).await.expect("in line");
+    let _ticket = waiting.lock(NAME, TTL).enqueue().await.expect("in line");
 
     let id = holder(&servers).await;
     let line = line(&servers, 1).await;
@@ -260,7 +260,7 @@ async fn a_lock_that_is_deleted_goes_to_the_first_in_line() {
     for line in run(&servers, STUCK, 1, &vars) {
         assert_eq!(line.0, Value::Int(0), "{line:?}");
     }
-    assert!(next.is_valid().await.expect("all answer"));
+    next.verify().await.expect("held");
     next.release().await.expect("held");
 }
 

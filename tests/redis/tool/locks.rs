@@ -1,4 +1,4 @@
-//! `list`, `show`, `take-away` and `top`, on real servers.
+//! `list`, `show`, `revoke` and `top`, on real servers.
 
 use std::{path::PathBuf, process::Command, time::Duration};
 
@@ -42,7 +42,7 @@ async fn all_locks_are_listed_by_name() {
     for name in names {
         guards.push(web.lock(name, TTL).await.expect("free"));
     }
-    let _waits = web.enqueue("a b", TTL).await.expect("room");
+    let _waits = web.lock("a b", TTL).enqueue().await.expect("room");
     let apart = builder(&servers).key_prefix("app:").connect().await.expect("connected");
     let _held = apart.lock("a*", TTL).await.expect("free");
 
@@ -65,7 +65,7 @@ async fn all_locks_are_listed_by_name() {
     let (told, _) = read(&servers, &["list"]);
     let first = &told[0];
     assert_eq!((&first["name"], &first["waiting"]), (&json!("a b"), &json!(1)));
-    assert_eq!(first["holder"]["client"], json!("web-1"));
+    assert_eq!(first["holders"][0]["client"], json!("web-1"));
 
     // Somebody who has seen enough.
     let mut cut = start(&servers, &["list"]);
@@ -77,18 +77,18 @@ async fn all_locks_are_listed_by_name() {
 async fn one_lock_is_shown_with_its_line() {
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
-    let guard = web.lock("nightly", TTL).await.expect("free");
-    let _waits = web.enqueue("nightly", TTL).await.expect("room");
-    let seen = web.inspect("nightly").await.expect("a quorum");
-    let holder = seen.holder().expect("held").id();
+    let _guard = web.lock("nightly", TTL).label("job 7").await.expect("free");
+    let _waits = web.lock("nightly", TTL).enqueue().await.expect("room");
+    let seen = web.admin().inspect("nightly").await.expect("a quorum");
+    let holder = seen.holders().first().expect("held").id();
     let waiter = seen.waiters()[0].id();
 
     let (told, code) = ask(&servers, &["show", "nightly"]);
     assert_eq!(code, Some(0));
     let lines: Vec<&str> = told.lines().collect();
     assert_eq!((lines.len(), lines[0]), (5, "nightly, 1 waiting"));
-    assert!(lines[1].starts_with("  held by web-1, asked "), "{told}");
-    assert_eq!(lines[2].trim(), holder);
+    assert!(lines[1].starts_with("  held by web-1 [job 7], asked "), "{told}");
+    assert_eq!(lines[2].trim(), holder.replace('\t', "\\t"));
     assert!(lines[3].starts_with("  1. web-1, asked "), "{told}");
     assert_eq!(lines[4].trim(), waiter);
 
@@ -96,12 +96,12 @@ async fn one_lock_is_shown_with_its_line() {
     let (told, code) = read(&servers, &["show", "nightly"]);
     assert_eq!(code, Some(0));
     assert_eq!(
-        (&told["holder"]["id"], &told["waiters"][0]["id"]),
+        (&told["holders"][0]["id"], &told["waiters"][0]["id"]),
         (&json!(holder), &json!(waiter))
     );
-    assert!(told["holder"]["counter"].as_u64() >= Some(guard.fencing_token()));
-    assert!(told["holder"]["ttl_ms"].as_u64().is_some_and(|left| left <= 10_000));
-    assert!(told["holder"]["asked_unix_ms"].as_u64() > Some(1_700_000_000_000));
+    assert!(told["holders"][0]["ttl_ms"].as_u64().is_some_and(|left| left <= 10_000));
+    assert!(told["holders"][0]["asked_unix_ms"].as_u64() > Some(1_700_000_000_000));
+    assert_eq!(told["holders"][0]["label"], json!("job 7"));
     assert_eq!(told["nodes"][0]["error"], json!(null));
     assert!(told["nodes"][2]["error"].as_str().is_some_and(|it| it.starts_with("not connected")));
 
@@ -109,18 +109,18 @@ async fn one_lock_is_shown_with_its_line() {
     servers[1].kill();
     let (told, complaint, code) = outcome(start(&servers, &["show", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(69)));
-    assert!(complaint.starts_with("redlock-fifo: not enough nodes"), "{complaint}");
+    assert!(complaint.starts_with("redlock-fifo: no quorum"), "{complaint}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s1_a_lock_that_is_taken_away_is_given_on_after_its_ttl() {
+async fn s1_a_lock_that_is_revoked_is_given_on_after_its_ttl() {
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
     let guard = web.lock("nightly", TTL).await.expect("free");
-    let mut next = web.enqueue("nightly", TTL).await.expect("room");
-    let (told, code) = ask(&servers, &["take-away", "nightly"]);
+    let mut next = web.lock("nightly", TTL).enqueue().await.expect("room");
+    let (told, code) = ask(&servers, &["revoke", "nightly"]);
     assert_eq!(code, Some(0));
-    assert!(told.contains("on 3 nodes, which is a quorum"), "{told}");
+    assert!(told.starts_with("nightly: revoked the lease of "), "{told}");
     assert_eq!(guard.lost().await, LeaseLost::Revoked);
     let lost = now();
     let _served = next.acquire().await.expect("served");
@@ -128,46 +128,56 @@ async fn s1_a_lock_that_is_taken_away_is_given_on_after_its_ttl() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_taken_away_only_once_but_can_then_be_freed() {
+async fn a_lock_is_revoked_only_once_but_can_then_be_freed() {
     let servers = servers(1);
     let web = named(&servers, "web-1").await;
     let _guard = web.lock("nightly", Duration::from_secs(60)).await.expect("free");
-    assert_eq!(ask(&servers, &["take-away", "nightly"]).1, Some(0));
-    let (told, complaint, code) = outcome(start(&servers, &["take-away", "nightly"]));
+    assert_eq!(ask(&servers, &["revoke", "nightly"]).1, Some(0));
+    let (told, complaint, code) = outcome(start(&servers, &["revoke", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
-    assert!(complaint.contains("already taken away"), "{complaint}");
-    assert_eq!(ask(&servers, &["take-away", "nightly", "--now"]).1, Some(0));
-    assert!(web.inspect("nightly").await.expect("a quorum").holder().is_none());
+    assert!(complaint.contains("already revoked"), "{complaint}");
+    assert_eq!(ask(&servers, &["revoke", "nightly", "--now"]).1, Some(0));
+    assert!(web.admin().inspect("nightly").await.expect("a quorum").holders().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_can_be_taken_away_at_once_and_only_from_its_holder() {
+async fn a_lock_can_be_revoked_at_once_and_only_from_its_holder() {
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
-    let (told, complaint, code) = outcome(start(&servers, &["take-away", "nightly"]));
+    let (told, complaint, code) = outcome(start(&servers, &["revoke", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(1)), "{complaint}");
 
     let guard = web.lock("nightly", Duration::from_secs(60)).await.expect("free");
-    let mut next = web.enqueue("nightly", TTL).await.expect("room");
-    let wrong = ["take-away", "nightly", "--now", "--holder", "somebody else"];
+    let mut next = web.lock("nightly", TTL).enqueue().await.expect("room");
+    let wrong = ["revoke", "nightly", "--now", "--holder", "somebody else"];
     let (_, complaint, code) = outcome(start(&servers, &wrong));
     assert_eq!(code, Some(1));
     let first = "redlock-fifo: nightly: somebody else does not hold the lock\n";
     assert!(complaint.starts_with(first) && complaint.contains("held by web-1"), "{complaint}");
-    assert!(guard.is_valid().await.expect("a quorum"));
+    guard.verify().await.expect("held");
 
-    let seen = web.inspect("nightly").await.expect("a quorum");
-    let id = seen.holder().expect("held").id();
+    let seen = web.admin().inspect("nightly").await.expect("a quorum");
+    let id = seen.holders().first().expect("held").id();
     servers[0].kill();
-    let args = ["take-away", "nightly", "--now", "--holder", id, "--json"];
+    let args = ["revoke", "nightly", "--now", "--holder", id, "--json"];
     let (told, _, code) = outcome(start(&servers, &args));
     assert_eq!(code, Some(0));
     let told: Value = serde_json::from_str(&told).expect("JSON");
-    assert_eq!((&told["nodes"], &told["quorum"]), (&json!(2), &json!(true)));
-    assert_eq!(told["failures"][0]["node"], json!(seen.nodes()[0].node()));
+    assert_eq!(told, json!({"name": "nightly", "holder_id": id, "revoked": true}));
     let taken = now();
     let _served = next.acquire().await.expect("served");
     assert!(now() - taken < Duration::from_secs(10), "long before the ttl was over");
+}
+
+/// The id of a request with a label contains a tab, which `show` escapes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_id_can_be_copied_from_show_to_revoke() {
+    let servers = servers(1);
+    let guard = client(&servers).await.lock("nightly", TTL).label("job 7").await.expect("free");
+    let (shown, _) = ask(&servers, &["show", "nightly"]);
+    let id = shown.lines().nth(2).expect("an id").trim();
+    assert_eq!(ask(&servers, &["revoke", "nightly", "--holder", id]).1, Some(0));
+    assert_eq!(guard.lost().await, LeaseLost::Revoked);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,7 +193,7 @@ async fn a_password_comes_from_the_environment() {
     let (_, complaint, code) = with("wrong-one", server.url());
     assert_eq!(code, Some(69));
     assert!(
-        complaint.contains("authentication") && !complaint.contains("wrong-one"),
+        complaint.contains("password is missing or wrong") && !complaint.contains("wrong-one"),
         "{complaint}"
     );
     // That of the URL is meant for this node.
@@ -221,15 +231,16 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let guard = redlock.lock("nightly", TTL).await.expect("free");
-    let waits = redlock.enqueue("nightly", TTL).await.expect("room");
+    let waits = redlock.lock("nightly", TTL).enqueue().await.expect("room");
     let lines = |args: &[&str]| -> Vec<String> {
         let (told, _) = ask(&servers, &[&["top"], args].concat());
         told.lines().map(str::to_owned).collect()
     };
     assert_eq!(lines(&[])[0], "nightly, 1 waiting", "all that there are");
     let told = lines(&["nightly", "idle", "--once"]);
-    let seen = redlock.inspect("nightly").await.expect("a quorum");
-    let name = seen.holder().and_then(|holder| holder.client_name()).expect("ours").to_owned();
+    let seen = redlock.admin().inspect("nightly").await.expect("a quorum");
+    let name =
+        seen.holders().first().and_then(|holder| holder.client_name()).expect("ours").to_owned();
     let [head, holder, waiter, idle, nobody] = &*told else {
         panic!("{told:#?}");
     };
@@ -242,8 +253,7 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
     };
     assert!(age(holder, &format!("  held by {name}, asked ")) < 60);
     assert!(age(waiter, &format!("  1. {name}, asked ")) < 60);
-    let (_, counter) = holder.rsplit_once("s left, counter ").expect("it");
-    assert!(counter.parse::<u64>().expect("a number") >= guard.fencing_token());
+    assert!(holder.ends_with("s left"), "{holder}");
     assert_eq!(nobody, "  held by nobody");
 
     let differing = || -> Vec<String> {
@@ -251,7 +261,7 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
         let differ = told.into_iter().filter(|line| line.starts_with("  ! "));
         differ.collect()
     };
-    let node = |place: usize| format!("  ! {}: ", seen.nodes()[place].node());
+    let node = |place: usize| format!("  ! {}: ", seen.nodes().nth(place).expect("a node").0);
     servers[1].command(&["SET", "nightly", "somebody else", "PX", "600000"]);
     let other = node(1) + "held by somebody else, 1 waiting";
     assert_eq!(differing(), [other.as_str()]);
@@ -269,6 +279,8 @@ async fn a_semaphore_is_listed_and_breaks_no_command() {
     let permit = vendor.acquire_many(3, TTL).await.expect("free");
     let _waits = vendor.acquire(TTL).enqueue().await.expect("room");
     assert!(ask(&servers, &["list"]).0.starts_with("vendor\t"));
+    let holder = &read(&servers, &["show", "vendor"]).0["holders"][0];
+    assert_eq!((&holder["mode"], &holder["permits"]), (&json!("permits"), &json!(3)));
     for args in [&["show", "vendor"][..], &["show", "vendor", "--json"], &["top", "--once"]] {
         let (told, code) = ask(&servers, args);
         assert!(told.contains("vendor") && matches!(code, Some(0 | 1)), "{args:?}: {told}");

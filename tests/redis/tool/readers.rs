@@ -5,7 +5,8 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{LeaseLost, LockGuard};
+use futures::FutureExt;
+use redlock_fifo::{ErrorKind, LeaseLost, LockGuard};
 use serde_json::{Value, json};
 
 use test_support::Server;
@@ -30,8 +31,8 @@ async fn reader(servers: &[Server], name: &str) -> (LockGuard, String) {
     let redlock = named(servers, name).await;
     let guard = redlock.lock(NAME, TTL).shared().await.expect("no writer");
     let ids = async || -> Vec<String> {
-        let seen = redlock.inspect(NAME).await.expect("a quorum");
-        let votes = seen.nodes().iter().flat_map(|node| node.readers());
+        let seen = redlock.admin().inspect(NAME).await.expect("a quorum");
+        let votes = seen.nodes().flat_map(|(_, view)| view.map_or(&[][..], |view| view.holders()));
         let own = votes.filter(|vote| vote.client_name() == Some(name));
         own.map(|vote| vote.id().to_owned()).collect()
     };
@@ -85,7 +86,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
     assert!(ask(&servers, &["list"]).0.starts_with("config\t1 reader\t"));
     let (_second, second) = reader(&servers, "web-2").await;
     let admin = named(&servers, "admin").await;
-    let _writer = admin.enqueue(NAME, TTL).await.expect("room");
+    let _writer = admin.lock(NAME, TTL).enqueue().await.expect("room");
     let _later = admin.lock(NAME, TTL).shared().enqueue().await.expect("room");
 
     let (told, code) = ask(&servers, &["list"]);
@@ -102,42 +103,43 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
 
     let (listed, shown) = (read(&servers, &["list"]).0, read(&servers, &["show", NAME]).0);
     for lock in [&listed[0], &shown] {
-        assert_eq!((&lock["holder"], &lock["waiting"]), (&json!(null), &json!(2)));
-        assert_eq!(column(&lock["readers"], "id"), json!([first, second]));
-        assert_eq!(column(&lock["readers"], "client"), json!(["web-1", "web-2"]));
+        assert_eq!(lock["waiting"], json!(2));
+        assert_eq!(column(&lock["holders"], "mode"), json!(["shared", "shared"]));
+        assert_eq!(column(&lock["holders"], "id"), json!([first, second]));
+        assert_eq!(column(&lock["holders"], "client"), json!(["web-1", "web-2"]));
     }
-    assert_eq!(column(&shown["waiters"], "shared"), json!([false, true]));
+    assert_eq!(column(&shown["waiters"], "mode"), json!(["exclusive", "shared"]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_taken_away_only_from_the_reader_that_is_named() {
+async fn a_lease_is_revoked_only_from_the_reader_that_is_named() {
     let servers = servers(3);
     let readers = [reader(&servers, "web-1").await, reader(&servers, "web-2").await];
-    let mut writer = client(&servers).await.enqueue(NAME, TTL).await.expect("room");
-    let (told, complaint, code) = outcome(start(&servers, &["take-away", NAME, "--now"]));
+    let mut writer = client(&servers).await.lock(NAME, TTL).enqueue().await.expect("room");
+    let (told, complaint, code) = outcome(start(&servers, &["revoke", NAME, "--now"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
-    assert!(complaint.contains("name one of them with --holder"), "{complaint}");
+    assert!(complaint.contains("name one of its holders with --holder"), "{complaint}");
 
     for (guard, id) in readers {
         assert!(complaint.contains(&id), "{complaint}");
-        assert!(guard.is_valid().await.expect("a quorum") && !writer.is_ready());
-        let (told, code) = ask(&servers, &["take-away", NAME, "--now", "--holder", &id]);
+        guard.verify().await.expect("held");
+        assert!(writer.acquire().now_or_never().is_none(), "S6");
+        let (told, code) = ask(&servers, &["revoke", NAME, "--now", "--holder", &id]);
         assert_eq!(code, Some(0));
-        assert!(told.contains("Other readers keep their leases"), "{told}");
-        assert!(!guard.is_valid().await.expect("a quorum"));
-        assert_eq!(guard.lost().await, LeaseLost::Revoked);
+        assert!(told.contains(&id), "{told}");
+        assert_eq!(guard.verify().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Revoked));
     }
     let _served = writer.acquire().await.expect("served");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s6_a_lease_that_is_taken_from_a_reader_keeps_writers_out_for_its_ttl() {
+async fn s6_a_lease_that_is_revoked_from_a_reader_keeps_writers_out_for_its_ttl() {
     let servers = servers(3);
     let (first, id) = reader(&servers, "web-1").await;
     let (second, _) = reader(&servers, "web-2").await;
-    let (told, code) = read(&servers, &["take-away", NAME, "--holder", &id]);
-    assert_eq!((&told["quorum"], code), (&json!(true), Some(0)));
-    assert!(!first.is_valid().await.expect("a quorum"));
+    let (told, code) = read(&servers, &["revoke", NAME, "--holder", &id]);
+    assert_eq!((&told["revoked"], code), (&json!(true), Some(0)));
+    assert_eq!(first.verify().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Revoked));
     let (told, _) = ask(&servers, &["list"]);
     assert!(told.starts_with("config\t1 reader\t"), "{told}");
 
@@ -145,5 +147,5 @@ async fn s6_a_lease_that_is_taken_from_a_reader_keeps_writers_out_for_its_ttl() 
     second.release().await.expect("held");
     assert!(client(&servers).await.try_lock(NAME, TTL).await.expect("a quorum").is_none());
     let (told, _) = ask(&servers, &["list"]);
-    assert!(told.starts_with("config\tnobody (taken away)\t"), "{told}");
+    assert!(told.starts_with("config\tnobody (revoked)\t"), "{told}");
 }

@@ -10,7 +10,7 @@ use std::{
 use test_support::Server;
 
 use super::{first_line, outcome, start};
-use crate::clients::{client, now, residue, servers, until};
+use crate::clients::{PATIENCE, client, now, residue, servers, until};
 
 const NAME: &str = "nightly";
 
@@ -55,7 +55,7 @@ async fn it_waits_in_line_unless_told_not_to() {
     guard.release().await.expect("released");
     let (output, _, code) = outcome(waiting);
     assert_eq!((output.as_str(), code), ("ran\n", Some(0)));
-    redlock.shutdown().await;
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
     assert_eq!(residue(&servers, NAME), [""; 0]);
 }
 
@@ -100,7 +100,7 @@ async fn it_leaves_the_line_on_a_signal() {
     send(&waiting, "TERM");
     let (output, _, code) = outcome(waiting);
     assert_eq!((output.as_str(), code), ("", Some(128 + 15)));
-    let inspection = redlock.inspect(NAME).await.expect("a quorum");
+    let inspection = redlock.admin().inspect(NAME).await.expect("a quorum");
     assert_eq!(inspection.waiters().len(), 0);
     drop(guard);
 }
