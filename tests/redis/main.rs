@@ -26,6 +26,7 @@ mod contention;
 mod counts;
 mod deaths;
 mod harness;
+mod health;
 mod hostile;
 mod keys;
 mod lost_updates;

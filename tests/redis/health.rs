@@ -1,0 +1,220 @@
+//! How a client starts while its servers are away, and what `health` says of them.
+//!
+//! Events are heard on the thread that emits them, so the runtimes here have one thread.
+
+use std::time::Duration;
+
+use redlock_fifo::{BuildError, FifoRedlock, NodeError, WrongServer};
+use tokio::time::timeout;
+
+use test_support::Server;
+
+use crate::{
+    clients::{PATIENCE, builder, client, now, patient, servers, until, urls},
+    events::Listener,
+    harness::{all_vote, awaited, calls, causes, connect, told, unhurried},
+};
+
+const TTL: Duration = Duration::from_secs(10);
+
+/// A time limit that a test lets run out.
+const SHORT: Duration = Duration::from_millis(300);
+
+/// Servers that have an address, but do not run yet.
+fn absent(count: usize) -> Vec<Server> {
+    let servers = servers(count);
+    servers.iter().for_each(Server::kill);
+    servers
+}
+
+/// The problem of a client's first node.
+fn problem(redlock: &FifoRedlock) -> Option<NodeError> {
+    redlock.health().nodes()[0].problem().cloned()
+}
+
+async fn until_ready(redlock: &FifoRedlock) {
+    until("the client is ready", || redlock.health().is_ready()).await;
+}
+
+/// Waits until the only node has a problem that the health report describes with `cause`.
+async fn until_unready(redlock: &FifoRedlock, cause: &str) {
+    until(cause, || {
+        let health = redlock.health();
+        !health.is_ready() && health.to_string().contains(cause)
+    })
+    .await;
+}
+
+fn set(server: &Server, name: &str, value: &str) {
+    server.command(&["CONFIG", "SET", name, value]);
+}
+
+#[tokio::test]
+async fn a_lazy_client_gets_its_lock_once_its_servers_have_started() {
+    let (listener, _guard) = Listener::listen();
+    let servers = absent(3);
+    let redlock = builder(&servers).connect_lazy().expect("valid");
+    let lock = tokio::spawn(redlock.lock("r", TTL));
+    until("all have failed", || told(&listener, "node not reachable").len() == 3).await;
+    assert!(!redlock.health().is_ready() && !lock.is_finished());
+    servers.iter().for_each(Server::restart);
+    let guard = timeout(PATIENCE, lock).await.expect("in time").expect("no panic").expect("free");
+    assert!(guard.is_held() && redlock.health().is_ready());
+}
+
+#[tokio::test]
+async fn the_first_call_of_a_lazy_client_succeeds_without_a_warning() {
+    let (listener, _guard) = Listener::listen();
+    for count in [1, 3] {
+        for call in ["try_lock", "enqueue", "inspect"] {
+            let servers = servers(count);
+            // A second attempt would hide a first one that was made too early.
+            let redlock = unhurried().nodes(urls(&servers)).retry_count(1).connect_lazy().unwrap();
+            match call {
+                "try_lock" => assert!(redlock.try_lock("r", TTL).await.expect(call).is_some()),
+                "enqueue" => drop(redlock.lock("r", TTL).enqueue().await.expect(call)),
+                _ => drop(redlock.admin().inspect("r").await.expect(call)),
+            }
+            redlock.shutdown(PATIENCE).await.expect("nothing is held");
+            let mut warnings = listener.told();
+            warnings.retain(|told| ["WARN", "ERROR"].contains(&told.level.as_str()));
+            assert!(warnings.is_empty(), "{call} on {count} nodes: {warnings:#?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn connect_waits_for_a_server_that_starts_within_its_limit() {
+    let (listener, _guard) = Listener::listen();
+    let servers = absent(1);
+    let connecting = tokio::spawn(builder(&servers).connect_timeout(PATIENCE).connect());
+    awaited(&listener, "node not reachable").await;
+    servers[0].restart();
+    let redlock = connecting.await.expect("no panic").expect("connected");
+    assert!(redlock.try_lock("r", TTL).await.expect("answered").is_some());
+}
+
+#[tokio::test]
+async fn connect_gives_up_at_its_limit() {
+    let servers = absent(3);
+    servers[0].restart();
+    let since = now();
+    let refused = timeout(PATIENCE, builder(&servers).connect_timeout(SHORT).connect()).await;
+    let Ok(Err(BuildError::Unreachable { waited, failures, .. })) = refused else {
+        panic!("{refused:?}");
+    };
+    assert!(SHORT <= waited && waited <= now() - since, "{waited:?}");
+    assert!(waited < Duration::from_secs(10), "the default limit was used");
+    assert!(failures.len() >= 2, "{failures:?}");
+}
+
+#[tokio::test]
+async fn a_host_name_that_does_not_resolve_is_blamed_on_dns() {
+    let builder = || FifoRedlock::builder().nodes(["redis://no-such-host.invalid"]);
+    let redlock = builder().connect_lazy().expect("valid");
+    until_unready(&redlock, "DNS").await;
+    let failed = redlock.lock("r", TTL).wait_timeout(SHORT).await.expect_err("no node");
+    assert!(failed.is_retryable() && failed.to_string().contains("DNS"), "{failed}");
+    // A lookup that is still running is blamed after one `node_timeout`.
+    let refused = builder().node_timeout(SHORT).connect_timeout(3 * SHORT).connect().await;
+    let refused = refused.expect_err("no node");
+    assert!(refused.to_string().contains("DNS"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_wrong_password_is_reported_once_and_heals_when_the_server_accepts_it() {
+    let (listener, _guard) = Listener::listen();
+    let server = Server::start();
+    let accept = |rule| server.command(&["ACL", "SETUSER", "ann", "on", "~*", "&*", "+@all", rule]);
+    accept(">old");
+    let url = format!("{}?user=ann&pass=new", server.url());
+    let redlock = unhurried().nodes([url]).connect_lazy().expect("valid");
+    let wrong = NodeError::WrongServer(WrongServer::NeedsAuthentication);
+    let failed = timeout(PATIENCE, redlock.lock("r", TTL).wait_forever()).await.expect("fails");
+    assert_eq!(causes(&failed), std::slice::from_ref(&wrong));
+    assert!(!failed.unwrap_err().is_retryable());
+    assert_eq!((problem(&redlock), redlock.health().is_ready()), (Some(wrong), false));
+    until("it has tried again", || told(&listener, "attempt failed").len() >= 2).await;
+
+    accept(">new");
+    until_ready(&redlock).await;
+    assert!(redlock.try_lock("r", TTL).await.expect("answered").is_some());
+    assert!(listener.only("not a node").get("problem").contains("password"));
+}
+
+#[tokio::test]
+async fn an_idle_client_notices_a_server_that_stops_and_waits_out_its_restart() {
+    const GRACE: Duration = Duration::from_secs(5);
+    let servers = servers(1);
+    let redlock = connect(builder(&servers).restart_grace(GRACE)).await;
+    assert!(redlock.health().is_ready());
+    servers[0].kill();
+    until_unready(&redlock, "not connected").await;
+    servers[0].restart();
+    until("it is connected", || !matches!(problem(&redlock), Some(NodeError::Down(_)))).await;
+    let health = redlock.health();
+    let Some(NodeError::RestartGrace { left, .. }) = health.nodes()[0].problem() else {
+        panic!("{health}");
+    };
+    assert!(!health.is_ready() && !left.is_zero() && *left < 2 * GRACE, "{health}");
+    until_ready(&redlock).await;
+}
+
+#[tokio::test]
+async fn an_idle_client_notices_a_server_that_hangs() {
+    let servers = servers(1);
+    let redlock = client(&servers).await;
+    servers[0].pause();
+    until_unready(&redlock, "no answer in time").await;
+    servers[0].resume();
+    until_ready(&redlock).await;
+}
+
+#[tokio::test]
+async fn an_idle_client_notices_a_server_that_refuses_writes() {
+    let servers = servers(1);
+    let redlock = client(&servers).await;
+    for (setting, code) in [("maxmemory", "OOM"), ("min-replicas-to-write", "NOREPLICAS")] {
+        set(&servers[0], setting, "1");
+        until_unready(&redlock, code).await;
+        assert_eq!(problem(&redlock), Some(NodeError::Refused(code.to_owned())));
+        set(&servers[0], setting, "0");
+        until_ready(&redlock).await;
+    }
+}
+
+/// Renewals need no memory, so their answers do not show the problem.
+#[tokio::test]
+async fn a_client_that_only_renews_notices_a_server_without_memory() {
+    let servers = servers(1);
+    let redlock = client(&servers).await;
+    let guard = redlock.lock("r", Duration::from_secs(3)).await.expect("free");
+    set(&servers[0], "maxmemory", "1");
+    until_unready(&redlock, "OOM").await;
+    guard.verify().await.expect("held");
+    assert!(!redlock.health().is_ready(), "a renewal is no sign of recovery");
+    set(&servers[0], "maxmemory", "0");
+    until_ready(&redlock).await;
+}
+
+#[tokio::test]
+async fn a_supplied_connection_is_reported_as_polled_and_its_first_waiter_polls_quickly() {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let (listener, _guard) = Listener::listen();
+    let servers = servers(1);
+    let manager = redis::Client::open(servers[0].url()).unwrap().get_connection_manager().await;
+    // The regular polls and keep-alives do not come within this test.
+    let slow = patient().fifo_retry_delay(HOUR).fifo_ephemeral_ttl(HOUR).restart_grace(HOUR);
+    let polling = connect(slow.clone().connection(manager.expect("connected"))).await;
+    let pushed = connect(slow.nodes(urls(&servers))).await;
+    let is_polled = |redlock: &FifoRedlock| redlock.health().nodes()[0].is_polled();
+    assert!(all_vote(&polling) && is_polled(&polling) && !is_polled(&pushed));
+
+    let guard = pushed.lock("r", HOUR).await.expect("free");
+    let mut ticket = polling.lock("r", HOUR).enqueue().await.expect("enqueued");
+    let before = calls(&servers[0]);
+    until("it has polled", || calls(&servers[0]) >= before + 3).await;
+    guard.release().await.expect("held");
+    drop(timeout(PATIENCE, ticket.acquire()).await.expect("in time").expect("served"));
+    assert_eq!(listener.only("node is polled").get("node"), "connection 0");
+}
