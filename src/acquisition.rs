@@ -24,7 +24,7 @@ use crate::{
     guard::{LockGuard, confirm, release},
     proto::{request::Hold, resource::Resource, time::Time},
     runtime::{Clock, Owned},
-    waiter::{Limit, Options, Wait, Waiter},
+    waiter::{Limit, Options, Wait, recorded, turn},
 };
 
 /// How the earlier names are held while the call waits for the later ones.
@@ -38,7 +38,7 @@ pub(crate) struct Acquisition {
     /// The leases of the first names, each with its token.
     held: Vec<(Entry, u64)>,
     /// The requests for the names after those. There are several only while they are tries.
-    asked: VecDeque<Waiter>,
+    asked: VecDeque<Entry>,
     /// When the call first had to start again.
     first_restart: Option<Time>,
     watchdog: Option<Watchdog>,
@@ -61,7 +61,7 @@ impl Acquisition {
     /// Takes a place in the line of the first name, and waits until a quorum has recorded it.
     pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
         self.ask_next()?;
-        self.asked[0].recorded(self.limit).await?;
+        recorded(&self.asked[0], self.limit).await?;
         if self.limit.is_attempt {
             self.limit.wait = Wait::ONE_ATTEMPT;
         }
@@ -74,7 +74,7 @@ impl Acquisition {
 
     /// The request whose turn the call is waiting for.
     pub(crate) fn waiting(&self) -> Option<&Entry> {
-        self.asked.front().map(|waiter| &waiter.entry)
+        self.asked.front()
     }
 
     /// Waits for the guard. A single attempt fails with `TimedOut` if another request is in its way.
@@ -83,8 +83,8 @@ impl Acquisition {
             if self.asked.is_empty() {
                 self.asked.push_back(self.options.ask(resource, self.limit.is_attempt)?);
             }
-            let token = self.asked[0].turn(self.limit, self.options.hold).await?;
-            return Ok(LockGuard::new(self.asked.pop_front().map(|waiter| waiter.entry), token));
+            let token = turn(&self.asked[0], self.limit, self.options.hold).await?;
+            return Ok(LockGuard::new(self.asked.pop_front(), token));
         }
         let watchdog = self.watchdog.get_or_insert_with(|| Watchdog::start(&self.options));
         let attendance = watchdog.attendance.clone();
@@ -94,7 +94,7 @@ impl Acquisition {
     /// Gives up all places and leases, and waits until a quorum has confirmed each.
     pub(crate) async fn leave(self) -> Result<(), Error> {
         let entries = self.held.iter().map(|(entry, _)| entry);
-        let entries = entries.chain(self.asked.iter().map(|waiter| &waiter.entry));
+        let entries = entries.chain(&self.asked);
         // An earlier name's lease may be lost, but no work has relied on it.
         let is_gone = |error: &Error| matches!(error.kind(), ErrorKind::Lost(_));
         let outcomes = join_all(entries.map(release)).await;
@@ -138,9 +138,9 @@ impl Acquisition {
                 }
                 self.ask_next()?;
             }
-            match self.asked[0].turn(self.limit, MEANWHILE).await {
+            match turn(&self.asked[0], self.limit, MEANWHILE).await {
                 Ok(token) => {
-                    let entry = self.asked.pop_front().map(|waiter| waiter.entry);
+                    let entry = self.asked.pop_front();
                     attendance.lock().leases.extend(entry.as_ref().map(Entry::watch));
                     self.held.extend(entry.map(|entry| (entry, token)));
                 }

@@ -36,8 +36,9 @@ use crate::{
 
 /// The calls that look at other clients' locks. Returned by [`FifoRedlock::admin`](crate::FifoRedlock::admin).
 ///
-/// Each call asks all nodes, and waits for a hung one at most `node_timeout`. A name covers both the lock and the
-/// semaphore of that name.
+/// Each call asks all nodes, and waits for a hung one at most `node_timeout`. On a client that is still making its first
+/// connections, it first waits for them, for at most `connect_timeout`. A name covers both the lock and the semaphore of
+/// that name.
 ///
 /// # Examples
 ///
@@ -201,7 +202,7 @@ impl fmt::Debug for Admin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Handoff {
     /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next renewal, so there is never
-    /// a second holder. Until the ttl ends, the holder's [`id`](Request::id) begins with `taken away`.
+    /// a second holder. Until the ttl ends, [`Admin::inspect`] shows a placeholder, whose id begins with `taken away`.
     AfterTtl,
     /// At once. If the old holder is still alive, it keeps working beside the new one until its next renewal fails, for
     /// up to a third of its ttl. Use this for holders that are known to be dead.
@@ -230,8 +231,14 @@ impl fmt::Debug for Holders {
 struct Watcher {
     admin: Admin,
     name: String,
-    /// What the last item said: the ids of the holders, or that they are unknown.
-    last: Option<Option<Vec<String>>>,
+    /// What the last item said; `None` before the first.
+    last: Option<Seen>,
+}
+
+#[derive(PartialEq)]
+enum Seen {
+    HolderIds(Vec<String>),
+    NoQuorum,
 }
 
 impl Watcher {
@@ -248,12 +255,15 @@ impl Watcher {
                 return None;
             }
             let holders = self.admin.inspect(&self.name).await.map(|it| it.holders);
-            let ids = match &holders {
-                Ok(holders) => Some(holders.iter().map(|holder| holder.id.clone()).collect()),
-                Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => None,
+            let seen = match &holders {
+                Ok(holders) => {
+                    Seen::HolderIds(holders.iter().map(|holder| holder.id.clone()).collect())
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => Seen::NoQuorum,
                 Err(_) => return Some((holders, None)),
             };
-            if self.last.replace(ids) != self.last {
+            if self.last.as_ref() != Some(&seen) {
+                self.last = Some(seen);
                 return Some((holders, Some(self)));
             }
         }

@@ -45,11 +45,11 @@ use crate::{
 #[derive(Clone, Default)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct Builder {
-    servers: Vec<Source>,
+    sources: Vec<Source>,
     /// The first setting that was refused, which `connect` reports.
     refused: Option<BuildError>,
     #[cfg(feature = "test-util")]
-    memory: Vec<MemoryCluster>,
+    memory: Option<MemoryCluster>,
     settings: Settings,
 }
 
@@ -62,8 +62,8 @@ impl Builder {
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
     pub fn nodes(mut self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         for url in urls {
-            match Address::parse(self.servers.len(), url.as_ref()) {
-                Ok(address) => self.servers.push(Source::Address(Box::new(address))),
+            match Address::parse(self.sources.len(), url.as_ref()) {
+                Ok(address) => self.sources.push(Source::Address(Box::new(address))),
                 Err(error) => self.refused = self.refused.or(Some(error)),
             }
         }
@@ -78,14 +78,14 @@ impl Builder {
     ///
     /// A server that reports no run id is refused.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
-        self.servers.push(Source::Supplied(manager));
+        self.sources.push(Source::Supplied(manager));
         self
     }
 
-    /// Adds all nodes of `cluster`, which other clients can share. Cannot be mixed with real nodes.
+    /// Uses the nodes of `cluster`, which other clients can share. Cannot be mixed with real nodes.
     #[cfg(feature = "test-util")]
     pub fn memory(mut self, cluster: &MemoryCluster) -> Self {
-        self.memory.push(cluster.clone());
+        self.memory = Some(cluster.clone());
         self
     }
 
@@ -129,8 +129,8 @@ impl Builder {
     ///
     /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A request can override
     /// this with [`LockRequest::wait_timeout`](crate::LockRequest::wait_timeout).
-    pub fn wait_timeout(mut self, limit: impl Into<Option<Duration>>) -> Self {
-        self.settings.wait_timeout = limit.into();
+    pub fn wait_timeout(mut self, limit: Duration) -> Self {
+        self.settings.wait_timeout = Some(limit);
         self
     }
 
@@ -162,7 +162,7 @@ impl Builder {
         self
     }
 
-    /// How long one node may take to answer, at least 10 ms. A request waits for a third of its ttl at most. The
+    /// How long one node may take to answer, at least 10 ms. The timeout is capped at a third of a request's ttl. The
     /// time counts from when the command is sent.
     ///
     /// Defaults to 500 ms, because that is far above any healthy answer. A slow node is not waited for when the
@@ -197,7 +197,7 @@ impl Builder {
     }
 
     /// How long a server's vote is ignored after a restart: zero, or above one second. Use the same value in all
-    /// clients. A lease with a longer ttl is trusted for this long at a time, so it survives no longer outage.
+    /// clients. A lease with a longer ttl is trusted for this long at a time, so a longer outage ends the lease.
     ///
     /// Defaults to 30 s, which covers the usual ttls. Zero turns the protection off, for servers that lose nothing
     /// (`appendfsync always`).
@@ -276,7 +276,7 @@ impl Builder {
     /// This keeps trying for `connect_timeout`. Once it has a quorum, it waits up to `node_timeout` for the other nodes, to
     /// detect unsuitable servers. If the servers have only just started, it waits until the other nodes have answered or
     /// failed, to tell a new deployment from a restart. The present Tokio runtime will run the client's background task.
-    /// After that runtime ends, every call fails with [`ErrorKind::Stopped`](crate::ErrorKind::Stopped).
+    /// After that runtime ends, calls fail with [`ErrorKind::Stopped`](crate::ErrorKind::Stopped).
     ///
     /// # Cancel safety
     ///
@@ -334,14 +334,13 @@ impl Builder {
         self.refused.map_or(Ok(()), Err)?;
         self.settings.validate()?;
         #[cfg(feature = "test-util")]
-        if !self.memory.is_empty() {
-            if !self.servers.is_empty() {
+        if let Some(cluster) = &self.memory {
+            if !self.sources.is_empty() {
                 return Err(BuildError::invalid("memory", "cannot be mixed with real nodes"));
             }
-            refuse_twin_clusters(&self.memory)?;
-            return Opened::in_memory(&self.memory, self.settings).counted();
+            return Opened::in_memory(cluster, self.settings).counted();
         }
-        let sources = self.servers;
+        let sources = self.sources;
         refuse_twins(&sources)?;
         #[cfg(feature = "tls")]
         tls::validate(&self.settings.tls, sources.iter().any(Source::is_encrypted))?;
@@ -376,7 +375,7 @@ impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The URLs may hold passwords.
         f.debug_struct("Builder")
-            .field("servers", &self.servers.len())
+            .field("nodes", &self.sources.len())
             .field("settings", &self.settings)
             .finish_non_exhaustive()
     }
@@ -400,11 +399,9 @@ impl Opened {
     }
 
     #[cfg(feature = "test-util")]
-    pub(crate) fn in_memory(clusters: &[MemoryCluster], settings: Settings) -> Self {
-        // Use the earliest clock, so that no node started before the clock's origin.
-        let clock = clusters.iter().map(MemoryCluster::clock).reduce(Clock::earlier);
-        let mut opened = Self::new(settings, clock.unwrap_or_else(Clock::tokio), "");
-        for node in clusters.iter().flat_map(MemoryCluster::nodes) {
+    pub(crate) fn in_memory(cluster: &MemoryCluster, settings: Settings) -> Self {
+        let mut opened = Self::new(settings, cluster.clock(), "");
+        for node in cluster.nodes() {
             opened.add(|context| node.link(context));
         }
         opened
@@ -451,7 +448,7 @@ impl Opened {
             if known.quorum().possible_without(failures.len()) {
                 let is_late =
                     *patience.get_or_insert(now.plus(settings.timing.node_timeout)) <= now;
-                // Failures from before the quorum was reached do not tell a new deployment, so one more attempt may help.
+                // Wait while the remaining nodes could still show that this is a new deployment.
                 let is_known = !known.may_leave_grace(now, &settings.timing);
                 if is_known && (is_complete || is_late) || limit <= now {
                     return Ok(self.start(known));
@@ -491,17 +488,6 @@ fn refuse_twins(sources: &[Source]) -> Result<(), BuildError> {
         {
             let reason = format!("lists {} twice, as nodes {first} and {second}", address.server());
             return Err(BuildError::invalid("nodes", reason));
-        }
-    }
-    Ok(())
-}
-
-/// The same for a memory cluster.
-#[cfg(feature = "test-util")]
-fn refuse_twin_clusters(clusters: &[MemoryCluster]) -> Result<(), BuildError> {
-    for (index, cluster) in clusters.iter().enumerate() {
-        if clusters[..index].iter().any(|other| other.is_same(cluster)) {
-            return Err(BuildError::invalid("memory", "lists one cluster twice"));
         }
     }
     Ok(())

@@ -291,7 +291,7 @@ impl FifoRedlock {
     #[cfg(feature = "test-util")]
     pub fn in_memory(nodes: usize) -> Self {
         assert!(nodes > 0, "a lock needs at least one node");
-        Opened::in_memory(&[MemoryCluster::new(nodes)], Settings::default()).start_lazily()
+        Opened::in_memory(&MemoryCluster::new(nodes), Settings::default()).start_lazily()
     }
 }
 

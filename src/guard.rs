@@ -67,12 +67,16 @@ pub(crate) fn is_under_lease() -> bool {
 pub struct LockGuard {
     /// One request for each name, in the order of the names. Dropping them releases the locks.
     entries: SmallVec<[Entry; 1]>,
-    token: u64,
+    lease: Lease,
 }
 
 impl LockGuard {
     pub(crate) fn new(entries: impl IntoIterator<Item = Entry>, token: u64) -> Self {
-        Self { entries: entries.into_iter().collect(), token }
+        let entries: SmallVec<_> = entries.into_iter().collect();
+        Self {
+            lease: Lease { watches: entries.iter().map(Entry::watch).collect(), token },
+            entries,
+        }
     }
 
     /// The name that is locked, as it was given. For several names, this is the first in sorted order.
@@ -91,7 +95,7 @@ impl LockGuard {
     /// [Readers](crate::LockRequest::shared) hold a lock together, so a store should refuse a reader only if its token
     /// is below that of a writer. The same goes for permits: a store must not refuse one for its lower token.
     pub fn fencing_token(&self) -> u64 {
-        self.token
+        self.lease.token
     }
 
     /// Whether the lease can still be trusted.
@@ -99,7 +103,7 @@ impl LockGuard {
     /// This reads only the local clock, and turns false before any node may give the lock away. It does not detect data
     /// that the nodes lost since the last extension; [`verify`](Self::verify) does.
     pub fn is_held(&self) -> bool {
-        !self.remaining().is_zero()
+        self.lease.is_held()
     }
 
     /// How much longer the lease can be trusted if nothing extends it; zero once it is lost.
@@ -107,7 +111,7 @@ impl LockGuard {
     /// This reads only the local clock. It is never more than `restart_grace`, unless that is zero.
     #[doc(alias = "validity")]
     pub fn remaining(&self) -> Duration {
-        self.entries.iter().map(Entry::remaining).min().unwrap_or_default()
+        self.lease.remaining()
     }
 
     /// Completes with the reason when the lease is lost.
@@ -125,12 +129,12 @@ impl LockGuard {
     ///
     /// The future panics if it has to wait outside a Tokio runtime with time enabled, as `tokio::time::sleep` does.
     pub fn lost(&self) -> Lost {
-        Lost::new(self.entries.iter().map(Entry::watch))
+        self.lease.lost()
     }
 
     /// A handle that watches this lease but does not keep it, for other tasks and threads.
     pub fn lease(&self) -> Lease {
-        Lease { watches: self.entries.iter().map(Entry::watch).collect(), token: self.token }
+        self.lease.clone()
     }
 
     /// Runs `work`, stops it when the lease is lost, and releases the lock. This is
@@ -182,7 +186,7 @@ impl LockGuard {
     pub async fn while_held<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         tokio::select! {
             biased;
-            why = self.lost() => Err(self.loss().unwrap_or_else(|| ErrorKind::Lost(why).into())),
+            why = self.lost() => Err(self.loss().unwrap_or_else(|| ErrorKind::Lost(why).about(self.name()))),
             value = UNDER_LEASE.scope((), work) => self.loss().map_or(Ok(value), Err),
         }
     }
@@ -250,7 +254,7 @@ impl LockGuard {
             if release(entry).await? {
                 return Ok(());
             }
-            entry.update(|request, _| request.note_unnoticed_loss(self.token));
+            entry.update(|request, _| request.note_unnoticed_loss(self.lease.token));
             Err(ErrorKind::Lost(LeaseLost::QuorumLost).about(entry.name()))
         })
         .await
@@ -278,7 +282,7 @@ impl fmt::Debug for LockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LockGuard")
             .field("names", &self.entries.iter().map(Entry::name).collect::<Vec<_>>())
-            .field("fencing_token", &self.token)
+            .field("fencing_token", &self.lease.token)
             .field("remaining", &self.remaining())
             .finish()
     }

@@ -70,7 +70,7 @@
 //! # Runtimes
 //!
 //! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled, and I/O for real
-//! servers. After that runtime has ended, every call fails with an error that says so ([`ErrorKind::Stopped`]). The client's
+//! servers. After that runtime has ended, every call that needs the nodes fails with an error that says so ([`ErrorKind::Stopped`]). The client's
 //! futures may be polled on any Tokio runtime that has time enabled. Like `tokio::time::sleep`, they panic outside of
 //! one; see [`docs::tuning`].
 

@@ -294,7 +294,7 @@ impl LockRequest {
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the work blocked past the end of its lease and then returned. [`ErrorKind::TimedOut`] and
-    /// [`ErrorKind::NoQuorum`] only with a `wait_timeout`. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
+    /// [`ErrorKind::NoQuorum`] only if the request has a `wait_timeout` of its own. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
     /// [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples

@@ -29,15 +29,6 @@ impl Clock {
         Self::Tokio { origin: instant_now() }
     }
 
-    /// Returns whichever of two tokio clocks has the earlier origin.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn earlier(self, other: Self) -> Self {
-        match (self, other) {
-            (Self::Tokio { origin: one }, Self::Tokio { origin: two }) if two < one => other,
-            _ => self,
-        }
-    }
-
     pub(crate) fn now(&self) -> Time {
         match self {
             Self::Boot => Time::ORIGIN.plus(boot_time()),

@@ -58,11 +58,15 @@ pub struct Ticket {
     acquisition: Option<Box<Acquisition>>,
     /// The last known position, which a spent ticket keeps reporting.
     last: u64,
+    /// The error of a spent ticket.
+    spent: Error,
 }
 
 impl Ticket {
     pub(crate) fn new(acquisition: Acquisition) -> Self {
-        Self { acquisition: Some(Box::new(acquisition)), last: 0 }
+        let spent =
+            acquisition.options().error(ErrorKind::invalid("the ticket has already been used"));
+        Self { acquisition: Some(Box::new(acquisition)), last: 0, spent }
     }
 
     fn entry(&self) -> Option<&Entry> {
@@ -83,8 +87,7 @@ impl Ticket {
     /// Those of the [request](crate::LockRequest#errors). Once the ticket has returned a guard or an error, it is spent,
     /// and further calls fail with [`ErrorKind::InvalidArgument`].
     pub async fn acquire(&mut self) -> Result<LockGuard, Error> {
-        let spent = || ErrorKind::invalid("the ticket has already been used");
-        let acquisition = self.acquisition.as_mut().ok_or_else(spent)?;
+        let acquisition = self.acquisition.as_mut().ok_or_else(|| self.spent.clone())?;
         let call = acquisition.options().trace("acquire");
         let outcome = call.run(acquisition.guard(), |guard| Some(guard.fencing_token())).await;
         self.last = self.position();

@@ -1,7 +1,7 @@
 //! The caller's side of a request that has no guard yet: its options, and how long it waits (R2, R10, R11).
 //!
 //! The driver talks to the nodes and keeps the place in line alive. A waiting future only checks for its turn, so it can
-//! be dropped and recreated (C2), or left unpolled (C4). Dropping the [`Waiter`] ends the request (C1).
+//! be dropped and recreated (C2), or left unpolled (C4). Dropping the [`Entry`] ends the request (C1).
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +30,7 @@ const MAX_LABEL: usize = 256;
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) client: Arc<Client>,
-    /// Sorted, without duplicates. Only `lock_all` has other than one.
+    /// Sorted, without duplicates. Only `lock_all` can have none or several.
     pub(crate) names: Vec<String>,
     pub(crate) kind: Kind,
     pub(crate) ttl: Duration,
@@ -110,13 +110,13 @@ impl Options {
     }
 
     /// Sends a request for `resource`.
-    pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Waiter, Error> {
+    pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
         let (client, ttl) = (&self.client, valid_ttl(self.ttl)?);
         let (span, now) =
             (client.table.settings.timing.span(ttl), client.table.clock.unix_millis());
         let id = HolderId::new(Rng.uuid(), &client.id, self.label.as_deref(), self.kind, span, now);
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
-        Ok(Waiter { entry: client.request(resource, self.is_nested, request)? })
+        client.request(resource, self.is_nested, request)
     }
 
     /// Runs `attempt` once if the call waits anyway. Otherwise makes up to `retry_count` attempts, as long as too few nodes
@@ -175,7 +175,7 @@ pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource,
 pub(crate) struct Limit {
     pub(crate) wait: Wait,
     pub(crate) since: Time,
-    /// Whether the call ends as soon as something is surely in its way.
+    /// Whether the call as a whole is a single attempt. A call for several names begins with tries even if it is not.
     pub(crate) is_attempt: bool,
 }
 
@@ -190,70 +190,67 @@ impl Limit {
     }
 }
 
-/// A request that has no guard yet.
-#[derive(Debug)]
-pub(crate) struct Waiter {
-    pub(crate) entry: Entry,
+/// Waits for the turn, and returns the fencing token. The request is the holder then. A try fails with `TimedOut` if
+/// another request is in its way.
+pub(crate) async fn turn(entry: &Entry, limit: Limit, hold: Hold) -> Result<u64, Error> {
+    let look = |request: &mut Request, cx: Cx<'_>| {
+        request.attend(cx.now);
+        if let Some(token) = request.take(hold, cx) {
+            return Step::Ready(Ok(token));
+        }
+        let end = match (limit.wait, request.try_limit(cx)) {
+            (Wait::WhileMoving(_), Some(end)) => end,
+            (_, end) => limit.end(request.progress(cx)).min(end.unwrap_or(Time::NEVER)),
+        };
+        failure(entry, request, cx, limit.since, end)
+            .map_or(Step::Until(end), |error| Step::Ready(Err(error)))
+    };
+    entry.wait(look).await
 }
 
-impl Waiter {
-    /// Waits for the turn, and returns the fencing token. The request is the holder then. A try fails with `TimedOut` if
-    /// another request is in its way.
-    pub(crate) async fn turn(&self, limit: Limit, hold: Hold) -> Result<u64, Error> {
-        let look = |request: &mut Request, cx: Cx<'_>| {
-            request.attend(cx.now);
-            if let Some(token) = request.take(hold, cx) {
-                return Step::Ready(Ok(token));
-            }
-            let end = match (limit.wait, request.try_limit(cx)) {
-                (Wait::WhileMoving(_), Some(end)) => end,
-                (_, end) => limit.end(request.progress(cx)).min(end.unwrap_or(Time::NEVER)),
-            };
-            self.failure(request, cx, limit.since, end)
-                .map_or(Step::Until(end), |error| Step::Ready(Err(error)))
-        };
-        self.entry.wait(look).await
+/// Why a call that began at `since` cannot be served by `end`, if that is certain.
+fn failure(
+    entry: &Entry,
+    request: &Request,
+    cx: Cx<'_>,
+    since: Time,
+    end: Time,
+) -> Option<ErrorKind> {
+    let (position, holder_ttl) = (request.position(), request.blocked_for(cx.now));
+    let timed_out = ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(since) };
+    match request.ended() {
+        Some(End::NotFree) => return Some(timed_out),
+        Some(_) => return Some(ErrorKind::ShutDown),
+        None => {}
     }
+    let obstacles = request.obstacles(cx);
+    let is_fatal = |error: &NodeError| request.is_try() || end <= cx.now || error.is_lasting();
+    let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
+    let quorum = cx.nodes.quorum();
+    // A try says that the lock is taken only if it has seen another request.
+    let is_unknown = request.is_try() && holder_ttl.is_none() && obstacles.agreed < quorum.size();
+    if !quorum.possible_without(fatal) || end <= cx.now && is_unknown {
+        return Some(entry.table().no_quorum(obstacles));
+    }
+    (end <= cx.now).then_some(timed_out)
+}
 
-    /// Why a call that began at `since` cannot be served by `end`, if that is certain.
-    fn failure(&self, request: &Request, cx: Cx<'_>, since: Time, end: Time) -> Option<ErrorKind> {
-        let (position, holder_ttl) = (request.position(), request.blocked_for(cx.now));
-        let timed_out = ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(since) };
-        match request.ended() {
-            Some(End::NotFree) => return Some(timed_out),
-            Some(_) => return Some(ErrorKind::ShutDown),
-            None => {}
-        }
-        let obstacles = request.obstacles(cx);
-        let is_fatal = |error: &NodeError| request.is_try() || end <= cx.now || error.is_lasting();
-        let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
-        let quorum = cx.nodes.quorum();
-        // A try says that the lock is taken only if it has seen another request.
-        let is_unknown =
-            request.is_try() && holder_ttl.is_none() && obstacles.agreed < quorum.size();
-        if !quorum.possible_without(fatal) || end <= cx.now && is_unknown {
-            return Some(self.entry.table().no_quorum(obstacles));
-        }
-        (end <= cx.now).then_some(timed_out)
-    }
-
-    /// Waits until a quorum has recorded the ticket. Fails if too many waiters are ahead, or too few nodes answer.
-    pub(crate) async fn recorded(&self, limit: Limit) -> Result<(), Error> {
-        let table = self.entry.table();
-        let most = table.settings.fifo_queue_length.map_or(u64::MAX, u64::from);
-        let look = |request: &mut Request, cx: Cx<'_>| {
-            request.attend(cx.now);
-            let (end, tally) = (limit.end(request.progress(cx)), request.record_tally(cx));
-            let fatal = tally.failures.iter().filter(|(_, it)| limit.is_attempt || it.is_lasting());
-            let is_hopeless = !cx.nodes.quorum().possible_without(fatal.count());
-            Step::Ready(match request.recorded() {
-                _ if request.ended().is_some() => Err(ErrorKind::ShutDown),
-                Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }),
-                Some(_) => Ok(()),
-                None if is_hopeless || end <= cx.now => Err(table.no_quorum(tally)),
-                None => return Step::Until(end),
-            })
-        };
-        self.entry.wait(look).await
-    }
+/// Waits until a quorum has recorded the ticket. Fails if too many waiters are ahead, or too few nodes answer.
+pub(crate) async fn recorded(entry: &Entry, limit: Limit) -> Result<(), Error> {
+    let table = entry.table();
+    let most = table.settings.fifo_queue_length.map_or(u64::MAX, u64::from);
+    let look = |request: &mut Request, cx: Cx<'_>| {
+        request.attend(cx.now);
+        let (end, tally) = (limit.end(request.progress(cx)), request.record_tally(cx));
+        let fatal = tally.failures.iter().filter(|(_, it)| limit.is_attempt || it.is_lasting());
+        let is_hopeless = !cx.nodes.quorum().possible_without(fatal.count());
+        Step::Ready(match request.recorded() {
+            _ if request.ended().is_some() => Err(ErrorKind::ShutDown),
+            Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }),
+            Some(_) => Ok(()),
+            None if is_hopeless || end <= cx.now => Err(table.no_quorum(tally)),
+            None => return Step::Until(end),
+        })
+    };
+    entry.wait(look).await
 }

@@ -77,11 +77,6 @@ impl MemoryCluster {
     pub(crate) fn clock(&self) -> Clock {
         self.clock
     }
-
-    /// Whether `other` is a handle on the same nodes.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.servers, &other.servers)
-    }
 }
 
 /// A handle on one memory node, to make it fail.

@@ -155,16 +155,6 @@ impl MemoryLink {
         let node_clock = Arc::new(SharedClock::new(reading, &context.settings));
         Self { server, context, node_clock, wire: Arc::default() }
     }
-
-    /// How much later this node's clock started than the client's.
-    fn lag(&self) -> Duration {
-        match (self.server.clock, self.context.clock) {
-            (Clock::Tokio { origin }, Clock::Tokio { origin: client }) => {
-                origin.saturating_duration_since(client)
-            }
-            _ => Duration::ZERO,
-        }
-    }
 }
 
 impl Node for MemoryLink {
@@ -184,7 +174,7 @@ impl Node for MemoryLink {
         {
             self.node_clock.learn(state.micros(self.server.clock) / 1000, now, now);
         }
-        let started = state.started.plus(self.lag());
+        let started = state.started;
         let run = Run { id: state.run, earliest_start: started, latest_start: started };
         let link = Link { epoch: state.epoch, run, clock: self.node_clock.get(), pushes: true };
         Status { link: Ok(link), attempt: Some(started) }

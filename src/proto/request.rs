@@ -308,7 +308,7 @@ impl Request {
         Some(match vote.standing {
             Standing::Voted { ttl, .. } if ttl < wanted => AT_ONCE,
             Standing::Voted { .. } => {
-                about(last.at, lease.interval(cx)).min(when_counted(vote, node, cx))
+                about(last.at, cx.timing.refresh(lease.ttl)).min(when_counted(vote, node, cx))
             }
             Standing::Waiting { number: REPAIR_TICKET, .. } => {
                 about(last.at, cx.timing.poll(self.ttl)).min(when_unblocked(vote))
@@ -490,7 +490,7 @@ impl Request {
             return;
         };
         let usual = lease.usual_margin;
-        if lease.renews && after >= lease.renewed_until.plus(lease.interval(cx) / 2) {
+        if lease.renews && after >= lease.renewed_until.plus(cx.timing.refresh(lease.ttl) / 2) {
             let (token, ttl) = (lease.token, cx.timing.span(lease.ttl));
             self.events.push(EventKind::Renewed {
                 token,
@@ -1143,14 +1143,10 @@ impl Lease {
         whole_millis_up(most.map_or(wanted, |most| wanted.min(most)))
     }
 
-    /// How often the votes are confirmed.
-    fn interval(&self, cx: Cx<'_>) -> Duration {
-        cx.timing.refresh(self.ttl)
-    }
-
     fn note_renewed(&mut self, until: Time, cx: Cx<'_>) {
         self.renewed_until = until;
-        self.usual_margin = cx.timing.validity(self.ttl).saturating_sub(self.interval(cx));
+        self.usual_margin =
+            cx.timing.validity(self.ttl).saturating_sub(cx.timing.refresh(self.ttl));
     }
 }
 

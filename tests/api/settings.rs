@@ -46,9 +46,6 @@ async fn one_address_is_one_node_however_it_is_spelt() {
         let error = refusal_of("nodes", on(&["redis://b", twins[0], twins[1]])).await;
         assert!(error.contains("twice, as nodes 1 and 2"), "{twins:?}: {error}");
     }
-    let (one, other) = (MemoryCluster::new(2), MemoryCluster::new(3));
-    let builder = FifoRedlock::builder().memory(&one).memory(&other).memory(&other.clone());
-    assert!(refusal_of("memory", builder).await.contains("twice"));
 }
 
 #[tokio::test(start_paused = true)]
