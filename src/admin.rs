@@ -202,7 +202,7 @@ impl fmt::Debug for Admin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Handoff {
     /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next renewal, so there is never
-    /// a second holder. Until the ttl ends, [`Admin::inspect`] shows a placeholder, whose id begins with `taken away`.
+    /// a second holder. Until the ttl ends, [`Admin::inspect`] shows a [placeholder](Request::is_revoked).
     AfterTtl,
     /// At once. If the old holder is still alive, it keeps working beside the new one until its next renewal fails, for
     /// up to a third of its ttl. Use this for holders that are known to be dead.
@@ -356,7 +356,7 @@ impl Inspection {
 }
 
 /// A holder or a waiter, as the nodes know it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Request {
     id: String,
     /// A waiter's ticket number.
@@ -395,6 +395,23 @@ impl Request {
     /// The time left on a holder's lease, or on a waiter's place, unless its client renews it.
     pub fn remaining(&self) -> Duration {
         self.remaining
+    }
+
+    /// Whether this is no holder, but the placeholder that keeps the lock closed after [`Handoff::AfterTtl`].
+    pub fn is_revoked(&self) -> bool {
+        self.id.starts_with(id::TAKEN_AWAY)
+    }
+}
+
+impl fmt::Debug for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Request")
+            .field("client_name", &self.client_name())
+            .field("label", &self.label())
+            .field("mode", &self.mode())
+            .field("remaining", &self.remaining)
+            .field("id", &self.id)
+            .finish()
     }
 }
 

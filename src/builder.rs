@@ -206,7 +206,8 @@ impl Builder {
         self
     }
 
-    /// Whether servers that all started together also wait for `restart_grace` before their votes count.
+    /// Whether servers that all started together also wait for `restart_grace` before their votes count. This concerns
+    /// only the first servers that a client sees: after a restart that it has witnessed, a client always waits.
     ///
     /// Defaults to false, because a new deployment looks like that and should be usable at once. A power failure
     /// that loses all leases looks the same: if that is the greater risk for you, set this to true.

@@ -140,7 +140,7 @@ impl FifoRedlock {
 
     /// Asks for the locks on all `names` at once. Await the returned request to get one guard for all of them.
     ///
-    /// You get all or none. The order of the names does not matter. Callers that want some of the same names cannot
+    /// You get all or none. The order of the names does not matter, nor do duplicates. Callers that want some of the same names cannot
     /// deadlock, unless a task that already has a guard waits for a name that sorts before the one it holds. The
     /// request first tries all names at once. If one is taken, it keeps the names that sort before that one, and waits
     /// for the rest one by one, in order.

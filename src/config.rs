@@ -84,19 +84,19 @@ impl From<Config> for Builder {
         builder
             .with(config.client_name, Self::client_name)
             .with(config.key_prefix, Self::key_prefix)
-            .with(config.connect_timeout.as_deref().copied(), Self::connect_timeout)
-            .with(config.wait_timeout.as_deref().copied(), Self::wait_timeout)
-            .with(config.max_hold.as_deref().copied(), Self::max_hold)
-            .with(config.node_timeout.as_deref().copied(), Self::node_timeout)
-            .with(config.restart_grace.as_deref().copied(), Self::restart_grace)
+            .with(config.connect_timeout.map(|span| span.0), Self::connect_timeout)
+            .with(config.wait_timeout.map(|span| span.0), Self::wait_timeout)
+            .with(config.max_hold.map(|span| span.0), Self::max_hold)
+            .with(config.node_timeout.map(|span| span.0), Self::node_timeout)
+            .with(config.restart_grace.map(|span| span.0), Self::restart_grace)
             .with(config.cold_start_grace, Self::cold_start_grace)
             .with(config.clock_drift_factor, Self::clock_drift_factor)
             .with(config.retry_count, Self::retry_count)
-            .with(config.retry_delay.as_deref().copied(), Self::retry_delay)
+            .with(config.retry_delay.map(|span| span.0), Self::retry_delay)
             .with(config.fifo_retry_count.map(|count| count.0), Self::fifo_retry_count)
-            .with(config.fifo_retry_delay.as_deref().copied(), Self::fifo_retry_delay)
+            .with(config.fifo_retry_delay.map(|span| span.0), Self::fifo_retry_delay)
             .with(config.fifo_queue_length.map(|count| count.0), Self::fifo_queue_length)
-            .with(config.fifo_ephemeral_ttl.as_deref().copied(), Self::fifo_ephemeral_ttl)
+            .with(config.fifo_ephemeral_ttl.map(|span| span.0), Self::fifo_ephemeral_ttl)
     }
 }
 
@@ -110,7 +110,19 @@ impl Builder {
     }
 }
 
-type Span = humantime_serde::Serde<Duration>;
+/// A duration with its unit.
+#[derive(Clone, Copy, Debug)]
+struct Span(Duration);
+
+impl<'de> Deserialize<'de> for Span {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let span = String::deserialize(deserializer)
+            .ok()
+            .and_then(|text| humantime::parse_duration(&text).ok());
+        span.map(Self)
+            .ok_or_else(|| D::Error::custom("expected a duration with its unit, such as \"30s\""))
+    }
+}
 
 // The secrets are untagged enums, because serde's other errors quote the value that they refuse.
 

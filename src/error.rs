@@ -94,7 +94,7 @@ pub enum ErrorKind {
     },
     /// Too few nodes answered to decide the outcome. A lease keeps the time that it has left, and a release goes on in
     /// the background.
-    #[error("no quorum: {answered} of {nodes} nodes answered, {needed} needed{}", causes(failures))]
+    #[error("no quorum: {answered} of {nodes} nodes agreed, {needed} needed{}", causes(failures))]
     #[non_exhaustive]
     NoQuorum {
         /// How many nodes the client has.

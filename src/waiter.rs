@@ -162,7 +162,9 @@ pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource,
             Err(ErrorKind::invalid(format!("a semaphore must have 1 to {MOST_PERMITS} permits")))
         }
         Kind::Permit { weight, limit } if !(1..=limit).contains(&weight) => {
-            Err(ErrorKind::invalid(format!("a request must ask for 1 to {limit} permits")))
+            Err(ErrorKind::invalid(format!(
+                "a request must ask for 1 to {limit} permits, not {weight}"
+            )))
         }
         Kind::Permit { .. } => Resource::semaphore(prefix, name),
         Kind::Exclusive | Kind::Shared => Resource::lock(prefix, name),

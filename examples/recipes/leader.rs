@@ -31,7 +31,7 @@ async fn candidate(
         failed = leader => failed??,
         _ = terminate.recv() => {}
     }
-    // A leader finishes its step and resigns. A follower leaves the election at once.
+    // A leader finishes its step and resigns. A follower's `lead` fails with `ShutDown` at once.
     stop.send_replace(true);
     Ok(redlock.shutdown(Duration::from_secs(25)).await?)
 }

@@ -28,7 +28,7 @@ impl Address {
                 "its host or port could not be parsed; percent-encode special characters in the password (`/` is %2F), \
                  and use one URL per node"
             } else {
-                "it does not start with redis://, rediss://, valkey:// or unix://"
+                "it does not start with redis://, rediss://, valkey:// or redis+unix://"
             })
         })?;
         let encrypted = matches!(url.scheme(), "rediss" | "valkeys");

@@ -13,8 +13,8 @@ use uuid::Uuid;
 /// The prefix of every channel, so that an ACL can allow just these.
 const CHANNEL_PREFIX: &str = "redlock-fifo:";
 
-/// What `scripts/revoke.lua` puts in front of the id of a shared vote that is left to run out.
-const TAKEN_AWAY: &str = "taken away:";
+/// The placeholder of a vote that `scripts/revoke.lua` leaves to run out. That of a shared vote goes on with `:<id>`.
+pub(crate) const TAKEN_AWAY: &str = "taken away";
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -123,7 +123,13 @@ impl fmt::Debug for HolderId {
 
 /// The uuid of a stored id. The placeholder of a shared vote has the uuid of the request that it stands in for.
 pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
-    id.strip_prefix(TAKEN_AWAY).unwrap_or(id).split_once(':')?.0.parse().ok()
+    id.strip_prefix(TAKEN_AWAY)
+        .and_then(|id| id.strip_prefix(':'))
+        .unwrap_or(id)
+        .split_once(':')?
+        .0
+        .parse()
+        .ok()
 }
 
 /// Who made a request, and when.

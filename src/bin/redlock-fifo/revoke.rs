@@ -6,7 +6,7 @@ use crate::{
     args,
     failure::{Failure, NOTHING},
     json::{self, Revoked},
-    text::{complain, describe, is_revoked, plain, print},
+    text::{complain, describe, plain, print},
 };
 
 const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the lock when the ttl expires.";
@@ -14,30 +14,22 @@ const NOW: &str = "The first waiter gets the lock at its next poll. If the old h
 
 pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Failure> {
     let name = &args.name;
-    let id = match args.holder {
+    let seen = admin.inspect(name).await?;
+    let holder = match (&args.holder, seen.holders()) {
         // `show` escapes control characters, such as the tab before a label.
-        Some(shown) if shown.contains('\\') => {
-            let seen = admin.inspect(name).await?;
-            let holder = seen.holders().iter().find(|holder| plain(holder.id()) == shown);
-            holder.map_or(shown, |holder| holder.id().to_owned())
-        }
-        Some(id) => id,
-        None => {
-            let seen = admin.inspect(name).await?;
-            match seen.holders() {
-                [holder] if holder.mode() == Mode::Exclusive => holder.id().to_owned(),
-                holders => {
-                    let why = match holders {
-                        [] => "no one holds the lock on a majority of the nodes",
-                        _ => "the lock is shared; name one of its holders with --holder",
-                    };
-                    complain(format!("{why}\n{}", describe(name, &seen, true).trim_end()));
-                    return Ok(NOTHING);
-                }
-            }
+        (Some(id), holders) => holders.iter().find(|it| it.id() == id || plain(it.id()) == *id),
+        (None, [holder]) if holder.mode() == Mode::Exclusive => Some(holder),
+        (None, holders) => {
+            let why = match holders {
+                [] => "no one holds the lock on a majority of the nodes",
+                _ => "the lock is shared; name one of its holders with --holder",
+            };
+            complain(format!("{why}\n{}", describe(name, &seen, true).trim_end()));
+            return Ok(NOTHING);
         }
     };
-    if is_revoked(&id) && !args.now {
+    let id = holder.map(|holder| holder.id().to_owned()).or(args.holder).unwrap_or_default();
+    if holder.is_some_and(|holder| holder.is_revoked()) && !args.now {
         let name = plain(name);
         complain(format!(
             "{name}: already revoked; use --now to free the lock before its ttl expires"

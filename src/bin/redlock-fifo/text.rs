@@ -32,14 +32,9 @@ pub(crate) fn plain(text: &str) -> String {
     plain
 }
 
-/// Whether `id` is the placeholder that keeps a lock closed after its lease was revoked.
-pub(crate) fn is_revoked(id: &str) -> bool {
-    id.starts_with("taken away")
-}
-
 /// Sums the holders up: the one holder by name, or the number of readers or permits.
 pub(crate) fn who(holders: &[Request]) -> String {
-    let live: Vec<_> = holders.iter().filter(|holder| !is_revoked(holder.id())).collect();
+    let live: Vec<_> = holders.iter().filter(|holder| !holder.is_revoked()).collect();
     match (live.first().map(|first| first.mode()), &live[..]) {
         (None, _) if holders.is_empty() => "nobody".into(),
         (None, _) => "nobody (revoked)".into(),
@@ -102,7 +97,7 @@ pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
 }
 
 fn who_exactly(holder: &Request) -> String {
-    if is_revoked(holder.id()) { "nobody (revoked)".into() } else { named(holder) }
+    if holder.is_revoked() { "nobody (revoked)".into() } else { named(holder) }
 }
 
 /// Whether two views have the same holders, and the same waiters in the same order.
