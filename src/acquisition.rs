@@ -21,14 +21,11 @@ use futures::future::{join_all, try_join_all};
 use crate::{
     driver::{Entry, Watch},
     error::{Error, ErrorKind},
-    guard::{LockGuard, confirm, release},
-    proto::{request::Hold, resource::Resource, time::Time},
+    guard::{LockGuard, confirmed, release},
+    proto::{resource::Resource, time::Time},
     runtime::{Clock, Owned},
     waiter::{Limit, Options, Wait, recorded, turn},
 };
-
-/// How the earlier names are held while the call waits for the later ones.
-const MEANWHILE: Hold = Hold { auto_extend: true, max_hold: None };
 
 /// The places and leases of a call that has no guard yet.
 pub(crate) struct Acquisition {
@@ -39,6 +36,8 @@ pub(crate) struct Acquisition {
     held: Vec<(Entry, u64)>,
     /// The requests for the names after those. There are several only while they are tries.
     asked: VecDeque<Entry>,
+    /// The rounds that raise the tokens of those leases, once they have begun; `None` for a token that is high enough.
+    rounds: Vec<Option<u32>>,
     /// When the call first had to start again.
     first_restart: Option<Time>,
     watchdog: Option<Watchdog>,
@@ -53,6 +52,7 @@ impl Acquisition {
             options,
             held: Vec::new(),
             asked: VecDeque::new(),
+            rounds: Vec::new(),
             first_restart: None,
             watchdog: None,
         })
@@ -83,7 +83,7 @@ impl Acquisition {
             if self.asked.is_empty() {
                 self.asked.push_back(self.options.ask(resource, self.limit.is_attempt)?);
             }
-            let token = turn(&self.asked[0], self.limit, self.options.hold).await?;
+            let token = turn(&self.asked[0], self.limit, Some(self.options.hold)).await?;
             return Ok(LockGuard::new(self.asked.pop_front(), token));
         }
         let watchdog = self.watchdog.get_or_insert_with(|| Watchdog::start(&self.options));
@@ -106,15 +106,15 @@ impl Acquisition {
         loop {
             self.collect(attendance).await?;
             let token = self.common_token().await?;
-            // The watchdog may be about to release the leases that it has taken from the list.
-            let kept = std::mem::take(&mut attendance.lock().leases).len();
-            if let Some(token) = token.filter(|_| kept == self.held.len()) {
-                for (entry, _) in &self.held {
-                    entry.update(|request, cx| request.hold(self.options.hold, cx.now));
-                }
+            let hand_out = |(entry, _): &(Entry, u64)| {
+                entry.update(|it, cx| it.hold(self.options.hold, cx.now))
+            };
+            if let Some(token) = token.filter(|_| self.held.iter().all(hand_out)) {
                 return Ok(LockGuard::new(self.held.drain(..).map(|(entry, _)| entry), token));
             }
+            attendance.lock().leases.clear();
             self.held.clear();
+            self.rounds.clear();
             // Starting again is no progress, although the new requests cannot tell.
             let now = clock.now();
             if self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
@@ -138,11 +138,17 @@ impl Acquisition {
                 }
                 self.ask_next()?;
             }
-            match turn(&self.asked[0], self.limit, MEANWHILE).await {
+            match turn(&self.asked[0], self.limit, None).await {
                 Ok(token) => {
                     let entry = self.asked.pop_front();
                     attendance.lock().leases.extend(entry.as_ref().map(Entry::watch));
                     self.held.extend(entry.map(|entry| (entry, token)));
+                    // A ticket that does not wait has got its first name, and the others need a round trip.
+                    if self.limit.wait == Wait::ONE_ATTEMPT {
+                        let table = &self.options.client.table;
+                        (self.limit.wait, self.limit.since) =
+                            (Wait::AtMost(table.settings.timing.try_limit()), table.clock.now());
+                    }
                 }
                 Err(error) => self.give_up_tries(error)?,
             }
@@ -176,24 +182,29 @@ impl Acquisition {
     /// higher ones (R9). Free locks usually have equal tokens, and need no round for this.
     ///
     /// Returns `None` if a lease is missing or lost, or the time is over.
-    async fn common_token(&self) -> Result<Option<u64>, Error> {
+    async fn common_token(&mut self) -> Result<Option<u64>, Error> {
         let highest = self.held.iter().map(|(_, token)| *token).max();
         let Some(highest) = highest.filter(|_| self.held.len() == self.resources.len()) else {
             return Ok(None);
         };
-        let behind = self.held.iter().filter(|(_, token)| *token < highest);
-        let raised = behind.map(|(entry, _)| confirm(entry, |it, _| it.raise_token(highest)));
+        if self.rounds.is_empty() {
+            let raise = |(entry, token): &(Entry, u64)| {
+                (*token < highest).then(|| entry.update(|it, _| it.raise_token(highest)))
+            };
+            self.rounds = self.held.iter().map(raise).collect();
+        }
+        let rounds = self.held.iter().zip(&self.rounds);
+        let raised = rounds.filter_map(|((entry, _), round)| Some(confirmed(entry, (*round)?)));
         let clock = self.options.client.table.clock;
         let raised = tokio::select! {
             biased;
             raised = try_join_all(raised) => raised,
             () = clock.sleep_until(self.limit.end(clock.now())) => return Ok(None),
         };
-        let is_held = self.held.iter().all(|(entry, _)| !entry.remaining().is_zero());
         match raised.as_ref().map_err(Error::kind) {
             Err(ErrorKind::NoQuorum { .. }) if !self.limit.is_attempt => Ok(None),
             Err(ErrorKind::Lost(_)) => Ok(None),
-            _ => raised.map(|_| is_held.then_some(highest)),
+            _ => raised.map(|_| Some(highest)),
         }
     }
 }
@@ -257,7 +268,7 @@ impl Attendance {
             if end <= now {
                 // A release runs subscribers, so it must not happen under the mutex.
                 let leases = std::mem::take(&mut self.lock().leases);
-                leases.iter().for_each(Watch::release);
+                leases.iter().for_each(Watch::withdraw);
             }
             self.clock.sleep_until(if end <= now { now.plus(self.patience) } else { end }).await;
         }

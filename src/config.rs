@@ -2,7 +2,10 @@
 
 use std::{fmt, time::Duration};
 
-use serde::{Deserialize, Deserializer, de::Error};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
+};
 
 use crate::builder::Builder;
 
@@ -42,9 +45,37 @@ use crate::builder::Builder;
 /// # Ok(())
 /// # }
 /// ```
+#[derive(Clone, Debug)]
+pub struct Config(Keys);
+
+impl<'de> Deserialize<'de> for Config {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Table)
+    }
+}
+
+/// Reads the keys. A derived visitor would quote a URL that stands in their place.
+struct Table;
+
+impl<'de> Visitor<'de> for Table {
+    type Value = Config;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a table with the key `nodes`")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Config, A::Error> {
+        Keys::deserialize(MapAccessDeserializer::new(map)).map(Config)
+    }
+
+    fn visit_str<E: Error>(self, _: &str) -> Result<Config, E> {
+        Err(E::custom("expected a table with the key `nodes`, not a string"))
+    }
+}
+
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Config {
+struct Keys {
     nodes: Urls,
     username: Option<String>,
     password: Option<Password>,
@@ -66,7 +97,7 @@ pub struct Config {
 }
 
 impl From<Config> for Builder {
-    fn from(config: Config) -> Self {
+    fn from(Config(config): Config) -> Self {
         let builder = match config.nodes {
             Urls::List(urls) => Self::default().nodes(urls),
             Urls::Text(urls) => {

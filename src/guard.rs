@@ -203,7 +203,7 @@ impl LockGuard {
     /// nodes answered to tell; the lease lives on for what it has left. [`ErrorKind::Stopped`].
     #[doc(alias = "is_valid")]
     pub async fn verify(&self) -> Result<(), Error> {
-        self.on_all(|entry| confirm(entry, |request, _| request.ask_all())).await
+        self.on_all(|entry| confirmed(entry, entry.update(|request, _| request.ask_all()))).await
     }
 
     /// Makes the lease last at least `ttl` from now. Later renewals ask for `ttl` or for the lock's own ttl, whichever
@@ -223,7 +223,10 @@ impl LockGuard {
     /// Those of [`verify`](Self::verify), and [`ErrorKind::InvalidArgument`] if `ttl` is not valid.
     pub async fn extend(&self, ttl: Duration) -> Result<(), Error> {
         let ttl = valid_ttl(ttl).map_err(|kind| kind.about(self.name()))?;
-        self.on_all(|entry| confirm(entry, move |request, cx| request.extend(ttl, cx.now))).await
+        self.on_all(|entry| {
+            confirmed(entry, entry.update(|request, cx| request.extend(ttl, cx.now)))
+        })
+        .await
     }
 
     /// Starts or stops extending the lease in the background. Once stopped, the lease runs out unless you
@@ -288,12 +291,8 @@ impl fmt::Debug for LockGuard {
     }
 }
 
-/// Begins a round with `ask`, and waits until a quorum has confirmed the lease in it.
-pub(crate) async fn confirm(
-    entry: &Entry,
-    ask: impl FnOnce(&mut Request, Cx<'_>) -> u32,
-) -> Result<(), Error> {
-    let round = entry.update(ask);
+/// Waits until a quorum has confirmed the lease in `round`.
+pub(crate) async fn confirmed(entry: &Entry, round: u32) -> Result<(), Error> {
     let look = |request: &mut Request, cx: Cx<'_>| {
         Step::Ready(match (request.ended(), request.verdict(round, cx)) {
             (Some(_), _) => Err(ErrorKind::Lost(lost(request).unwrap_or(LeaseLost::Released))),
@@ -386,7 +385,7 @@ impl Lease {
 
     /// Completes with the reason when the lease is lost or released; see [`LockGuard::lost`].
     pub fn lost(&self) -> Lost {
-        Lost::new(self.watches.iter().cloned())
+        Lost::new(self.watches.clone())
     }
 }
 
@@ -402,21 +401,23 @@ impl fmt::Debug for Lease {
 /// Completes when a lease is lost; see [`LockGuard::lost`].
 #[must_use = "futures do nothing unless polled"]
 pub struct Lost {
-    future: Pin<Box<dyn Future<Output = LeaseLost> + Send + Sync>>,
-    /// The result, cached for later polls.
-    why: Option<LeaseLost>,
+    watches: Arc<[Watch]>,
+    /// These wake the caller. A timer fires late if the runtime stalls, so each poll also reads the clock (S3).
+    ends: Pin<Box<dyn Future<Output = LeaseLost> + Send + Sync>>,
+    /// Until when no lease can run out, or why one has ended.
+    valid_until: Result<Time, LeaseLost>,
 }
 
 impl Lost {
-    fn new(watches: impl Iterator<Item = Watch>) -> Self {
-        let mut all: FuturesUnordered<_> = watches.map(Watch::lost).collect();
+    fn new(watches: Arc<[Watch]>) -> Self {
+        let mut all: FuturesUnordered<_> = watches.iter().cloned().map(Watch::lost).collect();
         let first = async move {
             match all.next().await {
                 Some(why) => why,
                 None => pending().await,
             }
         };
-        Self { future: Box::pin(first), why: None }
+        Self { watches, ends: Box::pin(first), valid_until: Ok(Time::ORIGIN) }
     }
 }
 
@@ -424,11 +425,18 @@ impl Future for Lost {
     type Output = LeaseLost;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LeaseLost> {
-        let why = match self.why {
-            Some(why) => why,
-            None => ready!(self.future.as_mut().poll(cx)),
+        if self
+            .valid_until
+            .is_ok_and(|until| self.watches.first().is_some_and(|it| until <= it.now()))
+        {
+            let mut all = self.watches.iter().map(Watch::valid_until);
+            self.valid_until = all.try_fold(Time::NEVER, |least, until| Ok(least.min(until?)));
+        }
+        let why = match self.valid_until {
+            Ok(_) => ready!(self.ends.as_mut().poll(cx)),
+            Err(why) => why,
         };
-        self.why = Some(why);
+        self.valid_until = Err(why);
         Poll::Ready(why)
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     acquisition::Acquisition,
     driver::Client,
     error::{Error, ErrorKind},
-    guard::{Lease, LockGuard},
+    guard::{Lease, LockGuard, is_under_lease},
     proto::id::Kind,
     ticket::Ticket,
     waiter::{Options, Wait},
@@ -345,8 +345,13 @@ impl LockRequest {
         self
     }
 
-    fn into_options(self) -> Result<Options, Error> {
-        self.options.ok_or_else(|| ErrorKind::invalid("the request has already been polled").into())
+    /// Takes the options at the first poll.
+    fn begin(&mut self) -> Option<Options> {
+        Some(Options { is_nested: is_under_lease(), ..self.options.take()? })
+    }
+
+    fn into_options(mut self) -> Result<Options, Error> {
+        self.begin().ok_or_else(|| ErrorKind::invalid("the request has already been polled").into())
     }
 }
 
@@ -363,7 +368,7 @@ impl Future for LockRequest {
     type Output = Result<LockGuard, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(options) = self.options.take() {
+        if let Some(options) = self.begin() {
             self.running = Some(Box::pin(async move { lock(&options).await }));
         }
         match &mut self.running {

@@ -100,7 +100,8 @@ impl Ticket {
         self.entry().map_or(self.last, |entry| entry.look(|request, _| request.position()))
     }
 
-    /// Returns a stream of the current position and every change, until the ticket is used or given up.
+    /// Returns a stream of the current position and every change, until the ticket is used or given up. For
+    /// several names, the stream ends with the turn in the present line; call this again for the next.
     ///
     /// From this call on, the ticket asks the nodes every `fifo_retry_delay` (200 ms). A position that lasts for less
     /// than that may be skipped.

@@ -8,7 +8,6 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     driver::{Client, Entry, Step},
     error::{Error, ErrorKind, NodeError},
-    guard::is_under_lease,
     proto::{
         id::{HolderId, Kind, is_printable},
         request::{Cx, End, Hold, Request},
@@ -38,7 +37,7 @@ pub(crate) struct Options {
     pub(crate) wait: Option<Wait>,
     pub(crate) hold: Hold,
     pub(crate) label: Option<String>,
-    /// Whether the request was made by work under another lease.
+    /// Whether the request was first polled by work under another lease.
     pub(crate) is_nested: bool,
 }
 
@@ -59,16 +58,7 @@ impl Wait {
 impl Options {
     pub(crate) fn new(client: Arc<Client>, names: Vec<String>, kind: Kind, ttl: Duration) -> Self {
         let hold = Hold { auto_extend: true, max_hold: client.table.settings.max_hold };
-        Self {
-            client,
-            names,
-            kind,
-            ttl,
-            wait: None,
-            hold,
-            label: None,
-            is_nested: is_under_lease(),
-        }
+        Self { client, names, kind, ttl, wait: None, hold, label: None, is_nested: false }
     }
 
     fn wait(&self) -> Wait {
@@ -129,6 +119,7 @@ impl Options {
         if self.wait() != Wait::ONE_ATTEMPT {
             return attempt().await;
         }
+        self.resources()?;
         table.started().await;
         for _ in 1..table.settings.retry_count {
             match attempt().await {
@@ -194,7 +185,7 @@ impl Limit {
 
 /// Waits for the turn, and returns the fencing token. The request is the holder then. A try fails with `TimedOut` if
 /// another request is in its way.
-pub(crate) async fn turn(entry: &Entry, limit: Limit, hold: Hold) -> Result<u64, Error> {
+pub(crate) async fn turn(entry: &Entry, limit: Limit, hold: Option<Hold>) -> Result<u64, Error> {
     let look = |request: &mut Request, cx: Cx<'_>| {
         request.attend(cx.now);
         if let Some(token) = request.take(hold, cx) {

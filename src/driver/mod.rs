@@ -285,22 +285,28 @@ impl Watch {
         self.table.upgrade().map_or(Duration::ZERO, |table| table.remaining(self.key))
     }
 
-    /// Ends the request, as if its owner had released it.
-    pub(crate) fn release(&self) {
+    /// Ends the request, unless a guard has it.
+    pub(crate) fn withdraw(&self) {
         if let Some(table) = self.table.upgrade() {
-            table.update(self.key, |request, cx| request.end(End::Done, cx));
+            table.update(self.key, |request, cx| request.withdraw(End::Done, cx));
         }
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.clock.now()
+    }
+
+    /// Until when the lease can be trusted, or why it has ended.
+    pub(crate) fn valid_until(&self) -> Result<Time, LeaseLost> {
+        let until =
+            |request: &mut Request, cx: Cx<'_>| Some(cx.now.plus(request.validity(cx.now)?));
+        let until = self.table.upgrade().and_then(|table| table.update(self.key, until)?);
+        until.ok_or_else(|| self.signal.lost.get().copied().unwrap_or(LeaseLost::Released))
     }
 
     /// Waits for the lease to end, and returns the reason (S3).
     pub(crate) async fn lost(self) -> LeaseLost {
-        let valid_until =
-            |request: &mut Request, cx: Cx<'_>| Some(cx.now.plus(request.validity(cx.now)?));
-        let look =
-            || match self.table.upgrade().and_then(|table| table.update(self.key, valid_until)?) {
-                Some(until) => Step::Until(until),
-                None => Step::Ready(self.signal.lost.get().copied().unwrap_or(LeaseLost::Released)),
-            };
+        let look = || self.valid_until().map_or_else(Step::Ready, Step::Until);
         wait(&self.signal.changed, self.clock, look).await
     }
 

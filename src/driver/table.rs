@@ -414,10 +414,11 @@ impl Table {
             (state.admits, state.effects.wakes_client) = (state.admits.max(admits), true);
             let refused = state.rows.iter().filter(|(_, row)| !admits.request(row.is_nested));
             for key in refused.map(|(key, _)| *key).collect::<Vec<_>>() {
-                state.update(key, |request, cx| match admits {
-                    _ if request.waits() => request.end(End::ShutDown, cx),
-                    Admits::None => request.let_expire(LeaseLost::ShutDown, cx),
-                    Admits::All | Admits::Nested => {}
+                state.update(key, |request, cx| {
+                    request.withdraw(End::ShutDown, cx);
+                    if admits == Admits::None {
+                        request.let_expire(LeaseLost::ShutDown, cx);
+                    }
                 });
             }
         });

@@ -181,7 +181,9 @@ impl Node for MemoryLink {
     }
 
     fn refusal(&self) -> Option<NodeError> {
-        self.server.state().refuses_writes.then(refused)
+        let state = self.server.state();
+        let hangs = (state.condition == Condition::Paused).then_some(NodeError::TimedOut);
+        hangs.or_else(|| state.refuses_writes.then(refused))
     }
 
     fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call {

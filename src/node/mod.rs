@@ -58,7 +58,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// The state of the connection. The node calls [`Inbox::changed`] when a connection or an attempt begins or ends.
     fn status(&self) -> Status;
 
-    /// Why a connected node refused the last heartbeat's write, if it did.
+    /// Why a connected node does not accept writes, as its last heartbeat found.
     fn refusal(&self) -> Option<NodeError>;
 
     /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it is first polled, and

@@ -131,6 +131,8 @@ struct Lease {
     /// The length that renewals ask for. The span follows it.
     ttl: Duration,
     renews: bool,
+    /// Whether a guard has the lease. If not, its call is still waiting for other names (R12).
+    has_guard: bool,
     /// Until when the nodes are to keep the lease if it is not renewed again.
     keep_until: Time,
     /// When `max_hold` ends the lease.
@@ -687,6 +689,13 @@ impl Request {
         self.votes.iter_mut().for_each(Vote::reset_pace);
     }
 
+    /// Ends the request, unless a guard has its lease.
+    pub(crate) fn withdraw(&mut self, end: End, cx: Cx<'_>) {
+        if !matches!(&self.phase, Phase::Held(lease) if lease.has_guard) {
+            self.end(end, cx);
+        }
+    }
+
     // ---- A caller that waits
 
     /// Notes that the caller is polled. A request that stood aside for lack of that comes back with its number (C4).
@@ -696,16 +705,18 @@ impl Request {
         }
     }
 
-    /// Makes the request the holder if its turn has come, and returns the fencing token.
-    pub(crate) fn take(&mut self, hold: Hold, cx: Cx<'_>) -> Option<u64> {
+    /// Makes the request the holder if its turn has come, and returns the fencing token. Without `hold`, no guard gets the
+    /// lease yet, and it is renewed until then.
+    pub(crate) fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
         let token = self.fresh_grant(cx)?;
         let (now, ttl) = (cx.now, self.ttl);
         let mut lease = Box::new(Lease {
             token,
             since: now,
             ttl,
-            renews: false,
-            keep_until: now,
+            renews: true,
+            has_guard: false,
+            keep_until: now.plus(ttl),
             max_hold_end: None,
             doubt: None,
             renewed_until: now,
@@ -713,7 +724,7 @@ impl Request {
         });
         lease.note_renewed(self.trusted_until(now)?, cx);
         self.phase = Phase::Held(lease);
-        self.hold(hold, now);
+        hold.map(|hold| self.hold(hold, now));
         for vote in &mut self.votes {
             vote.is_prompted &= !matches!(vote.standing, Standing::Waiting { .. });
             // A holder gives nothing back, but must ask before it counts that vote again.
@@ -837,13 +848,13 @@ impl Request {
 
     // ---- A caller that holds
 
-    /// Applies the options of a lease, from `now` on.
-    pub(crate) fn hold(&mut self, hold: Hold, now: Time) {
-        if let Phase::Held(lease) = &mut self.phase {
-            lease.renews = hold.auto_extend;
-            lease.keep_until = lease.keep_until.max(now.plus(lease.ttl));
-            lease.max_hold_end = hold.max_hold.map(|span| now.plus(span));
-        }
+    /// Gives the lease to a guard, whose options apply from `now` on. Returns false if the request is not the holder.
+    pub(crate) fn hold(&mut self, hold: Hold, now: Time) -> bool {
+        let Phase::Held(lease) = &mut self.phase else { return false };
+        (lease.has_guard, lease.renews) = (true, hold.auto_extend);
+        lease.keep_until = lease.keep_until.max(now.plus(lease.ttl));
+        lease.max_hold_end = hold.max_hold.map(|span| now.plus(span));
+        true
     }
 
     /// Makes the lease last at least `ttl` from now (R7). Returns the round whose [`verdict`](Self::verdict) tells.

@@ -91,5 +91,8 @@ fn a_password_is_never_shown() {
     for wrong in ["nodes = [['redis://:1234567@a']]", "nodes = 'redis://a'\npassword = 1234567"] {
         texts.push(read(wrong).unwrap_err());
     }
+    let sections =
+        toml::from_str::<std::collections::BTreeMap<String, Config>>("lock = 'redis://:1234567@a'");
+    texts.push(sections.unwrap_err().message().to_owned());
     assert!(texts.iter().all(|text| !text.contains("1234567")), "{texts:#?}");
 }

@@ -17,6 +17,10 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     assert_ready(&redlock, true).await;
+    cluster.nodes().for_each(|node| node.pause());
+    assert_ready(&redlock, false).await;
+    cluster.nodes().for_each(|node| node.resume());
+    sleep(TTL).await;
     cluster.node(0).stop();
     assert_ready(&redlock, true).await;
     cluster.node(1).refuse_writes(true);

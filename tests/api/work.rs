@@ -3,9 +3,10 @@
 use std::{
     future::pending,
     sync::atomic::{AtomicU32, Ordering},
+    task::Poll,
 };
 
-use futures::future::join_all;
+use futures::{FutureExt, future::join_all};
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockRequest, testing::MemoryCluster};
 use tokio::time::{Instant, advance, sleep, timeout};
 
@@ -96,7 +97,7 @@ async fn a_value_survives_a_loss_that_only_the_release_finds() {
 async fn s3_work_that_blocks_past_its_lease_and_returns_is_reported() {
     let redlock = FifoRedlock::in_memory(3);
     // The first poll of `advance` moves the clock, and no other task runs meanwhile.
-    let block = async |_| assert!(futures::FutureExt::now_or_never(advance(millis(500))).is_none());
+    let block = async |_| assert!(advance(millis(500)).now_or_never().is_none());
     let request = || redlock.lock("r", millis(200));
     for outcome in [request().run(block).await, request().lead(block).await] {
         assert_eq!(outcome.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Expired));
@@ -236,4 +237,69 @@ async fn c4_a_ticket_for_several_names_that_lies_unused_blocks_nobody() {
     assert!(timeout(secs(1), ticket.acquire()).await.is_err());
     ticket.leave().await.unwrap();
     assert_eq!(other.admin().list().await.unwrap(), ["b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn s3_work_takes_no_step_after_its_lease_even_if_no_timer_has_fired() {
+    let redlock = FifoRedlock::in_memory(3);
+    for request in [redlock.lock("r", millis(200)), redlock.lock_all(["a", "b"], millis(200))] {
+        let work = async |_| {
+            // This moves the clock and yields once, as work does that has blocked.
+            let mut has_blocked = false;
+            let block = std::future::poll_fn(|cx| {
+                if std::mem::replace(&mut has_blocked, true) {
+                    return Poll::Ready(());
+                }
+                assert!(advance(millis(500)).now_or_never().is_none());
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            });
+            block.await;
+            panic!("the work went on");
+        };
+        let outcome = tokio::spawn(request.run(work)).await.unwrap();
+        assert_eq!(outcome.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Expired));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c2_a_ticket_for_several_names_is_served_by_waits_shorter_than_a_round_trip() {
+    let cluster = nodes(&[30; 3]);
+    let redlock = client(&cluster).await;
+    for limit in [TTL, secs(0)] {
+        let mut ticket =
+            redlock.lock_all(["a", "b"], TTL).wait_timeout(limit).enqueue().await.unwrap();
+        let waits = async {
+            loop {
+                if let Ok(guard) = timeout(millis(20), ticket.acquire()).await {
+                    break guard;
+                }
+            }
+        };
+        timeout(secs(1), waits).await.unwrap().unwrap().release().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_serves_the_requests_that_work_polls_wherever_they_were_made() {
+    let redlock = FifoRedlock::in_memory(3);
+    let (guard, inner) = (redlock.lock("a", TTL).await.unwrap(), redlock.lock("b", TTL));
+    let work = guard.run(|_| async {
+        drop(inner.await.unwrap());
+        tokio::spawn(redlock.lock("c", TTL)).await.unwrap()
+    });
+    let (stopped, spawned) = tokio::join!(redlock.shutdown(TTL), work);
+    assert_eq!((stopped, spawned.unwrap().unwrap_err().kind()), (Ok(()), &ErrorKind::ShutDown));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c5_a_shutdown_releases_the_names_that_a_call_has_got_so_far() {
+    let cluster = nodes(&[1; 3]);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let _b = other.lock("b", TTL).await.unwrap();
+    let mut ticket = redlock.lock_all(["a", "b"], TTL).enqueue().await.unwrap();
+    assert!(timeout(secs(1), ticket.acquire()).await.is_err());
+    assert_eq!(redlock.shutdown(secs(1)).await, Ok(()));
+    assert!(other.try_lock("a", TTL).await.unwrap().is_some());
+    assert_eq!(ticket.acquire().await.unwrap_err().kind(), &ErrorKind::ShutDown);
 }
