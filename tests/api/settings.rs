@@ -107,9 +107,11 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
             &name[..name.len().min(40)]
         );
     }
-    for (ttl, reason) in
-        [(Duration::ZERO, "too short"), (millis(99), "too short"), (Duration::MAX, "must be below")]
-    {
+    for (ttl, reason) in [
+        (Duration::ZERO, "too short"),
+        (millis(99), "too short"),
+        (Duration::MAX, "at most 69 years"),
+    ] {
         assert_invalid(client.lock("r", ttl).await, reason);
     }
     assert!(cluster.nodes().all(|node| node.calls() == 0));
