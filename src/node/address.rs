@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn what_tls_cannot_do_is_explained() {
         let reason = |url| match Address::parse(0, url) {
-            Err(BuildError::InvalidUrl { reason, .. }) => reason,
+            Err(BuildError::InvalidSetting { reason, .. }) => reason,
             other => panic!("{url}: {other:?}"),
         };
         assert!(reason("rediss://a#insecure").contains("tls_ca_pem"));
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn what_cannot_be_read_is_named() {
         let reason = |url| match Address::parse(0, url) {
-            Err(BuildError::InvalidUrl { reason, .. }) => reason,
+            Err(BuildError::InvalidSetting { reason, .. }) => reason,
             other => panic!("{url}: {other:?}"),
         };
         for url in ["redis://a:99999", "redis://a:port", "redis://a:1,redis://b:1"] {
@@ -212,7 +212,7 @@ mod tests {
         ];
         for url in urls {
             let error = Address::parse(4, url).expect_err(url);
-            assert!(matches!(error, BuildError::InvalidUrl { node: 4, .. }), "{url}");
+            assert!(error.to_string().contains("invalid URL for node 4"), "{url}");
             assert!(!format!("{error:?} {error}").contains("hunter2"), "{url}");
         }
     }

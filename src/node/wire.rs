@@ -405,7 +405,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::{error::WrongServer, proto::nodes::NodeClock, settings::Settings};
+    use crate::{proto::nodes::NodeClock, settings::Settings};
 
     const TOO_MUCH: i64 = 1 << 53;
     const ID: &str = "00000000-0000-0000-0000-000000000007:0a:100:c:0:2/3";
@@ -428,7 +428,7 @@ mod tests {
     fn answers(reply: Value) -> Result<Vec<Value>, NodeError> {
         let clock =
             SharedClock::new(NodeClock { micros: 0, at: Time::ORIGIN }, &Settings::default());
-        Invocation::resources("", 0).answers(reply, &clock, Time::ORIGIN, Time::ORIGIN)
+        Invocation::list("", 0).answers(reply, &clock, Time::ORIGIN, Time::ORIGIN)
     }
 
     #[test]
@@ -523,7 +523,7 @@ mod tests {
     #[test]
     fn a_report_shows_values_that_other_programs_wrote() {
         let report_of = |owner: &[u8], waiter: &str| {
-            let Value::Array(mut values) = answer("report owner 8 0 1 []") else { unreachable!() };
+            let Value::Array(mut values) = answer("report owner 8 1 []") else { unreachable!() };
             values[1] = Value::BulkString(owner.to_vec());
             values.push(Value::Array(vec![answer(waiter)]));
             report(&[Value::Array(values)])

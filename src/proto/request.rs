@@ -1011,7 +1011,7 @@ impl Request {
         matches!(self.phase, Phase::Waiting { .. } | Phase::Aside(_))
     }
 
-    fn is_granted(&self) -> bool {
+    pub(crate) fn is_granted(&self) -> bool {
         matches!(self.phase, Phase::Waiting { granted: Some(_), .. })
     }
 

@@ -156,20 +156,17 @@ mod tests {
 
     #[test]
     fn names_that_would_leave_their_slot_or_collide_are_refused() {
-        let refused = |name: &str| Resource::lock("", name).expect_err(name);
-        assert!(matches!(refused(""), ArgumentError::EmptyResource));
+        let refused = |name: &str| Resource::lock("", name).expect_err(name).to_string();
+        assert!(refused("").contains("empty"));
         for name in ["{", "a{b", "a}b", "a{}b", "}{"] {
-            assert!(matches!(refused(name), ArgumentError::ResourceBraces), "{name}");
+            assert!(refused(name).contains("no hash tag"), "{name}");
         }
-        assert!(matches!(refused("{a}"), ArgumentError::ResourceBraced));
+        assert!(refused("{a}").contains("only a hash tag"));
         let prefixed = Resource::lock("{a", "}");
-        assert!(matches!(prefixed, Err(ArgumentError::ResourceBraced)));
+        assert!(prefixed.is_err_and(|error| error.to_string().contains("only a hash tag")));
         assert!(Resource::lock("", "{a}b").is_ok() && Resource::lock("b", "{a}").is_ok());
-        assert!(matches!(refused("{a}:redlock-fifo:queue"), ArgumentError::ResourceReserved));
-        assert!(matches!(
-            refused(&"x".repeat(MAX_NAME + 1)),
-            ArgumentError::ResourceTooLong { .. }
-        ));
+        assert!(refused("{a}:redlock-fifo:queue").contains("reserved"));
+        assert!(refused(&"x".repeat(MAX_NAME + 1)).contains("longer"));
         assert!(Resource::lock("", &"x".repeat(MAX_NAME)).is_ok());
         assert!(Resource::lock("", "a__5").is_ok());
     }

@@ -8,7 +8,7 @@ use std::{future::IntoFuture, time::Duration};
 use futures::{FutureExt, future::select_all};
 use tokio::time::{Instant, sleep};
 
-use crate::{FifoRedlock, LockGuard, MemoryCluster};
+use crate::{FifoRedlock, LockGuard, testing::MemoryCluster};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -37,8 +37,8 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     sleep(TTL / 10).await;
     // Slow down the other nodes, because the repair waits for them to confirm the lease.
     (1..3).for_each(|node| cluster.node(node).set_latency(QUIET / 10));
-    cluster.node(0).delete("r");
-    let check = guard.is_valid();
+    cluster.node(0).command(&["DEL", "r"]).unwrap();
+    let check = guard.verify();
     assert!(tokio::time::timeout(QUIET / 20, check).await.is_err());
     cluster.node(0).pause();
     sleep(QUIET / 5).await;
@@ -49,9 +49,9 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     sleep(QUIET / 5).await;
     assert!(!release.is_finished(), "the repair is still under way");
     carry_out(&cluster);
-    assert!(cluster.node(0).get("r").is_some(), "it was a repair");
+    assert!(cluster.node(0).command(&["GET", "r"]).unwrap().is_some(), "it was a repair");
     release.await.unwrap().unwrap();
-    assert_eq!(cluster.node(0).get("r"), None);
+    assert_eq!(cluster.node(0).command(&["GET", "r"]).unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -64,12 +64,12 @@ async fn c3_a_node_that_may_yet_give_the_vote_has_not_confirmed() {
     cluster.node(2).stop();
     let release = tokio::spawn(guard.release());
     sleep(QUIET / 4).await;
-    assert_eq!(cluster.node(0).get("r"), None);
+    assert_eq!(cluster.node(0).command(&["GET", "r"]).unwrap(), None);
     // The stray enqueue runs now that the lock is free on that node.
     carry_out(&cluster);
-    assert!(cluster.node(0).get("r").is_some());
+    assert!(cluster.node(0).command(&["GET", "r"]).unwrap().is_some());
     release.await.unwrap().unwrap();
-    assert_eq!(cluster.node(0).get("r"), None);
+    assert_eq!(cluster.node(0).command(&["GET", "r"]).unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,8 +85,8 @@ async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
         sleep(millis(400)).await;
         away.reconnect();
     };
-    tokio::join!(redlock.shutdown(), back);
-    assert_eq!(away.get("r"), None);
+    tokio::join!(redlock.shutdown(Duration::MAX), back).0.unwrap();
+    assert_eq!(away.command(&["GET", "r"]).unwrap(), None);
 }
 
 /// An unused grant is released. Before the release arrives, all connections are replaced and the future is polled.
@@ -186,11 +186,11 @@ async fn l3_a_split_vote_is_resolved_soon_although_a_give_back_went_astray() {
 #[tokio::test(start_paused = true)]
 async fn l4_to_leave_and_to_release_cost_nothing_beside_a_hung_node() {
     let cluster = MemoryCluster::new(3);
-    assert!(cluster.node(1).set_nx("r", "somebody", 6 * TTL));
+    cluster.node(1).command(&["SET", "r", "somebody", "PX", "60000"]).unwrap();
     let redlock = FifoRedlock::builder().memory(&cluster).connect().await;
     let redlock = redlock.unwrap();
     let guard = redlock.lock("r", TTL).await.unwrap();
-    let ticket = redlock.enqueue("r", TTL).await.unwrap();
+    let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     sleep(millis(1000)).await;
     cluster.node(2).pause();
     let start = Instant::now();

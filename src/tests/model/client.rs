@@ -79,7 +79,7 @@ impl Client {
             Kind::Exclusive | Kind::Shared => Resource::lock("", "r"),
         };
         let resource = Arc::new(resource.expect("a name"));
-        let id = HolderId::new(uuid(me), &ClientId::new(uuid(me), "c"), ask.kind, TTL, 0);
+        let id = HolderId::new(uuid(me), &ClientId::new(uuid(me), "c"), None, ask.kind, TTL, 0);
         let cx = cx(&self.nodes, now);
         self.request = Some(Request::new(resource, id, TTL, ask.is_try, cx));
     }

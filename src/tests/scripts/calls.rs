@@ -72,23 +72,23 @@ fn the_usual_steps_run_few_commands() {
         subject.run(command);
         let mut calls = subject.server.commandstats();
         calls.retain(|name, _| {
-            !["evalsha", "info", "client", "settings"].iter().any(|it| name.starts_with(it))
+            !["evalsha", "info", "client", "config"].iter().any(|it| name.starts_with(it))
         });
         assert!(calls.values().sum::<u64>() <= most, "{step}: {calls:?}");
     }
 }
 
 #[test]
-fn a_report_has_the_counter_and_the_first_thousand_waiters() {
+fn a_report_has_the_first_thousand_waiters() {
     let (mut subject, lock) = (Subject::new(), resource_of(&id("a"), "r"));
     let report = subject.inspect(&lock);
-    assert_eq!((report.owner, report.counter, report.waiting), (None, None, 0));
+    assert_eq!((report.owner, report.waiting), (None, 0));
     subject.play("keys =>\n enqueue a => voted\n enqueue b*1001 => 1000 ahead for 10");
     let report = subject.inspect(&lock);
     assert_eq!((report.waiting, report.line.len()), (1001, 1000));
     let (last, number, left) = &report.line[999];
     assert_eq!(last, &**id("b0999").text());
-    assert!(report.line[998].1 < *number && Some(*number) < report.counter);
+    assert!(report.line[998].1 < *number);
     assert!((4..=5).contains(&(left.as_secs() / 60)));
 }
 
@@ -111,7 +111,7 @@ fn a_foreign_value_is_cut_short() {
 fn resources(subject: &mut Subject, prefix: &str) -> (Vec<String>, usize) {
     let (mut keys, mut pages, mut next) = (BTreeSet::new(), 0, Some(0));
     while let Some(cursor) = next {
-        let page = wire::page(&subject.call(&Invocation::resources(prefix, cursor)).1);
+        let page = wire::page(&subject.call(&Invocation::list(prefix, cursor)).1);
         let (found, cursor) = page.expect("a page");
         keys.extend(found);
         (pages, next) = (pages + 1, cursor);
@@ -157,6 +157,6 @@ fn names_are_found_page_by_page_among_many_other_keys() {
     assert!(found == names && pages > 10, "{} names in {pages} pages", found.len());
 
     subject.play("redis ACL SETUSER default -scan");
-    let refused = wire::page(&subject.call(&Invocation::resources("", 0)).1);
-    assert_eq!(refused, Err(WrongServer::MissingRights { right: "scan".to_owned() }.into()));
+    let refused = wire::page(&subject.call(&Invocation::list("", 0)).1);
+    assert_eq!(refused, Err(WrongServer::MissingRights("scan".to_owned()).into()));
 }

@@ -104,7 +104,7 @@ async fn s5_a_restart_breaks_the_open_call_and_is_a_new_run() {
     assert!(after.id != before.run.id && after.latest_start > before.run.latest_start);
 
     // A command for the old connection must not reach the new run (R6).
-    let page = Invocation::resources("", 0);
+    let page = Invocation::list("", 0);
     let deadline = rig.context.clock.now().plus(PATIENCE);
     let stale = rig.node.call(before.epoch, page, deadline).await;
     assert_eq!(stale, Err(NodeError::Broken));

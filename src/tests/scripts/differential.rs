@@ -44,7 +44,7 @@ const STEPS: [&str; 10] = [
     "confirm|repair ID",
     "release ID",
     "release ID",
-    "take_away|delete|inspect ID",
+    "revoke|delete|inspect ID",
     "later|inspect ID",
 ];
 
@@ -203,10 +203,10 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                 }
                 "inspect" => {
                     pair.script(&Invocation::inspect(&resource));
-                    pair.script(&Invocation::resources("", 0));
+                    pair.script(&Invocation::list("", 0));
                 }
-                "take_away" | "delete" => {
-                    pair.script(&Invocation::take_away(&resource, id.text(), words[0] == "delete"));
+                "revoke" | "delete" => {
+                    pair.script(&Invocation::revoke(&resource, id.text(), words[0] == "delete"));
                 }
                 _ => {
                     let command = pair.real.command(&words.join(" "));

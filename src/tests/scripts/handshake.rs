@@ -37,9 +37,18 @@ fn with_user(rules: &str) -> (Server, String) {
 async fn missing_right(rules: &str) -> String {
     let (_server, url) = with_user(rules);
     match Rig::problem(&url).await {
-        WrongServer::MissingRights { right } => right,
+        WrongServer::MissingRights(right) => right,
         other => panic!("{rules}: {other:?}"),
     }
+}
+
+/// Asserts that the server behind `url` is unsupported, for a reason that contains `words`.
+async fn assert_unsupported(url: &str, words: &str) {
+    let problem = Rig::problem(url).await;
+    assert!(
+        matches!(&problem, WrongServer::Unsupported(why) if why.contains(words)),
+        "{problem:?}"
+    );
 }
 
 /// Answers every command of every connection by `answer`, given the command's words.
@@ -233,16 +242,13 @@ async fn a_subscription_that_gets_no_answer_is_a_failed_attempt() {
 #[tokio::test]
 async fn what_a_proxy_or_a_server_does_not_know_is_named() {
     let server = Server::start();
-    let problem = async |command| {
-        let url = proxy(&server, command, Fate::IsUnknown).await;
-        Rig::problem(&url).await
-    };
-    for command in ["SCRIPT", "EVALSHA"] {
-        assert_eq!(problem(command).await, WrongServer::NoScripts);
-    }
-    for command in ["INFO", "TIME"] {
-        let command = (command, command.to_lowercase());
-        assert_eq!(problem(command.0).await, WrongServer::MissingCommand { command: command.1 });
+    for (command, words) in [
+        ("SCRIPT", "Lua scripts"),
+        ("EVALSHA", "Lua scripts"),
+        ("INFO", "`info`"),
+        ("TIME", "`time`"),
+    ] {
+        assert_unsupported(&proxy(&server, command, Fate::IsUnknown).await, words).await;
     }
 }
 
@@ -263,7 +269,8 @@ async fn a_password_is_asked_for_and_checked() {
 async fn a_replica_is_refused_and_used_once_promoted() {
     let server = Server::start_with(&["--replicaof", "127.0.0.1", "1"]);
     let rig = Rig::open(&server.url());
-    let replica = NodeError::WrongServer(WrongServer::Replica);
+    let replica =
+        NodeError::from(WrongServer::Unsupported("the server is a read-only replica".into()));
     assert_eq!(rig.greeted().await, Err(replica.clone()));
     assert_eq!(rig.lock("r").await, Err(replica.clone()));
     server.command(&["REPLICAOF", "NO", "ONE"]);
@@ -278,7 +285,7 @@ async fn a_replica_is_refused_and_used_once_promoted() {
 #[tokio::test]
 async fn a_node_of_a_cluster_is_refused() {
     let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
-    assert_eq!(Rig::problem(&server.url()).await, WrongServer::ClusterNode);
+    assert_unsupported(&server.url(), "part of a cluster").await;
 }
 
 #[tokio::test]
@@ -290,8 +297,9 @@ async fn one_server_behind_two_addresses_is_one_node() {
     };
     let first = open(0, server.url()).up().await;
     let second = open(1, server.socket_url());
-    let same = WrongServer::SameServer { other: first.node.name().to_owned() };
-    assert_eq!(second.greeted().await, Err(NodeError::WrongServer(same)));
+    let same =
+        format!("the server is the same as node {}, at a different address", first.node.name());
+    assert_eq!(second.greeted().await, Err(WrongServer::Unsupported(same).into()));
     // A restart is no second server.
     server.restart();
     first.back_after(1).await;
@@ -300,11 +308,11 @@ async fn one_server_behind_two_addresses_is_one_node() {
 #[tokio::test]
 async fn what_is_not_redis_is_refused() {
     let web = fake(|_| "HTTP/1.1 400 Bad Request\r\n\r\n".to_owned()).await;
-    assert_eq!(Rig::problem(&web).await, WrongServer::NotRedis);
+    assert_unsupported(&web, "not a Redis server").await;
     let echo = fake(|words| format!("+{}\r\n", words.join(" "))).await;
-    assert_eq!(Rig::problem(&echo).await, WrongServer::NotRedis);
+    assert_unsupported(&echo, "not a Redis server").await;
     let number = fake(|_| ":1\r\n".to_owned()).await;
-    assert_eq!(Rig::problem(&number).await, WrongServer::NotRedis);
+    assert_unsupported(&number, "not a Redis server").await;
 }
 
 #[tokio::test]
@@ -314,14 +322,12 @@ async fn a_server_before_resp3_is_too_old() {
         "INFO" => "$21\r\nredis_version:5.0.0\r\n\r\n".to_owned(),
         _ => "-ERR unknown command\r\n".to_owned(),
     });
-    let version = "5.0.0".to_owned();
-    assert_eq!(Rig::problem(&old.await).await, WrongServer::TooOld { version });
+    assert_unsupported(&old.await, "too old: 5.0.0").await;
     let older = fake(|words| match words[0].as_str() {
         "AUTH" => "+OK\r\n".to_owned(),
         _ => "-ERR wrong\r\n".to_owned(),
     });
-    let command = "info".to_owned();
-    assert_eq!(Rig::problem(&older.await).await, WrongServer::MissingCommand { command });
+    assert_unsupported(&older.await, "`info`").await;
 }
 
 #[tokio::test]

@@ -67,7 +67,7 @@ fn l6_f2_leases_and_places_go_on_when_the_server_is_full() {
             enqueue b% #      => 0 ahead for 20
             release a@        => released, push b
             give back b% #    => voted
-            take_away b%      => released
+            revoke b%      => released
             confirm b%        => revoked"
                 .replace('@', kind)
                 .replace('%', other),
@@ -76,15 +76,15 @@ fn l6_f2_leases_and_places_go_on_when_the_server_is_full() {
 }
 
 #[test]
-fn s1_a_vote_that_is_taken_away_runs_out_under_another_name() {
+fn s1_a_vote_that_is_revoked_runs_out_under_another_name() {
     for (kind, placeholder) in [("", "taken away"), (":shared", "-a"), (":1/1", "-a")] {
         let other = if kind == ":1/1" { kind } else { "" };
         play(
             &"
             enqueue a@   => voted
             enqueue b% place=60 => 0 ahead for 10
-            take_away a@ => released
-            take_away a@ => nothing
+            revoke a@ => released
+            revoke a@ => nothing
             confirm a@   => revoked
             repair a@    => revoked
             release a@   => nothing
@@ -99,14 +99,14 @@ fn s1_a_vote_that_is_taken_away_runs_out_under_another_name() {
 }
 
 #[test]
-fn a_vote_that_is_taken_away_at_once_is_not_repaired_while_its_mark_lasts() {
+fn a_vote_that_is_revoked_at_once_is_not_repaired_while_its_mark_lasts() {
     for kind in ["", ":shared", ":1/1"] {
         play(
             &"
-            take_away a@ at_once => nothing
+            revoke a@ at_once => nothing
             enqueue a@           => voted
-            take_away b@ at_once => nothing
-            take_away a@ at_once => released
+            revoke b@ at_once => nothing
+            revoke a@ at_once => released
             state                => |
             later 10
             repair a@            => revoked
@@ -114,7 +114,7 @@ fn a_vote_that_is_taken_away_at_once_is_not_repaired_while_its_mark_lasts() {
             confirm a@           => gone
             -- The holder's release removes the mark.
             enqueue a@           => voted
-            take_away a@ at_once => released
+            revoke a@ at_once => released
             release a@           => nothing
             keys                 => seq"
                 .replace('@', kind),
@@ -126,8 +126,8 @@ fn a_vote_that_is_taken_away_at_once_is_not_repaired_while_its_mark_lasts() {
 fn the_value_of_a_shared_key_stands_for_all_its_readers() {
     let mut subject = Subject::new();
     subject.play("enqueue a:shared => voted\n enqueue b:shared => voted");
-    let all = Invocation::take_away(&resource_of(&id("a"), "r"), "redlock-fifo:shared", false);
-    assert_eq!(wire::taken_away(&subject.call(&all).1), Ok(true));
+    let all = Invocation::revoke(&resource_of(&id("a"), "r"), "redlock-fifo:shared", false);
+    assert_eq!(wire::revoked(&subject.call(&all).1), Ok(true));
     subject.play("confirm a:shared => gone\n confirm b:shared => gone");
     subject.play("state => taken away:10 |");
 }

@@ -6,7 +6,7 @@
 //! | step | result |
 //! |---|---|
 //! | a command of `batch.lua`, an id, and options | its answer without the counter, and then its pushes |
-//! | `take_away id`, `take_away id at_once` | like that of a release |
+//! | `revoke id`, `revoke id at_once` | like that of a release |
 //! | `state` | the votes with their minutes left, and after a bar the line |
 //! | `keys` | the keys that exist |
 //! | `redis …`, `later 5` | none |
@@ -159,11 +159,9 @@ impl Subject {
                 keys.sort_unstable();
                 return keys.join(" ");
             }
-            ["take_away", name, ref options @ ..] => {
+            ["revoke", name, ref options @ ..] => {
                 let (id, at_once) = (id(name), options == ["at_once"]);
-                self.call(&Invocation::take_away(&resource_of(&id, "r"), id.text(), at_once))
-                    .1
-                    .pop()
+                self.call(&Invocation::revoke(&resource_of(&id, "r"), id.text(), at_once)).1.pop()
             }
             _ => self.commands(step),
         };
@@ -217,7 +215,7 @@ pub(super) fn id(name: &str) -> HolderId {
     let mut bytes = [0; 16];
     bytes[..name.len()].copy_from_slice(name.as_bytes());
     let span = Duration::from_millis(SPAN * MINUTE);
-    HolderId::new(Uuid::from_bytes(bytes), &client_of(name), kind, span, 1_700_000_000_000)
+    HolderId::new(Uuid::from_bytes(bytes), &client_of(name), None, kind, span, 1_700_000_000_000)
 }
 
 pub(super) fn client_of(name: &str) -> ClientId {
