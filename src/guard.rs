@@ -256,6 +256,12 @@ impl LockGuard {
         .await
     }
 
+    /// One guard for each name, all with this guard's token.
+    #[cfg(test)]
+    pub(crate) fn split(self) -> impl Iterator<Item = Self> {
+        self.entries.into_iter().map(move |entry| Self::new([entry], self.token))
+    }
+
     /// Runs `call` for all names at once. A lost lease is reported before any other error.
     async fn on_all<'a, F>(&'a self, call: impl Fn(&'a Entry) -> F) -> Result<(), Error>
     where

@@ -226,7 +226,7 @@ pub(super) enum What {
     /// A guard is out, with this fencing token.
     Had(u16, u64),
     NotHad(u16),
-    /// `with_lock` has begun its work.
+    /// `run` has begun its work.
     Works(u16),
     Failed(u16, String),
     /// Dropped or left before there was a guard.

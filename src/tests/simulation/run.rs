@@ -19,7 +19,7 @@ use super::{
     world::Sim,
 };
 use crate::{
-    FifoRedlock, FifoRedlockBuilder,
+    FifoRedlock,
     node::{Context, Node},
     runtime::Clock,
 };
@@ -226,7 +226,7 @@ async fn play(
     attic.lock().expect("no panic").clear();
     for party in parties.iter().filter(|party| !party.life.is_dead()) {
         // That it comes back was looked at before.
-        let _ = timeout(Duration::from_secs(60), party.redlock.shutdown()).await;
+        let _ = timeout(Duration::from_secs(60), party.redlock.shutdown(Duration::MAX)).await;
     }
     life::WATCHER.take();
     drop((parties, sim.with(|world| std::mem::take(&mut world.clients))));
@@ -292,7 +292,7 @@ impl Stage {
             world.ways.len() - 1
         });
         let millis = Duration::from_millis;
-        let builder = FifoRedlockBuilder::default()
+        let builder = FifoRedlock::builder()
             .client_name(format!("client {client}"))
             .fifo_ephemeral_ttl(millis(settings.ephemeral))
             .node_timeout(millis(settings.node_timeout))
@@ -300,7 +300,7 @@ impl Stage {
             .retry_delay(millis(settings.retry))
             .retry_count(settings.attempts)
             .fifo_retry_count(patience)
-            .fifo_queue_length(settings.room)
+            .fifo_queue_length(settings.room as u32)
             .clock_drift_factor(settings.drift as f64 / 1000.0)
             .restart_grace(millis(settings.grace));
         // Its task is its own from the start.
@@ -381,9 +381,12 @@ impl Stage {
             }
             if client % 2 == 0 {
                 // Dropped half-way, it goes on.
-                let _ = Cut::new(party.redlock.shutdown(), 1, 0).await;
+                let _ = Cut::new(party.redlock.shutdown(Duration::MAX), 1, 0).await;
             }
-            if timeout(Duration::from_secs(60), party.redlock.shutdown()).await.is_err() {
+            if timeout(Duration::from_secs(60), party.redlock.shutdown(Duration::MAX))
+                .await
+                .is_err()
+            {
                 self.sim.with(|world| {
                     world.broken("C3", &[], format!("the shutdown of client {client} has no end"))
                 });
@@ -442,9 +445,9 @@ async fn shuts_down(redlock: FifoRedlock, mut chance: Chance, within: Ms) {
     sleep(pause).await;
     count::count("shutdown amid the work");
     let first = chance.pick(&[0, 1, 2, u64::MAX]);
-    let _ = Cut::new(redlock.shutdown(), first, 0).await;
+    let _ = Cut::new(redlock.shutdown(Duration::MAX), first, 0).await;
     if chance.is(50) {
-        redlock.shutdown().await;
+        redlock.shutdown(Duration::MAX).await.expect("no limit");
     }
 }
 

@@ -31,6 +31,10 @@ impl Node for Wire {
         self.sim.with(|world| world.ways[self.client][self.node].status())
     }
 
+    fn refusal(&self) -> Option<NodeError> {
+        None
+    }
+
     fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call {
         let (sim, clock, over) = (self.sim.clone(), self.clock, (self.client, self.node, epoch));
         async move {

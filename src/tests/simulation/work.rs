@@ -21,7 +21,7 @@ use super::{
     server::SEMAPHORES,
     world::Sim,
 };
-use crate::{ArgumentError, ExtendError, FifoRedlock, LockError, LockGuard, LockRequest, Ticket};
+use crate::{Error, ErrorKind, FifoRedlock, LockGuard, LockRequest, Ticket};
 
 /// What was forgotten: it stays until the run is over, and nobody polls or drops it.
 pub(super) type Attic = Arc<Mutex<Vec<Box<dyn Any + Send>>>>;
@@ -62,7 +62,7 @@ impl Worker {
             0..=2 => self.try_lock(ttl).await,
             3 => self.lock_all(ttl).await,
             4..=11 => self.lock(ttl).await,
-            12 => self.with_lock(ttl).await,
+            12 => self.run_work(ttl).await,
             13 => self.inspect().await,
             _ => self.enqueue(ttl).await,
         }
@@ -100,7 +100,7 @@ impl Worker {
         let sim = self.sim.clone();
         let asked = async move {
             match kind {
-                Kind::TryLock => request.try_once().await,
+                Kind::TryLock => request.try_acquire().await,
                 Kind::Lock => request.await.map(Some),
                 Kind::Enqueue => {
                     let mut ticket = request.enqueue().await?;
@@ -111,7 +111,7 @@ impl Worker {
             }
         };
         match self.asks(call, asked).await {
-            Some(Ok(Some(permit))) => self.hold(call, permit.guard, None).await,
+            Some(Ok(Some(permit))) => self.hold(call, permit, None).await,
             Some(Ok(None)) => self.sim.note(What::NotHad(call)),
             Some(Err(error)) => self.fails(call, &error),
             None => {}
@@ -120,7 +120,7 @@ impl Worker {
 
     async fn try_lock(&mut self, ttl: Ms) {
         let (call, lock) = self.call(Kind::TryLock, ttl);
-        match self.asks(call, lock.try_once()).await {
+        match self.asks(call, lock.try_acquire()).await {
             Some(Ok(Some(guard))) => self.hold(call, guard, None).await,
             Some(Ok(None)) => self.sim.note(What::NotHad(call)),
             Some(Err(error)) => self.fails(call, &error),
@@ -151,7 +151,7 @@ impl Worker {
         }
     }
 
-    /// Asks for all locks at once, and holds them one after the other.
+    /// Asks for all locks at once, and holds them for a while.
     async fn lock_all(&mut self, ttl: Ms) {
         let (resources, shared) = (0..self.resources as usize, self.reads());
         let calls = resources.clone().map(|resource| {
@@ -169,11 +169,7 @@ impl Worker {
         }
         match self.asks_for(&calls, lock).await {
             Some(Ok(guard)) => {
-                let guards: Vec<_> = guard.into_guards().into_iter().map(Arc::new).collect();
-                // The others are held as long as the first.
-                for (call, guard) in calls.iter().zip(&guards) {
-                    self.sim.follow(*call, guard);
-                }
+                let _guards = self.sim.follow_all(&calls, guard);
                 let pause = self.chance.millis(500);
                 sleep(pause).await;
                 self.sim.look_at_guards();
@@ -256,7 +252,7 @@ impl Worker {
         }
     }
 
-    async fn acquired(&mut self, call: u16, outcome: Result<LockGuard, LockError>) {
+    async fn acquired(&mut self, call: u16, outcome: Result<LockGuard, Error>) {
         match outcome {
             Ok(guard) => self.hold(call, guard, None).await,
             Err(error) => self.fails(call, &error),
@@ -264,11 +260,11 @@ impl Worker {
     }
 
     /// Works under a lock, or loses it.
-    async fn with_lock(&mut self, ttl: Ms) {
+    async fn run_work(&mut self, ttl: Ms) {
         let (call, lock) = self.call(Kind::Lock, ttl);
         let (works, sim) = (self.chance.millis(300), self.sim.clone());
         let asked = async move {
-            let work = async |_: &LockGuard| {
+            let work = |_| async {
                 sim.note(What::Works(call));
                 sleep(works).await;
             };
@@ -288,7 +284,7 @@ impl Worker {
         let resource = format!("r{}", self.chance.below(self.resources));
         let polls = self.chance.pick(&[1, u64::MAX]);
         let redlock = self.redlock.clone();
-        let _ = Cut::new(redlock.inspect(&resource), polls, 0).await;
+        let _ = Cut::new(redlock.admin().inspect(&resource), polls, 0).await;
     }
 
     async fn leave(&mut self, call: u16, ticket: Ticket) {
@@ -377,14 +373,14 @@ impl Worker {
         }
     }
 
-    fn fails(&self, call: u16, error: &LockError) {
-        let error = match error {
-            LockError::TimedOut { .. } => "timed out".to_owned(),
-            LockError::NoQuorum(_) => {
+    fn fails(&self, call: u16, error: &Error) {
+        let error = match error.kind() {
+            ErrorKind::TimedOut { .. } => "timed out".to_owned(),
+            ErrorKind::NoQuorum { .. } => {
                 self.sim.with(|world| world.check_no_quorum(call));
                 "no quorum".to_owned()
             }
-            LockError::QueueFull { .. } => {
+            ErrorKind::QueueFull { .. } => {
                 count("line full");
                 "line full".to_owned()
             }
@@ -466,28 +462,21 @@ impl Worker {
             }
             2 => {
                 let polls = self.chance.pick(&[1, 2, u64::MAX, u64::MAX]);
-                let _ = Cut::new(guard.is_valid(), polls, call).await;
+                let _ = Cut::new(guard.verify(), polls, call).await;
             }
             3 => {
-                guard.stop_auto_extend();
+                guard.set_auto_extend(false);
                 self.sim.changes(call, Call::stopped);
             }
             4 | 5 => {
-                let every = self.chance.pick(&[ttl / 3, ttl / 3, ttl / 10, ttl / 2]).max(1);
-                let left = guard.validity().as_millis() as Ms;
-                match guard.start_auto_extend(Duration::from_millis(every), span) {
-                    Ok(()) => self.sim.changes(call, |it| {
+                let left = guard.remaining().as_millis() as Ms;
+                guard.set_auto_extend(true);
+                if self.sim.with(|world| world.history.call(call).renews.is_none()) {
+                    self.sim.changes(call, |it| {
                         // There may not be time for the first renewal.
-                        it.limited |= left < 500 || every > ttl / 3;
-                        it.renews = Some(every);
-                        it.ttl = ttl;
-                    }),
-                    Err(
-                        ExtendError::AutoExtendRunning
-                        | ExtendError::Lost(_)
-                        | ExtendError::Argument(ArgumentError::IntervalTooLong { .. }),
-                    ) => {}
-                    Err(other) => panic!("{other}"),
+                        it.limited |= left < 500;
+                        it.renews = Some(it.ttl / 3);
+                    });
                 }
             }
             6 => self.inspect().await,
@@ -495,7 +484,7 @@ impl Worker {
                 // Asks all the time.
                 let most = self.chance.pick(&[0, 2, 10, 50]);
                 while self.sim.now() < until && guard.is_held() {
-                    let _ = Cut::new(guard.is_valid(), u64::MAX, call).await;
+                    let _ = Cut::new(guard.verify(), u64::MAX, call).await;
                     let step = self.chance.millis(most);
                     sleep(step.max(Duration::from_millis(1))).await;
                 }
@@ -515,7 +504,7 @@ impl Worker {
                     self.extends(call, ttl);
                     Box::pin(async move { drop(guard.extend(span).await) })
                 } else {
-                    Box::pin(async move { drop(guard.is_valid().await) })
+                    Box::pin(async move { drop(guard.verify().await) })
                 };
                 if Cut::new(&mut future, polls, call).await.is_none() {
                     kept.push(future);

@@ -172,7 +172,7 @@ impl Sim {
                 self.note(What::Over(call));
                 continue;
             };
-            let left = guard.validity();
+            let left = guard.remaining();
             let mut world = self.world();
             let client = world.history.call(call).client;
             if world.lives[client].is_dead() {
@@ -216,7 +216,7 @@ impl Sim {
     pub(super) fn follow(&self, call: u16, guard: &Arc<LockGuard>) {
         self.look_at_guards();
         let token = guard.fencing_token();
-        let left = guard.validity();
+        let left = guard.remaining();
         self.with(|world| {
             if left.is_zero() {
                 // It was handed out to a task that handed it on late.
@@ -237,6 +237,14 @@ impl Sim {
                 valid_until: now + left.as_millis() as Ms,
             });
         });
+    }
+
+    /// Follows a guard of several names as one guard for each, so that its one token is judged for each name.
+    pub(super) fn follow_all(&self, calls: &[u16], guard: LockGuard) -> Vec<Arc<LockGuard>> {
+        let guards: Vec<_> = guard.split().map(Arc::new).collect();
+        assert_eq!(calls.len(), guards.len());
+        calls.iter().zip(&guards).for_each(|(call, guard)| self.follow(*call, guard));
+        guards
     }
 
     /// Notes any two requests that exclude each other and count the same node (R6). Where there are hundreds of

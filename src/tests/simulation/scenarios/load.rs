@@ -100,7 +100,7 @@ impl Scenario<'_> {
         let once = many as Ms * cost / 1000;
         let (redlock, name) = (self.parties[party].redlock.clone(), self.name());
         let ask = |call: &u16| {
-            let asked = redlock.enqueue(name.clone(), Duration::from_secs(4));
+            let asked = redlock.lock(name.clone(), Duration::from_secs(4)).enqueue();
             Cut::new(asked, u64::MAX, *call)
         };
         let asked = join_all(calls.iter().map(ask));

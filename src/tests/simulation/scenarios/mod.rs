@@ -28,7 +28,7 @@ use super::{
     work::Cut,
     world::World,
 };
-use crate::{LockError, LockGuard, LockRequest, Ticket};
+use crate::{Error, LockGuard, LockRequest, Ticket};
 
 /// No scenario waits for longer than this.
 const NEVER: Duration = Duration::from_secs(60);
@@ -95,7 +95,7 @@ impl Scenario<'_> {
             seldom_used_beside_a_far_clock: 6, stalls_before_writing: 3, asks_after_a_long_pause: 3,
             vote_won_again_while_fencing: 9,
             token_that_is_not_written: 3, ticket_from_counters_ahead: 3, permits_on_different_quorums: 3, burst: 2, crowd: 2, looping: 4, scan_beside_a_grace: 2,
-            dead_waiter_for_permits: 3,
+            dead_waiter_for_permits: 3, one_token_for_two_names: 3,
         }
     }
 
@@ -169,14 +169,14 @@ impl Scenario<'_> {
         let semaphore = self.parties[party].redlock.semaphore(format!("r{resource}"), limit);
         let request = semaphore.acquire_many(weight, Duration::from_millis(TTL)).wait_forever();
         let call = self.stage.sim.with(|world| world.call(call));
-        self.asks(party, call, async { request.await.map(|permit| permit.guard) })
+        self.asks(party, call, request)
     }
 
     fn asks(
         &self,
         party: usize,
         call: u16,
-        lock: impl Future<Output = Result<LockGuard, LockError>> + Send + 'static,
+        lock: impl Future<Output = Result<LockGuard, Error>> + Send + 'static,
     ) -> Waiting {
         let (answer, served) = oneshot::channel();
         let sim = self.stage.sim.clone();

@@ -183,6 +183,34 @@ impl Scenario<'_> {
         self.releases(call, guard).await;
     }
 
+    /// S2, R12: the counters of one name are ahead, so a guard of two names has a token that the other has not reached.
+    pub(super) async fn one_token_for_two_names(&mut self) {
+        let (both, next) = (self.enter(), self.enter());
+        let resources = [self.resource, self.resource + 10];
+        let ahead = self.chance.below(2) as usize;
+        self.resource = resources[ahead];
+        self.counters_run_ahead(0..self.stage.settings().nodes);
+        self.resource = resources[1 - ahead];
+        let sim = &self.stage.sim;
+        let calls = resources.map(|resource| {
+            let call = Call { several: true, ..Call::new(both, resource, Kind::Lock, 1000) };
+            sim.with(|world| world.call(call))
+        });
+        let Party { redlock, life } = &self.parties[both];
+        let lock = redlock.lock_all(resources.map(|it| format!("r{it}")), Duration::from_secs(1));
+        calls.iter().for_each(|call| sim.note(What::Asks(*call)));
+        let lock = within_life(life, Cut::new(lock, u64::MAX, calls[0]));
+        let guard = timeout(NEVER, lock).await.expect("in time").unwrap().unwrap();
+        let guards = sim.follow_all(&calls, guard);
+        // A release would carry the token, too.
+        if self.chance.is(50) {
+            self.dies(both);
+        }
+        calls.into_iter().zip(guards).for_each(|(call, guard)| self.let_go(call, guard));
+        let (call, guard) = self.lock(next, TTL).await;
+        self.releases(call, guard).await;
+    }
+
     /// F1: the counters of one quorum are ahead, so a later request gets a low proposal from the other nodes.
     pub(super) async fn ticket_from_counters_ahead(&mut self) {
         let (holder, [early, other]) = (self.enter(), self.enter_on_two_quorums());
