@@ -3,7 +3,7 @@
 use std::{rc::Rc, time::Duration};
 
 use futures::{FutureExt, StreamExt, future::join_all};
-use redlock_fifo::{ExtendError, LockError, LockGuard, ReleaseError, Ticket};
+use redlock_fifo::{Error, ErrorKind, Lease, LockGuard, LockRequest, Ticket};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -41,7 +41,7 @@ impl Actor {
                 0..=34 => self.lock().await,
                 35..=46 => self.try_lock().await,
                 47..=74 => self.enqueue().await,
-                75..=82 => self.with_lock().await,
+                75..=82 => self.work().await,
                 83..=86 => self.inspect().await,
                 87 if self.world.plan.burst => self.burst().await,
                 88 if self.world.plan.shut && self.client > 0 => self.shut().await,
@@ -70,13 +70,17 @@ impl Actor {
         }
     }
 
+    fn request(&self, order: &Order) -> LockRequest {
+        self.world.request(self.client, &order.resource, order.ttl)
+    }
+
     fn way(&mut self, ttl: Duration) -> Way {
         Way::draw(&mut self.chance, &self.world.plan, ttl)
     }
 
     async fn lock(&mut self) {
         let mut order = self.order();
-        let mut lock = self.redlock().lock(order.resource.clone(), order.ttl);
+        let mut lock = self.request(&order);
         let patience = match self.chance.below(4) {
             0 => {
                 lock = lock.wait_forever();
@@ -114,7 +118,7 @@ impl Actor {
     /// Whether an error says what was the case.
     fn judge(
         &self,
-        error: &LockError,
+        error: &Error,
         call: &str,
         patience: Patience,
         asked: Asked,
@@ -137,15 +141,15 @@ impl Actor {
         };
         let over = least.is_some_and(|least| spent + Duration::from_millis(2) >= least);
         let waits = call != "try_lock" && call != "enqueue";
-        match error {
+        match error.kind() {
             // A call that waits also waits for nodes that are away.
-            LockError::NoQuorum(error) if over => {
+            ErrorKind::NoQuorum { .. } if over => {
                 let how = if waits { " at the caller's limit" } else { treated(way) };
                 world.judge_no_quorum(call, client, order.ttl, asked.at, error, how);
             }
-            LockError::ShutDown if world.is_shut(client) => {}
-            LockError::TimedOut { .. } if waits && over => {}
-            LockError::QueueFull { .. }
+            ErrorKind::ShutDown if world.is_shut(client) => {}
+            ErrorKind::TimedOut { .. } if waits && over => {}
+            ErrorKind::QueueFull { .. }
                 if call == "enqueue"
                     && settings.queue.is_some()
                     && !world.was_free(&order.resource, asked) => {}
@@ -176,8 +180,7 @@ impl Actor {
         let way = self.way(order.ttl);
         let using = self.world.using(&order.resource);
         let asked = self.world.asked(&order.resource);
-        let (redlock, name, ttl) = (self.redlock(), order.resource.clone(), order.ttl);
-        let call = async move { redlock.try_lock(name, ttl).await };
+        let call = self.request(&order).try_acquire();
         self.world.note(|| format!("c{} tries {} {way:?}", self.client, order.resource));
         match drive(Box::pin(call) as Boxed<_>, way).await {
             None => {}
@@ -204,13 +207,12 @@ impl Actor {
         let way = self.way(order.ttl);
         let using = self.world.using(&order.resource);
         let asked = self.world.asked(&order.resource);
-        let (redlock, name, ttl) = (self.redlock(), order.resource.clone(), order.ttl);
-        let call = async move { redlock.enqueue(name, ttl).await };
+        let call = self.request(&order).enqueue();
         self.world.note(|| format!("c{} enqueues for {} {way:?}", self.client, order.resource));
         match drive(Box::pin(call) as Boxed<_>, way).await {
             None => {}
             Some(Ok(ticket)) => self.stand(ticket, asked, &order, way, using).await,
-            Some(Err(error)) => self.judge(&error, "enqueue", Patience::None, asked, &order, way),
+            Some(Err(error)) => self.judge(&error, "enqueue", Patience::AsSet, asked, &order, way),
         }
     }
 
@@ -285,7 +287,7 @@ impl Actor {
         &mut self,
         ticket: &mut Ticket,
         ttl: Duration,
-    ) -> Option<Result<LockGuard, LockError>> {
+    ) -> Option<Result<LockGuard, Error>> {
         for _ in 0..=self.chance.below(3) {
             let mut future = Box::pin(ticket.acquire());
             for _ in 0..=self.chance.below(2) {
@@ -306,37 +308,34 @@ impl Actor {
         if self.chance.once_in(2) { Some(ticket.acquire().await) } else { None }
     }
 
-    async fn with_lock(&mut self) {
+    async fn work(&mut self) {
         let order = self.order();
         let way = self.way(order.ttl);
         let using = self.world.using(&order.resource);
         let asked = self.world.asked(&order.resource);
-        let (redlock, name, ttl) = (self.redlock(), order.resource.clone(), order.ttl);
+        let (request, name) = (self.request(&order), order.resource.clone());
         let steps = self.chance.below(6);
         let step = log_millis(&mut self.chance, 1, self.world.plan.ttls.1 / 2);
         let (world, client) = (self.world.clone(), self.client);
-        let began = Rc::new(std::cell::Cell::new(None));
-        let begun = began.clone();
         let call = async move {
-            let work = async |guard: &LockGuard| {
-                begun.set(Some(Instant::now()));
-                let token = guard.fencing_token();
+            let work = |lease: Lease| async move {
+                let token = lease.fencing_token();
                 world.note(|| format!("c{client} works under {name}, token {token}"));
                 world.count("guards");
-                world.judge_birth(client, &name, asked, token, "with_lock");
+                world.judge_birth(client, &name, asked, token, "run");
                 for _ in 0..steps {
-                    if guard.is_held() {
+                    if lease.is_held() {
                         world.held_elsewhere(&name, token);
                     }
                     sleep(step).await;
                 }
             };
-            redlock.with_lock(name.clone(), ttl, work).await
+            request.run(work).await
         };
         self.world
             .note(|| format!("c{} asks for work under {} {way:?}", self.client, order.resource));
-        match drive(Box::pin(call) as Boxed<_>, way).await {
-            Some(Err(LockError::LeaseLost(why))) => {
+        match drive(Box::pin(call) as Boxed<Result<(), Error>>, way).await {
+            Some(Err(why)) if matches!(why.kind(), ErrorKind::Lost(_)) => {
                 let calm = self.world.plan.weather == Weather::Calm
                     && self.world.plan.sound(self.client, order.ttl);
                 let capped = order.max_hold.is_some() || !order.auto;
@@ -344,12 +343,10 @@ impl Actor {
                     format!("c{} lost {} under its work: {why}", self.client, order.resource)
                 });
                 if calm && !capped && way.is_steady() {
-                    self.world.fail("L6 with_lock", format!("c{}: {why}", self.client));
+                    self.world.fail("L6 run", format!("c{}: {why}", self.client));
                 }
             }
-            Some(Err(error)) => {
-                self.judge(&error, "with_lock", Patience::AsSet, asked, &order, way)
-            }
+            Some(Err(error)) => self.judge(&error, "run", Patience::AsSet, asked, &order, way),
             _ => {}
         }
         drop(using);
@@ -360,17 +357,18 @@ impl Actor {
         let way = self.way(order.ttl);
         let from = Instant::now();
         let (redlock, name) = (self.redlock(), order.resource.clone());
-        let call = async move { redlock.inspect(&name).await };
-        if let Some(Err(LockError::NoQuorum(error))) = drive(Box::pin(call) as Boxed<_>, way).await
-        {
-            self.world.judge_no_quorum(
+        let call = async move { redlock.admin().inspect(&name).await };
+        match drive(Box::pin(call) as Boxed<_>, way).await {
+            Some(Ok(seen)) => self.world.judge_labels(&seen),
+            Some(Err(error)) => self.world.judge_no_quorum(
                 "inspect",
                 self.client,
                 order.ttl,
                 from,
                 &error,
                 treated(way),
-            );
+            ),
+            None => {}
         }
     }
 
@@ -384,7 +382,7 @@ impl Actor {
         let _using = (names == 1).then(|| self.world.using("b0"));
         let redlock = self.redlock();
         let ttl = self.order().ttl;
-        let mut kept: Vec<Boxed<_>> = (0..many)
+        let mut kept: Vec<Boxed<Result<LockGuard, Error>>> = (0..many)
             .map(|place| Box::pin(redlock.lock(format!("b{}", place % names), ttl)) as Boxed<_>)
             .collect();
         let asks = kept.iter_mut().map(|future| Few(future.as_mut(), polls));
@@ -392,7 +390,7 @@ impl Actor {
         let outcomes = tokio::time::timeout(span, join_all(asks)).await;
         if let Ok(outcomes) = &outcomes {
             let wrong = outcomes.iter().flatten().find_map(|outcome| match outcome {
-                Err(LockError::NoQuorum(error)) => Some(error),
+                Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => Some(error),
                 _ => None,
             });
             if let Some(error) = wrong {
@@ -417,7 +415,8 @@ impl Actor {
         self.world.shut(self.client);
         let redlock = self.redlock();
         let way = self.way(Duration::from_secs(1));
-        drive(Box::pin(async move { redlock.shutdown().await }) as Boxed<_>, way).await;
+        drive(Box::pin(async move { redlock.shutdown(Duration::MAX).await }) as Boxed<_>, way)
+            .await;
     }
 
     /// With a guard in hand.
@@ -451,6 +450,7 @@ impl Actor {
                 2 | 3 if self.world.plan.spam => self.spam(&held, &mut kept).await,
                 4 => self.extend(&held, &mut kept).await,
                 5 => self.renewal(&held),
+                6 => self.work_while_held(&held).await,
                 _ => {
                     let most = u64::try_from(order.ttl.as_millis()).unwrap();
                     sleep(log_millis(&mut self.chance, 1, most)).await;
@@ -476,7 +476,7 @@ impl Actor {
             0..=3 => {
                 let (from, way) = (Instant::now(), self.way(order.ttl));
                 let well =
-                    guard.validity() > self.world.plan.slowest() * 4 + Duration::from_millis(5);
+                    guard.remaining() > self.world.plan.slowest() * 4 + Duration::from_millis(5);
                 self.world.note(|| format!("c{} releases {} {way:?}", self.client, about.resource));
                 match drive(Box::pin(guard.release()) as Boxed<_>, way).await {
                     Some(Ok(())) => self.world.released(&about.resource, about.id.clone()),
@@ -498,20 +498,13 @@ impl Actor {
         }
     }
 
-    fn judge_release(
-        &self,
-        error: &ReleaseError,
-        ttl: Duration,
-        from: Instant,
-        well: bool,
-        way: Way,
-    ) {
+    fn judge_release(&self, error: &Error, ttl: Duration, from: Instant, well: bool, way: Way) {
         self.world.note(|| format!("c{}: {error}", self.client));
-        match error {
-            ReleaseError::Unconfirmed(error) => {
+        match error.kind() {
+            ErrorKind::NoQuorum { .. } => {
                 self.world.judge_no_quorum("release", self.client, ttl, from, error, treated(way))
             }
-            ReleaseError::Lost(why) if well && self.world.plan.weather == Weather::Calm => {
+            ErrorKind::Lost(why) if well && self.world.plan.weather == Weather::Calm => {
                 self.world.fail(
                     "VERDICT release Lost",
                     format!("c{}: {why}, though it was held", self.client),
@@ -527,39 +520,33 @@ impl Actor {
         client: usize,
         ttl: Duration,
         from: Instant,
-        error: &ExtendError,
+        error: &Error,
         way: Way,
     ) {
-        match error {
-            ExtendError::NoQuorum(error) => {
+        match error.kind() {
+            ErrorKind::NoQuorum { .. } => {
                 world.judge_no_quorum("extend", client, ttl, from, error, treated(way))
             }
-            ExtendError::Lost(_) if held.is_held() => {
+            ErrorKind::Lost(_) if held.is_held() => {
                 world.fail("VERDICT extend Lost", format!("c{client}: {error}, and it is held"))
             }
-            ExtendError::AutoExtendRunning | ExtendError::Argument(_) => {
+            ErrorKind::InvalidArgument(_) => {
                 world.fail("VERDICT extend", format!("c{client}: {error}"))
             }
             _ => {}
         }
     }
 
-    /// `is_valid` of a guard, in some way.
-    fn is_valid(&mut self, held: &Held, way: Way) -> Boxed<()> {
+    /// `verify` of a guard, in some way.
+    fn verify(&mut self, held: &Held, way: Way) -> Boxed<()> {
         let (world, guard, client) = (self.world.clone(), held.guard.clone(), self.client);
         let ttl = held.about.ttl.get().0;
         Box::pin(async move {
             let (from, asked) = (Instant::now(), guard.clone());
             let outcome =
-                drive(Box::pin(async move { asked.is_valid().await }) as Boxed<_>, way).await;
-            match outcome {
-                Some(Ok(false)) if guard.is_held() && world.plan.weather == Weather::Calm => {
-                    world.fail("VERDICT is_valid", format!("c{client}: false, and it is held"));
-                }
-                Some(Err(error)) => {
-                    Self::judge_extend(&world, &guard, client, ttl, from, &error, way)
-                }
-                _ => {}
+                drive(Box::pin(async move { asked.verify().await }) as Boxed<_>, way).await;
+            if let Some(Err(error)) = outcome {
+                Self::judge_extend(&world, &guard, client, ttl, from, &error, way);
             }
             world.sample();
         })
@@ -570,7 +557,7 @@ impl Actor {
         self.world.note(|| {
             format!("c{} asks whether {} is valid {way:?}", self.client, held.about.resource)
         });
-        let asking = self.is_valid(held, way);
+        let asking = self.verify(held, way);
         self.carry_out(asking, kept).await;
     }
 
@@ -602,7 +589,7 @@ impl Actor {
             for _ in 0..width {
                 let way = self.way(held.about.ttl.get().0);
                 let way = if matches!(way, Way::Keep(..)) { Way::Await } else { way };
-                calls.push(self.is_valid(held, way));
+                calls.push(self.verify(held, way));
             }
             if self.chance.once_in(4) {
                 calls.push(self.extension(held, Way::Await));
@@ -635,7 +622,7 @@ impl Actor {
                     let trusted =
                         world.plan.span(ttl).mul_f64(1.0 - world.plan.clients[client].drift);
                     let least = trusted.saturating_sub(from.elapsed() + Duration::from_millis(4));
-                    let left = guard.validity();
+                    let left = guard.remaining();
                     if left < least && about.max_hold.is_none() && way.is_steady() {
                         world.fail(
                             "VERDICT extend Ok",
@@ -666,45 +653,43 @@ impl Actor {
 
     /// Starts or stops the extension in the background.
     fn renewal(&mut self, held: &Held) {
-        let (guard, about) = (&held.guard, &held.about);
-        let client = self.client;
-        if self.chance.once_in(2) {
-            guard.stop_auto_extend();
+        let (guard, about, client) = (&held.guard, &held.about, self.client);
+        let (renews, left) = (self.chance.once_in(2), guard.remaining());
+        guard.set_auto_extend(renews);
+        self.world.note(|| format!("c{client} sets auto_extend of {} to {renews}", about.resource));
+        if !renews {
             about.renews.set(None);
-            self.world.note(|| format!("c{client} stops extending {}", about.resource));
-            return;
+        } else if about.renews.get().is_none() {
+            let enough = left > self.world.plan.slowest() * 4 + Duration::from_millis(8);
+            about.renews.set(enough.then(Instant::now));
+            about.touched.set(Instant::now());
+            about.resumed.set(true);
         }
-        let ttl = self.other_ttl(about);
-        let every =
-            if self.chance.once_in(3) { log_millis(&mut self.chance, 1, 1000) } else { ttl / 3 };
-        let running = about.renews.get().is_some();
-        let left = guard.validity();
-        let outcome = guard.start_auto_extend(every, ttl);
-        self.world.note(|| {
-            format!(
-                "c{client} starts extending {} to {ttl:?} every {every:?}: {outcome:?}",
-                about.resource
-            )
-        });
-        match outcome {
-            Ok(()) => {
-                let (least, most) = about.ttl.get();
-                about.ttl.set((least.min(ttl), most.max(ttl)));
-                about.touched.set(Instant::now());
-                let enough = left > self.world.plan.slowest() * 4 + Duration::from_millis(8);
-                let often = every <= ttl / 3 && every <= least / 3;
-                about.renews.set((enough && often).then(Instant::now));
-                about.every.set(Some(every));
+    }
+
+    /// S3: work under `while_held` takes no step once the lease is lost, and ends with an error only then.
+    async fn work_while_held(&mut self, held: &Held) {
+        let (guard, ttl) = (held.guard.clone(), held.about.ttl.get().0);
+        let (world, client, way) = (self.world.clone(), self.client, self.way(ttl));
+        let step = ttl * u32::try_from(self.chance.below(51)).unwrap() / 100;
+        world.note(|| format!("c{client} works while {} is held {way:?}", held.about.resource));
+        let call = async move {
+            let lease = guard.lease();
+            let work = async {
+                for _ in 0..3 {
+                    sleep(step).await;
+                    if !lease.is_held() {
+                        world.fail("S3 while_held", format!("c{client} works on after its lease"));
+                    }
+                }
+            };
+            let outcome = guard.while_held(work).await;
+            world.count(if outcome.is_ok() { "work done" } else { "work stopped" });
+            if outcome.is_ok() != guard.is_held() {
+                world.fail("VERDICT while_held", format!("c{client}: {outcome:?} of {guard:?}"));
             }
-            Err(ExtendError::AutoExtendRunning) if !running => {
-                // One was started with an interval that is not judged.
-            }
-            Err(ExtendError::Lost(_)) if guard.is_held() => {
-                self.world
-                    .fail("VERDICT start_auto_extend", format!("c{client}: lost, and it is held"));
-            }
-            _ => {}
-        }
+        };
+        drive(Box::pin(call) as Boxed<_>, way).await;
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     chance::Chance,
     settings::{Weather, log_millis},
-    world::World,
+    world::{World, command, value},
 };
 
 /// Runs until it is aborted; `heal` undoes what is left.
@@ -67,7 +67,7 @@ pub(crate) async fn run(world: Rc<World>) {
             }
             5 => {
                 world.note(|| format!("nodes {places:?} are flushed"));
-                each(&places, |place| world.cluster.node(place).flush());
+                each(&places, |place| drop(command(&world.cluster.node(place), &["FLUSHALL"])));
             }
             6 => {
                 let step = f64::from(i32::try_from(chance.below(4000)).unwrap() - 2000) / 1000.0;
@@ -77,14 +77,16 @@ pub(crate) async fn run(world: Rc<World>) {
             7 => {
                 let key = world.key("r0");
                 world.note(|| format!("{key} is deleted on {places:?}"));
-                each(&places, |place| world.cluster.node(place).delete(&key));
+                each(&places, |place| drop(command(&world.cluster.node(place), &["DEL", &key])));
             }
             _ => {
                 let key = world.key("r0");
                 let ttl = span.max(Duration::from_millis(1));
+                let millis = ttl.as_millis().to_string();
+                let set = ["SET", &key, "stranger", "NX", "PX", &millis];
                 let taken = places
                     .iter()
-                    .filter(|place| world.cluster.node(**place).set_nx(&key, "stranger", ttl))
+                    .filter(|place| command(&world.cluster.node(**place), &set).is_some())
                     .count();
                 world.note(|| {
                     format!("a stranger takes {key} on {taken} of {places:?} for {ttl:?}")
@@ -126,8 +128,8 @@ pub(crate) fn heal(world: &World) -> Duration {
             stopped = true;
         }
         let key = world.key("r0");
-        if node.get(&key).as_deref() == Some("stranger") {
-            node.delete(&key);
+        if value(&node, &key).as_deref() == Some("stranger") {
+            command(&node, &["DEL", &key]);
         }
     }
     if stopped || plan.restarts || plan.cold {

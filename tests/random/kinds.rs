@@ -2,54 +2,34 @@
 
 use std::{
     cell::RefCell,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
     rc::{Rc, Weak},
     time::Duration,
 };
 
-use redlock_fifo::{Guard, LockError, LockGuard, LockRequest, MultiGuard, Permit};
-use tokio::time::{Instant, sleep};
+use redlock_fifo::{Error, ErrorKind, LockGuard, LockRequest, Ticket};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     chance::Chance,
-    drive::{Boxed, Way, drive},
+    drive::{Boxed, Few, Way, drive},
     settings::log_millis,
-    world::World,
+    world::{World, label_of},
 };
 
 /// The semaphore has the name of a lock, which must not affect either.
 const NAMES: [&str; 3] = ["m0", "m1", "m2"];
 
-enum Lease {
-    One(LockGuard),
-    All(MultiGuard),
-    Permit(Permit),
-}
-
-impl Lease {
-    fn is_held(&self) -> bool {
-        match self {
-            Self::One(guard) => guard.is_held(),
-            Self::All(all) => all.is_held(),
-            Self::Permit(permit) => permit.is_held(),
-        }
-    }
-
-    fn guards(&self) -> &[LockGuard] {
-        match self {
-            Self::One(guard) => std::slice::from_ref(guard),
-            Self::All(all) => all.guards(),
-            Self::Permit(_) => &[],
-        }
-    }
-
-    /// The number of valid permits.
-    fn weight(&self) -> u32 {
-        match self {
-            Self::Permit(permit) if permit.is_held() => permit.permits(),
-            _ => 0,
-        }
-    }
+/// A guard, and what it was asked for.
+#[derive(Debug)]
+struct Lease {
+    guard: LockGuard,
+    /// The names of its locks; none for permits.
+    names: BTreeSet<&'static str>,
+    is_shared: bool,
+    /// How many permits; zero for locks.
+    weight: u32,
 }
 
 /// What the validators remember.
@@ -57,7 +37,7 @@ impl Lease {
 pub(crate) struct Kinds {
     leases: RefCell<Vec<Weak<Lease>>>,
     /// The highest token of each name, and the highest of its writers.
-    tokens: RefCell<BTreeMap<String, (u64, u64)>>,
+    tokens: RefCell<BTreeMap<&'static str, (u64, u64)>>,
     /// The highest token of a permit.
     permit_token: RefCell<u64>,
     /// The weights of the tickets for permits that are recorded and awaited.
@@ -68,37 +48,40 @@ impl Kinds {
     /// S6 and S8, at this moment.
     pub(crate) fn sample(&self, world: &World) {
         self.leases.borrow_mut().retain(|lease| lease.strong_count() > 0);
-        let leases: Vec<_> = self.leases.borrow().iter().filter_map(Weak::upgrade).collect();
+        let mut leases: Vec<_> = self.leases.borrow().iter().filter_map(Weak::upgrade).collect();
+        leases.retain(|lease| lease.guard.is_held());
         if !world.plan.safe() {
             return;
         }
-        let weight: u32 = leases.iter().map(|lease| lease.weight()).sum();
+        let weight: u32 = leases.iter().map(|lease| lease.weight).sum();
         if weight > world.plan.most_permits() {
             world.fail("S8", format!("{weight} permits are valid"));
         }
         let mut holders = BTreeMap::new();
-        for guard in leases.iter().flat_map(|lease| lease.guards()).filter(|guard| guard.is_held())
-        {
-            if let Some(other) = holders.insert(guard.resource(), guard)
-                && !(other.is_shared() && guard.is_shared())
-            {
-                world.fail("S6", format!("{other:?} beside {guard:?}"));
+        for lease in &leases {
+            for name in &lease.names {
+                if let Some(other) = holders.insert(name, lease)
+                    && !(other.is_shared && lease.is_shared)
+                {
+                    world.fail("S6", format!("{other:?} beside {lease:?}"));
+                }
             }
         }
     }
 
-    /// S7, for a guard that has just come out.
-    fn judge_token(&self, world: &World, guard: &LockGuard) {
-        let mut tokens = self.tokens.borrow_mut();
-        let (any, writers) = tokens.entry(guard.resource().to_owned()).or_default();
-        let (token, least) =
-            (guard.fencing_token(), if guard.is_shared() { *writers } else { *any });
-        if token <= least && world.plan.safe() {
-            world.fail("S7", format!("{guard:?} after token {least}"));
-        }
-        *any = token.max(*any);
-        if !guard.is_shared() {
-            *writers = token;
+    /// S7, for a guard that has just come out. Its one token counts for each of its names.
+    fn judge_token(&self, world: &World, lease: &Lease) {
+        let (mut tokens, token) = (self.tokens.borrow_mut(), lease.guard.fencing_token());
+        for name in &lease.names {
+            let (any, writers) = tokens.entry(name).or_default();
+            let least = if lease.is_shared { *writers } else { *any };
+            if token <= least && world.plan.safe() {
+                world.fail("S7", format!("{lease:?} after token {least} of {name}"));
+            }
+            *any = token.max(*any);
+            if !lease.is_shared {
+                *writers = token;
+            }
         }
     }
 }
@@ -143,15 +126,60 @@ impl Mixer {
     async fn one(&mut self, ttl: Duration, way: Way) -> Option<Lease> {
         let name = self.name();
         let request = self.world.clients[self.client].lock(name, ttl);
-        let request = if self.chance.once_in(3) { request } else { request.shared() };
-        self.ask(request, way).await.map(Lease::One)
+        let is_shared = !self.chance.once_in(3);
+        let guard = self.ask(if is_shared { request.shared() } else { request }, way).await?;
+        Some(Lease { guard, names: [name].into(), is_shared, weight: 0 })
     }
 
     async fn all(&mut self, ttl: Duration, way: Way) -> Option<Lease> {
         let names = [self.name(), self.name(), self.name()];
         let request = self.world.clients[self.client].lock_all(names, ttl);
-        let request = if self.chance.once_in(3) { request.shared() } else { request };
-        self.ask(request, way).await.map(Lease::All)
+        let is_shared = self.chance.once_in(3);
+        let request = if is_shared { request.shared() } else { request };
+        let guard = if self.chance.once_in(2) {
+            let ticket = self.with_options(request).wait_forever().enqueue().await;
+            let outcome = match ticket {
+                Ok(ticket) => self.acquire_in_parts(ticket, ttl).await,
+                Err(error) if matches!(error.kind(), ErrorKind::QueueFull { .. }) => Ok(None),
+                Err(error) => Err(error),
+            };
+            self.judge(outcome, true)?
+        } else {
+            self.ask(request, way).await?
+        };
+        Some(Lease { guard, names: names.into(), is_shared, weight: 0 })
+    }
+
+    /// Drops `acquire` after a few polls and calls it again, perhaps much later. Then awaits it, or leaves the line.
+    async fn acquire_in_parts(
+        &mut self,
+        mut ticket: Ticket,
+        ttl: Duration,
+    ) -> Result<Option<LockGuard>, Error> {
+        self.world.count("tickets of several names");
+        for _ in 0..self.chance.below(5) {
+            let polls = 1 + u32::try_from(self.chance.below(4)).unwrap();
+            if let Ok(Some(outcome)) = timeout(ttl, Few(pin!(ticket.acquire()), polls)).await {
+                return outcome.map(Some);
+            }
+            self.world.note(|| format!("c{} drops the acquire of {ticket:?}", self.client));
+            let most = if self.world.plan.late { ttl * 2 } else { self.world.plan.slowest() * 2 };
+            sleep(most * u32::try_from(self.chance.below(101)).unwrap() / 100).await;
+        }
+        if self.chance.once_in(5) {
+            // Faults may make this fail. The end of the run checks what is left.
+            let _ = ticket.leave().await;
+            return Ok(None);
+        }
+        ticket.acquire().await.map(Some)
+    }
+
+    fn with_options(&self, request: LockRequest) -> LockRequest {
+        let request = request.auto_extend(self.auto);
+        match label_of(self.client) {
+            Some(label) => request.label(label),
+            None => request,
+        }
     }
 
     async fn permit(&mut self, ttl: Duration, way: Way) -> Option<Lease> {
@@ -163,7 +191,7 @@ impl Mixer {
         let request = semaphore.acquire_many(weight, ttl);
         let (least, earlier) = (*kinds.permit_token.borrow(), kinds.line.borrow().clone());
         let permit = if way.is_steady() && self.chance.once_in(2) {
-            let request = request.auto_extend(self.auto).wait_forever();
+            let request = self.with_options(request).wait_forever();
             let mut ticket = request.enqueue().await.ok()?;
             world.note(|| format!("c{} is in line for {weight} of {limit}", self.client));
             let in_line = Rc::new(weight);
@@ -176,7 +204,7 @@ impl Mixer {
         };
         world.count("permits");
         let token = permit.fencing_token();
-        if permit.permits() != weight || token <= least && plan.safe() {
+        if token <= least && plan.safe() {
             world.fail("S8 permit", format!("{permit:?}: asked for {weight} after token {least}"));
         }
         kinds.permit_token.replace_with(|highest| token.max(*highest));
@@ -185,17 +213,17 @@ impl Mixer {
         if waiting.any(|other| *other + weight > plan.most_permits()) && plan.fair() {
             world.fail("F7", format!("c{}'s {permit:?} passed an earlier ticket", self.client));
         }
-        Some(Lease::Permit(permit))
+        Some(Lease { guard: permit, names: BTreeSet::new(), is_shared: true, weight })
     }
 
-    async fn ask<G: Guard>(&mut self, request: LockRequest<G>, way: Way) -> Option<G> {
-        let request = request.auto_extend(self.auto);
+    async fn ask(&mut self, request: LockRequest, way: Way) -> Option<LockGuard> {
+        let request = self.with_options(request);
         let most = log_millis(&mut self.chance, 1, self.world.plan.ttls.1 * 4);
         let manner = self.chance.below(4);
         self.world.note(|| format!("c{} asks {request:?}, manner {manner}, {way:?}", self.client));
         let call: Boxed<_> = Box::pin(async move {
             match manner {
-                0 => request.try_once().await,
+                0 => request.try_acquire().await,
                 1 => request.wait_timeout(most).await.map(Some),
                 _ => request.wait_forever().await.map(Some),
             }
@@ -205,40 +233,44 @@ impl Mixer {
     }
 
     /// A request without a limit fails only with its client.
-    fn judge<G>(&self, outcome: Result<Option<G>, LockError>, is_patient: bool) -> Option<G> {
-        match &outcome {
-            Err(LockError::ShutDown) if self.world.is_shut(self.client) => {}
-            Err(LockError::TimedOut { .. } | LockError::NoQuorum(_)) if !is_patient => {}
-            Err(error) => self.world.fail("VERDICT kinds", format!("c{}: {error}", self.client)),
-            Ok(_) => {}
-        }
-        outcome.ok().flatten()
+    fn judge(
+        &self,
+        outcome: Result<Option<LockGuard>, Error>,
+        is_patient: bool,
+    ) -> Option<LockGuard> {
+        outcome.unwrap_or_else(|error| {
+            match error.kind() {
+                ErrorKind::ShutDown if self.world.is_shut(self.client) => {}
+                ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !is_patient => {}
+                _ => self.world.fail("VERDICT kinds", format!("c{}: {error}", self.client)),
+            }
+            None
+        })
     }
 
     async fn hold(&mut self, lease: Lease, ttl: Duration) {
         let (world, client, lease) = (&self.world, self.client, Rc::new(lease));
         world.count("mixed leases");
-        world.note(|| format!("c{client} has {:?}, weight {}", lease.guards(), lease.weight()));
-        for guard in lease.guards().iter().filter(|guard| guard.is_held()) {
-            world.kinds.judge_token(world, guard);
+        world.note(|| format!("c{client} has {lease:?}"));
+        if lease.guard.is_held() {
+            world.kinds.judge_token(world, &lease);
         }
         world.kinds.leases.borrow_mut().push(Rc::downgrade(&lease));
         world.sample();
         sleep(log_millis(&mut self.chance, 1, world.plan.ttls.1 * 2)).await;
         let is_kept = self.auto && world.plan.clients[client].max_hold.is_none();
-        if is_kept && world.plan.is_easy(client, ttl) && !lease.is_held() && !world.is_shut(client)
+        if is_kept
+            && world.plan.is_easy(client, ttl)
+            && !lease.guard.is_held()
+            && !world.is_shut(client)
         {
-            world.fail("L6 kinds", format!("c{client} has lost {:?}", lease.guards()));
+            world.fail("L6 kinds", format!("c{client} has lost {lease:?}"));
         }
-        world
-            .note(|| format!("c{client} gives up {:?}, weight {}", lease.guards(), lease.weight()));
+        world.note(|| format!("c{client} gives up {lease:?}"));
         // Faults may make a release fail. The end of the run checks what is left.
-        let _ = match Rc::into_inner(lease).filter(|_| self.chance.once_in(2)) {
-            Some(Lease::One(guard)) => guard.release().await,
-            Some(Lease::All(all)) => all.release().await,
-            Some(Lease::Permit(permit)) => permit.release().await,
-            None => Ok(()),
-        };
+        if let Some(lease) = Rc::into_inner(lease).filter(|_| self.chance.once_in(2)) {
+            let _ = lease.guard.release().await;
+        }
     }
 }
 

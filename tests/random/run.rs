@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use redlock_fifo::MemoryCluster;
+use redlock_fifo::testing::MemoryCluster;
 use tokio::{
     task::{JoinHandle, LocalSet, spawn_local},
     time::{sleep, sleep_until, timeout},
@@ -14,7 +14,7 @@ use crate::{
     kinds::{Mixer, take_everything},
     scenarios,
     settings::{Plan, Terms, Weather, log_millis},
-    world::{Failure, World},
+    world::{Failure, World, time_left, value},
 };
 
 pub(crate) struct Outcome {
@@ -131,7 +131,7 @@ async fn whole(world: &Rc<World>) {
         if settings.node_timeout <= plan.slowest() {
             continue;
         }
-        if timeout(bound, client.shutdown()).await.is_err() {
+        if timeout(bound, client.shutdown(Duration::MAX)).await.is_err() {
             world.fail("C3 shutdown", format!("c{place} is not shut down after {bound:?}"));
         }
     }
@@ -158,7 +158,7 @@ pub(crate) async fn cleared(world: &World, bound: Duration, promise: &str) {
                     node.used()
                         .into_iter()
                         .take(3)
-                        .map(|key| (node.get(&key), node.ttl(&key), key))
+                        .map(|key| (value(&node, &key), time_left(&node, &key), key))
                         .collect::<Vec<_>>()
                 })
                 .collect();
@@ -181,7 +181,7 @@ async fn wait_forever(world: Rc<World>, user: u64) {
     let _using = world.using("r0");
     let asked = world.asked("r0");
     world.note(|| format!("c{client} asks for r0 and waits for ever, ttl {ttl:?}"));
-    match world.clients[client].lock("r0", ttl).wait_forever().await {
+    match world.request(client, "r0", ttl).wait_forever().await {
         Ok(guard) => {
             let settings = &plan.clients[client];
             let held = world.born(

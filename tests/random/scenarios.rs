@@ -2,7 +2,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use redlock_fifo::{LockGuard, Permit, Ticket};
+use redlock_fifo::{LockGuard, Ticket};
 use tokio::{
     task::spawn_local,
     time::{Instant, sleep, timeout},
@@ -18,7 +18,7 @@ use crate::{
 
 enum Lying {
     #[allow(dead_code)]
-    Future(Boxed<Result<LockGuard, redlock_fifo::LockError>>),
+    Future(Boxed<Result<LockGuard, redlock_fifo::Error>>),
     #[allow(dead_code)]
     Ticket(Ticket),
 }
@@ -74,7 +74,7 @@ async fn unpolled(
     let mut lying = Vec::new();
     for _ in 0..many {
         if chance.once_in(4) {
-            let ask = world.clients[x].enqueue("d", ttl);
+            let ask = world.clients[x].lock("d", ttl).enqueue();
             match timeout(Duration::from_secs(5), ask).await {
                 Ok(Ok(ticket)) => lying.push(Lying::Ticket(ticket)),
                 // Behind a full line.
@@ -131,7 +131,7 @@ async fn dead_holder(
         return world.fail("L1 scenario", "a lock that was let go is not given on");
     };
     let from = Instant::now();
-    let left = guard.validity();
+    let left = guard.remaining();
     // As if its process had been killed: nothing is released.
     std::mem::forget(guard);
     let bound = ttl + handoff(world, y);
@@ -231,13 +231,13 @@ async fn free_permits(world: &Rc<World>, chance: &mut Chance, open: &[usize], tt
     let spare = chance.below(3) as u32;
     let limit = weights.iter().sum::<u32>() + spare;
     let mut semaphore = || world.clients[open[chance.place(open.len())]].semaphore("h", limit);
-    let tries = weights.iter().map(|weight| semaphore().acquire_many(*weight, ttl).try_once());
+    let tries = weights.iter().map(|weight| semaphore().acquire_many(*weight, ttl).try_acquire());
     let permits = futures::future::join_all(tries).await;
     if let Some(refused) = permits.iter().find(|permit| !matches!(permit, Ok(Some(_)))) {
         return world.fail("L1 permits", format!("{weights:?} of {limit}: {refused:?}"));
     }
     let available = semaphore().available().await;
-    let are_held = permits.iter().flatten().flatten().all(Permit::is_held);
+    let are_held = permits.iter().flatten().flatten().all(LockGuard::is_held);
     if are_held && !matches!(available, Ok(free) if free == spare) {
         world.fail("VERDICT available", format!("{available:?}, not {spare} of {limit}"));
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, MemoryCluster};
+use redlock_fifo::{FifoRedlock, testing::MemoryCluster};
 
 use crate::chance::Chance;
 
@@ -34,10 +34,11 @@ pub(crate) struct Settings {
     pub(crate) retry_delay: Duration,
     pub(crate) fifo_retry_count: Option<u32>,
     pub(crate) fifo_retry_delay: Duration,
-    pub(crate) queue: Option<u64>,
+    pub(crate) queue: Option<u32>,
     pub(crate) ephemeral: Duration,
     pub(crate) node_timeout: Duration,
     pub(crate) drift: f64,
+    /// Whether this client's requests are usually extended in the background.
     pub(crate) auto: bool,
     pub(crate) max_hold: Option<Duration>,
     /// The limit that this client gives the semaphore.
@@ -241,7 +242,6 @@ impl Plan {
             .fifo_ephemeral_ttl(settings.ephemeral)
             .node_timeout(settings.node_timeout)
             .clock_drift_factor(settings.drift)
-            .auto_extend(settings.auto)
             .max_hold(settings.max_hold);
         builder.connect().await.expect("settings that the builder accepts")
     }
@@ -269,7 +269,7 @@ impl Settings {
             queue: match chance.below(3) {
                 0 => None,
                 1 => Some(64),
-                _ => Some(1 + chance.below(6)),
+                _ => Some(1 + u32::try_from(chance.below(6)).unwrap()),
             },
             ephemeral: log_millis(chance, span.max(LEAST_TTL), 60_000),
             node_timeout: log_millis(chance, if sound { room } else { 10 }, 1000),

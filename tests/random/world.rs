@@ -8,7 +8,11 @@ use std::{
 };
 
 use futures::FutureExt;
-use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, MemoryCluster, NoQuorum};
+use redlock_fifo::{
+    Error, ErrorKind, FifoRedlock, LeaseLost, LockGuard, LockRequest,
+    admin::{Inspection, Mode},
+    testing::{MemoryCluster, MemoryNode},
+};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
@@ -44,8 +48,8 @@ pub(crate) struct About {
     pub(crate) ttl: Cell<(Duration, Duration)>,
     /// Whether it is extended in the background, and since when.
     pub(crate) renews: Cell<Option<Instant>>,
-    /// The interval, if it is one of the user's.
-    pub(crate) every: Cell<Option<Duration>>,
+    /// Whether the extension in the background was ever switched on by hand.
+    pub(crate) resumed: Cell<bool>,
     /// When its end was last moved by hand.
     pub(crate) touched: Cell<Instant>,
     /// When it was seen to be over.
@@ -240,6 +244,29 @@ impl World {
 
     // Who asks.
 
+    /// A request with the options that this client usually gives.
+    pub(crate) fn request(&self, client: usize, resource: &str, ttl: Duration) -> LockRequest {
+        let request =
+            self.clients[client].lock(resource, ttl).auto_extend(self.plan.clients[client].auto);
+        match label_of(client) {
+            Some(label) => request.label(label),
+            None => request,
+        }
+    }
+
+    /// Each exclusive request that an inspection shows has the label of its client.
+    pub(crate) fn judge_labels(&self, seen: &Inspection) {
+        for request in seen.holders().iter().chain(seen.waiters()) {
+            let Some(name) = request.client_name() else { continue };
+            let label = name[1..].parse().map(label_of);
+            if label != Ok(request.label().map(str::to_owned)) || request.mode() != Mode::Exclusive
+            {
+                self.fail("VERDICT label", format!("{request:?}"));
+            }
+            self.count("requests inspected");
+        }
+    }
+
     pub(crate) fn using(self: &Rc<Self>, resource: &str) -> Using {
         let mut inner = self.inner.borrow_mut();
         let used = inner.uses.entry(resource.to_owned());
@@ -348,13 +375,14 @@ impl World {
         client: usize,
         ttl: Duration,
         from: Instant,
-        error: &NoQuorum,
+        error: &Error,
         how: &str,
     ) {
+        let ErrorKind::NoQuorum { needed, failures, .. } = error.kind() else { return };
         self.count("no quorum");
         // Of two nodes that answer one may have it and one not: then it is the third that tells.
-        let answers = self.inner.borrow().nodes.len() - error.failures().len();
-        if call == "extend" && answers >= error.needed() {
+        let answers = self.inner.borrow().nodes.len() - failures.len();
+        if call == "extend" && answers >= *needed {
             return;
         }
         let well = self.well_from(from);
@@ -371,8 +399,8 @@ impl World {
     /// L1: who waits for ever was not served in time.
     pub(crate) async fn stuck(&self, bound: Duration) {
         let views: Vec<_> = self.cluster.nodes().map(|node| node.used()).collect();
-        let line = self.clients[0].inspect("r0").await;
-        let line = line.map(|view| format!("{:?} {:?}", view.holder(), view.waiters()));
+        let line = self.clients[0].admin().inspect("r0").await;
+        let line = line.map(|view| format!("{:?} {:?}", view.holders(), view.waiters()));
         self.fail(
             "L1",
             format!(
@@ -386,7 +414,7 @@ impl World {
 
     fn votes(&self, resource: &str) -> Vec<Option<String>> {
         let key = self.key(resource);
-        self.cluster.nodes().map(|node| node.get(&key)).collect()
+        self.cluster.nodes().map(|node| value(&node, &key)).collect()
     }
 
     /// A guard came out.
@@ -404,7 +432,7 @@ impl World {
     ) -> Held {
         let (now, token) = (Instant::now(), guard.fencing_token());
         self.count("guards");
-        let validity = guard.validity();
+        let validity = guard.remaining();
         self.note(|| format!("c{client} has {resource} by {how}, ttl {ttl:?}, token {token}, validity {validity:?}"));
         self.judge_birth(client, resource, asked, token, how);
         if max_hold.is_none()
@@ -414,7 +442,7 @@ impl World {
             self.fail("L6 short", format!("c{client}'s guard starts with {validity:?} of {ttl:?}"));
         }
         let votes = self.votes(resource);
-        let mine = |id: &&String| id.split(':').nth(3) == Some(&format!("c{client}"));
+        let mine = |id: &&String| id.split([':', '\t']).nth(3) == Some(&format!("c{client}"));
         let ids: Vec<_> = votes.iter().flatten().filter(mine).collect();
         let times = |id: &String| ids.iter().filter(|other| **other == id).count();
         let id = ids.iter().copied().max_by_key(|id| times(id)).cloned();
@@ -427,7 +455,7 @@ impl World {
             max_hold,
             ttl: Cell::new((ttl, ttl)),
             renews: Cell::new(auto.then_some(now)),
-            every: Cell::new(None),
+            resumed: Cell::new(false),
             touched: Cell::new(now),
             over: Cell::new(None),
             looked: Cell::default(),
@@ -546,8 +574,8 @@ impl World {
         if about.watched.get() == Watched::Heard {
             self.fail("S3 told", format!("lost() of {} is ready, and it is held", name()));
         }
-        if guard.validity() > self.plan.span(about.ttl.get().1) {
-            self.fail("S5", format!("{} is trusted for {:?}", name(), guard.validity()));
+        if guard.remaining() > self.plan.span(about.ttl.get().1) {
+            self.fail("S5", format!("{} is trusted for {:?}", name(), guard.remaining()));
         }
         if let Some(most) = about.max_hold
             && about.born.elapsed() > most + TIMER
@@ -559,7 +587,7 @@ impl World {
         }
         let key = self.key(&about.resource);
         let nodes: Vec<_> =
-            self.cluster.nodes().map(|node| (node.get(&key), node.ttl(&key))).collect();
+            self.cluster.nodes().map(|node| (value(&node, &key), time_left(&node, &key))).collect();
         let has = |node: &(Option<String>, _)| node.0.is_some() && node.0 == about.id;
         let have = nodes.iter().filter(|node| has(node)).count();
         let forgot = {
@@ -575,7 +603,7 @@ impl World {
         if have + forgot < self.plan.quorum() && self.plan.safe() {
             self.fail(
                 "S3 keys",
-                format!("{} says it is held for {:?}, but only {have} nodes have its key: {nodes:?}, {:?}", name(), guard.validity(), about.id),
+                format!("{} says it is held for {:?}, but only {have} nodes have its key: {nodes:?}, {:?}", name(), guard.remaining(), about.id),
             );
         }
         self.judge_whole(guard, about, &nodes);
@@ -601,17 +629,14 @@ impl World {
             // Of the full ttl a third may have passed since the last renewal, and a little more by their grid.
             Some(since) if since.elapsed() >= settle => {
                 let ttl = about.ttl.get().0;
-                if about.every.get().is_some_and(|every| every > ttl / 3) {
-                    return;
-                }
                 ((ttl * 3 / 5).saturating_sub(slack), "of its ttl")
             }
             _ => {
                 let now = Instant::now();
-                let until = now + guard.validity();
+                let until = now + guard.remaining();
                 let [mut last, mut before] = about.looked.get();
-                // A renewal with an interval that is not judged may be running. A slower node is a step of its grid behind.
-                let grid = about.every.get().unwrap_or_default() / 8;
+                // A renewal that began too late to be judged may be running. A slower node is a step of its grid behind.
+                let grid = about.ttl.get().1 / 3 / 8 * u32::from(about.resumed.get());
                 if last.is_none_or(|(at, _)| at + slack + grid <= now) {
                     (before, last) = (last, Some((now, until)));
                 }
@@ -635,7 +660,7 @@ impl World {
                     &format!("WHOLE {}", if *id == about.id { what } else { "no vote" }),
                     format!(
                         "c{}'s guard of {} with token {}, {:?} old, {:?} of {:?}: node {place} has {id:?} for {left:?}, not {least:?} {what}; all {nodes:?}",
-                        about.client, about.resource, about.token, about.born.elapsed(), guard.validity(), about.ttl.get()
+                        about.client, about.resource, about.token, about.born.elapsed(), guard.remaining(), about.ttl.get()
                     ),
                 );
                 return;
@@ -736,4 +761,22 @@ impl World {
             }
         }
     }
+}
+
+/// Every other client labels its requests, with text that looks like the end of a holder id.
+pub(crate) fn label_of(client: usize) -> Option<String> {
+    (client % 2 == 1).then(|| format!("{client}:1/2:shared"))
+}
+
+pub(crate) fn command(node: &MemoryNode, words: &[&str]) -> Option<String> {
+    node.command(words).unwrap()
+}
+
+/// The text of a key; `None` if it is missing or of another type.
+pub(crate) fn value(node: &MemoryNode, key: &str) -> Option<String> {
+    node.command(&["GET", key]).ok().flatten()
+}
+
+pub(crate) fn time_left(node: &MemoryNode, key: &str) -> Option<Duration> {
+    command(node, &["PTTL", key])?.parse().ok().map(Duration::from_millis)
 }
