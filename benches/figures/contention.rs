@@ -113,7 +113,7 @@ async fn take_turns(redlock: FifoRedlock, who: u64, hold: Duration, end: Instant
     let mut all = Vec::new();
     while Instant::now() < end {
         let asked = clock();
-        let mut ticket = redlock.enqueue("r", TTL).await.expect("room");
+        let mut ticket = redlock.lock("r", TTL).enqueue().await.expect("room");
         let recorded = clock();
         let guard = ticket.acquire().await.expect("its turn");
         let served = clock();
@@ -183,11 +183,10 @@ pub(crate) fn work() {
     let urls: Vec<&str> = words.collect();
     let all = runtime().block_on(async {
         let builder = FifoRedlock::builder().fifo_retry_count(None);
-        let builder = urls.iter().fold(builder, |builder, url| builder.node(url));
-        let redlock = builder.connect().await.expect("nodes");
+        let redlock = builder.nodes(&urls).connect().await.expect("nodes");
         let left = Duration::from_nanos(end.saturating_sub(clock()));
         let all = take_turns(redlock.clone(), who, hold, Instant::now() + left).await;
-        redlock.shutdown().await;
+        redlock.shutdown(Duration::MAX).await.expect("no limit");
         all
     });
     for one in all {

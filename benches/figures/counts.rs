@@ -42,7 +42,7 @@ pub(crate) fn run() {
             let mut guard = redlock.lock("r", TTL).await.expect("free");
             let mut line = Vec::new();
             for _ in 0..CYCLES {
-                line.push(waiting.enqueue("r", TTL).await.expect("room"));
+                line.push(waiting.lock("r", TTL).enqueue().await.expect("room"));
             }
             let before = scripts(&servers);
             for mut ticket in line {

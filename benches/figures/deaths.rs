@@ -61,11 +61,10 @@ pub(crate) fn wait_for_death() {
     let (places, ttl) = (number(), Duration::from_millis(number()));
     runtime().block_on(async {
         let builder = FifoRedlock::builder().fifo_retry_count(None);
-        let builder = words.fold(builder, redlock_fifo::FifoRedlockBuilder::node);
-        let redlock = builder.connect().await.expect("nodes");
+        let redlock = builder.nodes(words).connect().await.expect("nodes");
         let mut tickets = Vec::new();
         for _ in 0..places {
-            tickets.push(redlock.enqueue("r", ttl).await.expect("room"));
+            tickets.push(redlock.lock("r", ttl).enqueue().await.expect("room"));
         }
         println!("in line");
         let mut guards = Vec::new();
@@ -83,7 +82,7 @@ fn holder(ttl: Duration) -> Duration {
         let redlock = builder(&servers).connect().await.expect("nodes");
         let mut holder = Victim::start(&servers, 1, ttl);
         holder.until("served");
-        let mut ticket = redlock.enqueue("r", TTL).await.expect("room");
+        let mut ticket = redlock.lock("r", TTL).enqueue().await.expect("room");
         holder.kill();
         let killed = Instant::now();
         let mut left: Vec<i64> = servers.iter().map(|s| s.number(&["PTTL", "r"])).collect();
@@ -101,7 +100,7 @@ fn waiters(dead: usize) -> Duration {
         let guard = redlock.lock("r", TTL).await.expect("free");
         let mut victim = Victim::start(&servers, dead, TTL);
         victim.until("in line");
-        let mut ticket = redlock.enqueue("r", TTL).await.expect("room");
+        let mut ticket = redlock.lock("r", TTL).enqueue().await.expect("room");
         victim.kill();
         // The servers notice that its connections are gone.
         tokio::time::sleep(Duration::from_millis(20)).await;

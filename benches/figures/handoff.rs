@@ -46,7 +46,7 @@ async fn by_crate(pair: &[FifoRedlock; 2], handoffs: usize, rest: Duration) -> S
     let mut sample = Sample::default();
     let mut guard = pair[0].lock("r", TTL).await.expect("free");
     for turn in 0..handoffs {
-        let ticket = pair[(turn + 1) % 2].enqueue("r", TTL).await.expect("room");
+        let ticket = pair[(turn + 1) % 2].lock("r", TTL).enqueue().await.expect("room");
         let waiter = tokio::spawn(wait(ticket));
         sleep(rest).await;
         let start = Instant::now();

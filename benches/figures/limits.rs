@@ -93,8 +93,7 @@ impl Setup {
     /// The length of a turn for each column of the table.
     async fn compare(self, urls: Vec<String>) -> [Sample; 5] {
         let floor = Floor::connect_to(&urls, 1).await;
-        let builder = urls.iter().fold(FifoRedlock::builder(), |builder, url| builder.node(url));
-        let redlock = builder.connect().await.expect("nodes");
+        let redlock = FifoRedlock::connect(urls.iter()).await.expect("nodes");
         let (bare, ping) = (floor.bare("bare"), Arc::new(cmd("PING")));
         let mut samples = <[Sample; 5]>::default();
         for _ in 0..ROUNDS {

@@ -27,7 +27,7 @@ mod waiters;
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::{Builder, FifoRedlock};
 use test_support::Server;
 
 const TTL: Duration = Duration::from_secs(10);
@@ -37,10 +37,9 @@ fn servers(nodes: usize) -> Vec<Server> {
 }
 
 /// A builder with all `servers`, whose clients wait as long as it takes.
-fn builder(servers: &[Server]) -> FifoRedlockBuilder {
+fn builder(servers: &[Server]) -> Builder {
     let builder = FifoRedlock::builder().fifo_retry_count(None).fifo_queue_length(None);
-    let urls = servers.iter().map(Server::url);
-    urls.fold(builder, FifoRedlockBuilder::node)
+    builder.nodes(servers.iter().map(Server::url))
 }
 
 async fn client(servers: &[Server]) -> FifoRedlock {

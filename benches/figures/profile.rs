@@ -39,8 +39,9 @@ pub(crate) fn run(work: &str) {
                 let (mut held, ttl) = (Vec::new(), TTL / 2);
                 for number in 0..TIMES / 16 {
                     let name = if work == "kept" { "r".to_owned() } else { format!("r{number}") };
-                    let mut ticket = redlock.enqueue(name, ttl).await.expect("room");
-                    let guard = if ticket.is_ready() { ticket.acquire().await.ok() } else { None };
+                    let mut ticket = redlock.lock(name, ttl).enqueue().await.expect("room");
+                    let is_free = work == "renewed" || number == 0;
+                    let guard = if is_free { ticket.acquire().await.ok() } else { None };
                     held.push((ticket, guard));
                 }
                 tokio::time::sleep(ttl * 5).await;

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use redlock_fifo::FifoRedlockBuilder;
-
 use test_support::Server;
 
 use crate::{
@@ -29,8 +27,7 @@ pub(crate) fn run() {
         let links: Vec<Link> = links.collect();
         let (mut healthy, mut sick) = (Sample::default(), Sample::default());
         runtime().block_on(async {
-            let builder =
-                links.iter().map(Link::url).fold(builder(direct), FifoRedlockBuilder::node);
+            let builder = builder(direct).nodes(links.iter().map(Link::url));
             let redlock = builder.connect().await.expect("nodes");
             by_crate(&redlock, "r", CYCLES).await;
             for _ in 0..ROUNDS {

@@ -50,7 +50,7 @@ impl Line {
         let (before, served) = (Usage::now(), used_memory(&servers[0]));
         let mut tickets = VecDeque::new();
         for _ in 0..waiters {
-            tickets.push_back(redlock.enqueue("r", TTL).await.expect("room"));
+            tickets.push_back(redlock.lock("r", TTL).enqueue().await.expect("room"));
         }
         let bytes = [before.kept(), used_memory(&servers[0]) - served].map(|all| all / waiters);
         Self { redlock, guard, tickets, bytes, handoffs: Sample::default(), _servers: servers }
@@ -64,7 +64,7 @@ impl Line {
         self.handoffs.add(start.elapsed());
         released.expect("held");
         self.guard = Some(next.expect("its turn"));
-        self.tickets.push_back(self.redlock.enqueue("r", TTL).await.expect("room"));
+        self.tickets.push_back(self.redlock.lock("r", TTL).enqueue().await.expect("room"));
     }
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn idle() {
             }
             for place in 0..count {
                 if waits {
-                    line.push(redlock.enqueue("r", ttl).await.expect("room"));
+                    line.push(redlock.lock("r", ttl).enqueue().await.expect("room"));
                 } else {
                     let name = format!("r:{place}");
                     let guard = redlock.lock(name, ttl).await.expect("free");
@@ -183,7 +183,7 @@ pub(crate) fn idle() {
             let lost = guards.iter().filter(|guard| !guard.is_held()).count();
             assert_eq!(lost, 0, "{name}");
             drop((line, guards));
-            redlock.shutdown().await;
+            redlock.shutdown(Duration::MAX).await.expect("no limit");
             vec![
                 name.to_owned(),
                 bytes.to_string(),

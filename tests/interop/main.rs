@@ -8,7 +8,7 @@ mod shared;
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder, LockGuard};
+use redlock_fifo::{FifoRedlock, LockGuard};
 use tokio::time::{Instant, sleep, timeout};
 
 use peer::{Package, Peer};
@@ -29,8 +29,7 @@ fn servers() -> Vec<Server> {
 
 async fn client(servers: &[Server]) -> FifoRedlock {
     let builder = FifoRedlock::builder().fifo_retry_count(None).node_timeout(TTL / 3);
-    let urls = servers.iter().map(Server::url);
-    let client = urls.fold(builder, FifoRedlockBuilder::node).connect().await;
+    let client = builder.nodes(servers.iter().map(Server::url)).connect().await;
     client.expect("connected")
 }
 
@@ -70,9 +69,9 @@ async fn it_is_excluded_by_us(package: Package) {
     let ours = ours(&servers, &guard).await;
     assert!(!peer.locks(NAME, 10_000));
     assert_eq!(values(&servers), ours, "it took nothing of ours");
-    assert!(guard.is_valid().await.unwrap());
+    guard.verify().await.unwrap();
     guard.release().await.unwrap();
-    redlock.shutdown().await;
+    redlock.shutdown(Duration::MAX).await.unwrap();
     assert!(peer.locks(NAME, LONG));
     peer.unlock();
     settled(&servers, false).await;
@@ -86,12 +85,12 @@ async fn it_excludes_us(package: Package) {
     assert!(peer.locks(NAME, LONG));
     let theirs = settled(&servers, true).await;
     assert!(redlock.try_lock(NAME, TTL).await.unwrap().is_none());
-    let ticket = redlock.enqueue(NAME, TTL).await.unwrap();
+    let ticket = redlock.lock(NAME, TTL).enqueue().await.unwrap();
     ticket.leave().await.unwrap();
-    let mut ticket = redlock.enqueue(NAME, TTL).await.unwrap();
+    let mut ticket = redlock.lock(NAME, TTL).enqueue().await.unwrap();
     assert_eq!(values(&servers), theirs, "we took nothing of theirs");
-    let inspection = redlock.inspect(NAME).await.unwrap();
-    let holder = inspection.holder().expect("the peer");
+    let inspection = redlock.admin().inspect(NAME).await.unwrap();
+    let [holder] = inspection.holders() else { panic!("not only the peer: {inspection:?}") };
     assert_eq!((Some(holder.id()), holder.client_name()), (theirs[0].as_deref(), None));
 
     let unlocked = Instant::now();
@@ -117,7 +116,7 @@ async fn its_late_unlock_does_not_harm_us(package: Package) {
     let ours = ours(&servers, &guard).await;
     peer.unlock();
     assert_eq!(values(&servers), ours);
-    assert!(guard.is_valid().await.unwrap());
+    guard.verify().await.unwrap();
     guard.release().await.unwrap();
 }
 
@@ -159,7 +158,7 @@ async fn at_most_one_is_inside(package: Package) {
             ours.0, theirs.0
         );
         assert_eq!((ours.1, theirs.1), (0, 0), "two were inside");
-        redlock.shutdown().await;
+        redlock.shutdown(Duration::MAX).await.unwrap();
     }
 }
 

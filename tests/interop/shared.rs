@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::{
+    FutureExt,
+    future::{join_all, try_join_all},
+};
 use redlock_fifo::Ticket;
 use tokio::time::sleep;
 
@@ -27,7 +30,7 @@ pub(crate) async fn it_is_excluded_by_readers(package: Package) {
         assert_eq!(values(&servers), ours);
         reader.release().await.unwrap();
     }
-    redlock.shutdown().await;
+    redlock.shutdown(Duration::MAX).await.unwrap();
     assert!(peer.locks(NAME, LONG));
 }
 
@@ -39,11 +42,11 @@ pub(crate) async fn it_excludes_readers(package: Package) {
     let mut peer = Peer::start(package, &servers);
     assert!(peer.locks(NAME, LONG));
     settled(&servers, true).await;
-    assert!(read().try_once().await.unwrap().is_none());
+    assert!(read().try_acquire().await.unwrap().is_none());
     let mut tickets = try_join_all((0..3).map(|_| read().enqueue())).await.unwrap();
-    assert!(!tickets.iter().any(Ticket::is_ready));
-    let seen = redlock.inspect(NAME).await.unwrap();
-    assert!(seen.holder().is_some() && seen.readers().is_empty(), "{seen:?}");
+    assert!(tickets.iter_mut().all(|ticket| ticket.acquire().now_or_never().is_none()));
+    let seen = redlock.admin().inspect(NAME).await.unwrap();
+    assert!(matches!(seen.holders(), [peer] if peer.client_name().is_none()), "{seen:?}");
     peer.unlock();
     for reader in try_join_all(tickets.iter_mut().map(Ticket::acquire)).await.unwrap() {
         reader.release().await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::FifoRedlock;
 
 use crate::subject::{Cycle, Subject, TTL, clock, ended, hold};
 
@@ -12,8 +12,7 @@ pub(super) struct Fifo(FifoRedlock);
 impl Fifo {
     pub(super) async fn connect(urls: &[String]) -> Result<Self, String> {
         let builder = FifoRedlock::builder().fifo_retry_count(None).fifo_queue_length(None);
-        let builder = urls.iter().fold(builder, FifoRedlockBuilder::node);
-        let redlock = builder.connect().await;
+        let redlock = builder.nodes(urls).connect().await;
         redlock.map(Self).map_err(|error| error.to_string())
     }
 }

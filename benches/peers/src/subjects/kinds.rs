@@ -4,7 +4,7 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use redis::aio::ConnectionManager;
 use redisson::{AsyncRReadWriteLock, AsyncRSemaphore, AsyncRedisConnectionManager, RedissonConfig};
-use redlock_fifo::{FifoRedlock, FifoRedlockBuilder};
+use redlock_fifo::FifoRedlock;
 use rlock::{AcquireOptions, async_lock::RLock};
 
 use crate::subject::{TTL, hold};
@@ -47,7 +47,7 @@ impl Rival {
             }
             _ => {
                 let builder = FifoRedlock::builder().fifo_retry_count(None).fifo_queue_length(None);
-                Self::Fifo(urls.iter().fold(builder, FifoRedlockBuilder::node).connect().await?)
+                Self::Fifo(builder.nodes(urls).connect().await?)
             }
         })
     }
