@@ -266,7 +266,7 @@ impl LockGuard {
     /// One guard for each name, all with this guard's token.
     #[cfg(test)]
     pub(crate) fn split(self) -> impl Iterator<Item = Self> {
-        self.entries.into_iter().map(move |entry| Self::new([entry], self.token))
+        self.entries.into_iter().map(move |entry| Self::new([entry], self.lease.token))
     }
 
     /// Runs `call` for all names at once. A lost lease is reported before any other error.

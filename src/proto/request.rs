@@ -724,7 +724,9 @@ impl Request {
         });
         lease.note_renewed(self.trusted_until(now)?, cx);
         self.phase = Phase::Held(lease);
-        hold.map(|hold| self.hold(hold, now));
+        if let Some(hold) = hold {
+            self.hold(hold, now);
+        }
         for vote in &mut self.votes {
             vote.is_prompted &= !matches!(vote.standing, Standing::Waiting { .. });
             // A holder gives nothing back, but must ask before it counts that vote again.

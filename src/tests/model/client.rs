@@ -122,7 +122,7 @@ impl Client {
         self.with(now, |request, cx| {
             request.attend(now);
             request.advance(cx);
-            let token = request.take(Hold { auto_extend: true, max_hold: None }, cx);
+            let token = request.take(Some(Hold { auto_extend: true, max_hold: None }), cx);
             if is_try && request.waits() && request.try_limit(cx).is_some_and(|it| it <= now) {
                 request.end(End::Done, cx);
             }
