@@ -23,7 +23,7 @@ use crate::{
     error::{Error, ErrorKind},
     guard::{LockGuard, confirmed, release},
     proto::{resource::Resource, time::Time},
-    runtime::{Clock, Owned},
+    runtime::{Clock, Owned, spawn},
     waiter::{Limit, Options, Wait, recorded, turn},
 };
 
@@ -236,7 +236,8 @@ impl Watchdog {
         let progress = Mutex::new(Progress { leases: Vec::new(), polled: clock.now() });
         let attendance =
             Arc::new(Attendance { clock, patience, interval: timing.refresh(patience), progress });
-        Self { _task: options.client.spawn(attendance.clone().give_up_unpolled()), attendance }
+        let _entered = options.client.runtime.enter();
+        Self { _task: Owned(spawn(attendance.clone().give_up_unpolled())), attendance }
     }
 }
 

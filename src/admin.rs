@@ -20,7 +20,7 @@ use futures::{
 use tokio::sync::oneshot;
 
 use crate::{
-    driver::{Client, Table},
+    driver::Table,
     error::{Error, ErrorKind, NodeError},
     node::wire::{self, Invocation, Report},
     proto::{
@@ -31,6 +31,7 @@ use crate::{
         timing::LEAST_INTERVAL,
     },
     runtime::spawn,
+    slots::Client,
     telemetry,
 };
 
@@ -80,11 +81,15 @@ impl Admin {
     ///
     /// [`ErrorKind::NoQuorum`] if too few nodes answered, or let the user run `SCAN`. [`ErrorKind::Stopped`].
     pub async fn list(&self) -> Result<Vec<String>, Error> {
-        let table = &self.client.table;
         // The scan runs in a separate task, which stops once this `Arc` is dropped.
         let caller = Arc::new(());
-        let found = ask_quorum(table, |node| scan(node, Arc::downgrade(&caller))).await?;
-        Ok(found.into_iter().flatten().flatten().collect::<BTreeSet<_>>().into_iter().collect())
+        let scans = self
+            .client
+            .slots()
+            .map(|slot| ask_quorum(&slot.table, |node| scan(node, Arc::downgrade(&caller))));
+        let found = try_join_all(scans.collect::<Vec<_>>()).await?;
+        let names: BTreeSet<String> = found.into_iter().flatten().flatten().flatten().collect();
+        Ok(names.into_iter().collect())
     }
 
     /// Returns the holders and the waiters of `name`.
@@ -97,7 +102,8 @@ impl Admin {
     ///
     /// [`ErrorKind::NoQuorum`] if too few nodes answered. [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     pub async fn inspect(&self, name: &str) -> Result<Inspection, Error> {
-        let (table, prefix) = (&self.client.table, &self.client.table.settings.key_prefix);
+        let (table, prefix) =
+            (&self.client.slot_of(name).table, &self.client.table.settings.key_prefix);
         let both = async {
             inspect(table, &[Resource::lock(prefix, name)?, Resource::semaphore(prefix, name)?])
                 .await
@@ -172,7 +178,8 @@ impl Admin {
     /// # }
     /// ```
     pub async fn revoke(&self, name: &str, id: &str, handoff: Handoff) -> Result<bool, Error> {
-        let (table, prefix) = (&self.client.table, &self.client.table.settings.key_prefix);
+        let (table, prefix) =
+            (&self.client.slot_of(name).table, &self.client.table.settings.key_prefix);
         let revoke = async {
             let resource = match mode_of(id) {
                 Mode::Permits { .. } => Resource::semaphore(prefix, name)?,

@@ -10,15 +10,16 @@ use crate::memory::MemoryCluster;
 use crate::node::tls;
 use crate::{
     client::FifoRedlock,
-    driver::Client,
+    driver::Driver,
     error::{BuildError, NodeError},
-    node::{Context, Inbox, Node, Pushed, Source, address::Address, label, redis::RedisNode},
+    node::{Context, Inbox, Node, Pushed, Source, address, label, redis::RedisNode},
     proto::{
         id::ClientId,
         nodes::{Nodes, Status},
     },
     runtime::{Clock, Rng},
     settings::{Secret, Settings},
+    slots::Client,
     telemetry,
 };
 
@@ -54,17 +55,31 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Adds a node for each URL: `redis://[user:password@]host[:port][/db]`, or
-    /// `redis+unix:///path`. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then the node
-    /// is polled, as it cannot push. `rediss://` in place of `redis://` means TLS, with the feature `tls`. The
-    /// server's certificate is always verified, so `rediss://…#insecure` is refused.
+    /// Adds a node for each URL. One string may hold several URLs, separated by commas.
+    ///
+    /// | node | URL |
+    /// |---|---|
+    /// | a server, a managed service, or any member of a cluster | `redis://[user:password@]host[:port][/db]` |
+    /// | a Sentinel service | `redis+sentinel://[user:password@]s1[:26379],s2,s3/service[/db][?sentinel_username=…&sentinel_password=…]` |
+    /// | a cluster, by several members | `redis+cluster://[user:password@]seed1[:6379],seed2` |
+    /// | a local server | `redis+unix:///path` |
+    ///
+    /// Replication and cluster mode are detected; see [*Which Redis?*](crate::docs::which_redis). `rediss` in place of
+    /// `redis` means TLS, with the feature `tls`, and the server's certificate is always verified. The connection speaks
+    /// RESP3, unless the URL says `?protocol=resp2`; then the node is polled, as it cannot push.
     ///
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
     pub fn nodes(mut self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        for url in urls {
-            match Address::parse(self.sources.len(), url.as_ref()) {
-                Ok(address) => self.sources.push(Source::Address(Box::new(address))),
-                Err(error) => self.refused = self.refused.or(Some(error)),
+        for urls in urls {
+            for url in address::split(urls.as_ref()) {
+                match address::parse(url) {
+                    Ok(source) => self.sources.push(source),
+                    Err(reason) => {
+                        let reason =
+                            format!("has an invalid URL for node {}: {reason}", self.sources.len());
+                        self = self.refuse("nodes", &reason);
+                    }
+                }
             }
         }
         self
@@ -76,7 +91,7 @@ impl Builder {
     /// with each call to detect a restart. The node cannot push, so waiters poll it. The client
     /// cannot replace a manager's hung connection, or follow an address that moves while the old server is running.
     ///
-    /// A server that reports no run id is refused.
+    /// A server is refused if it has replicas, is in a cluster, or reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
         self.sources.push(Source::Supplied(manager));
         self
@@ -196,13 +211,34 @@ impl Builder {
         self
     }
 
-    /// How long a server's vote is ignored after a restart: zero, or above one second. Use the same value in all
-    /// clients. A lease with a longer ttl is trusted for this long at a time, so a longer outage ends the lease.
+    /// How long a server's vote is ignored after a restart or an unplanned failover: zero, or above one second. Use the
+    /// same value in all clients. A lease with a longer ttl is trusted for this long at a time, so a longer outage ends the lease.
     ///
     /// Defaults to 30 s, which covers the usual ttls. Zero turns the protection off, for servers that lose nothing
     /// (`appendfsync always`).
     pub fn restart_grace(mut self, grace: Duration) -> Self {
         self.settings.timing.restart_grace = grace;
+        self
+    }
+
+    /// How long a service's address may still lead to the old primary after it has first led to the new one: the time to
+    /// live of its DNS record, and any caching on top. In a cluster, this is the time for the news to spread. Use the same
+    /// value in all clients. It adds to the pause after an unplanned failover; Sentinel does not need it.
+    ///
+    /// Defaults to 5 s, because managed services publish records that last about that long.
+    pub fn address_lag(mut self, lag: Duration) -> Self {
+        self.settings.address_lag = lag;
+        self
+    }
+
+    /// Over how many hash slots of a cluster the names are spread, from 1 to 256. Use a multiple of the number of shards.
+    /// Each slot has a connection of its own, which is opened when it is first used.
+    ///
+    /// **All clients must use the same number**, or they do not exclude each other. To change it, stop them all.
+    ///
+    /// Defaults to 1, because one shard serves tens of thousands of locks a second.
+    pub fn slots(mut self, slots: usize) -> Self {
+        self.settings.slots = slots;
         self
     }
 
@@ -276,7 +312,7 @@ impl Builder {
     ///
     /// This keeps trying for `connect_timeout`. Once it has a quorum, it waits up to `node_timeout` for the other nodes, to
     /// detect unsuitable servers. If the servers have only just started, it waits until the other nodes have answered or
-    /// failed, to tell a new deployment from a restart. The present Tokio runtime will run the client's background task.
+    /// failed, to tell a new deployment from a restart. It does not wait for a failover's pause. The present Tokio runtime will run the client's background task.
     /// After that runtime ends, calls fail with [`ErrorKind::Stopped`](crate::ErrorKind::Stopped).
     ///
     /// # Cancel safety
@@ -292,7 +328,9 @@ impl Builder {
     ///
     /// If polled outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
-        self.open()?.greet().await
+        self.validate()?;
+        let first = self.open(0).greet().await?;
+        Ok(self.client(first))
     }
 
     /// Returns a client at once, which connects in the background and keeps trying. A service can thus start while Redis
@@ -320,44 +358,72 @@ impl Builder {
     /// # }
     /// ```
     pub fn connect_lazy(self) -> Result<FifoRedlock, BuildError> {
-        Ok(self.open()?.start_lazily())
+        self.validate()?;
+        Ok(self.start())
     }
 
     /// Makes `connect` fail.
-    #[cfg(feature = "serde")]
     pub(crate) fn refuse(mut self, setting: &'static str, reason: &str) -> Self {
         self.refused.get_or_insert(BuildError::invalid(setting, reason));
         self
     }
 
-    /// Validates everything, and begins to connect.
-    fn open(self) -> Result<Opened, BuildError> {
-        self.refused.map_or(Ok(()), Err)?;
+    fn validate(&self) -> Result<(), BuildError> {
+        self.refused.clone().map_or(Ok(()), Err)?;
         self.settings.validate()?;
+        refuse_twins(&self.sources)?;
+        #[cfg(feature = "tls")]
+        tls::validate(&self.settings.tls, self.sources.iter().any(Source::is_encrypted))?;
+        let nodes = self.sources.len();
         #[cfg(feature = "test-util")]
-        if let Some(cluster) = &self.memory {
-            if !self.sources.is_empty() {
+        let nodes = match &self.memory {
+            Some(_) if nodes > 0 => {
                 return Err(BuildError::invalid("memory", "cannot be mixed with real nodes"));
             }
-            return Opened::in_memory(cluster, self.settings).counted();
+            Some(cluster) => cluster.nodes().len(),
+            None => nodes,
+        };
+        match nodes {
+            0 => return Err(BuildError::invalid("nodes", "is empty")),
+            2 => telemetry::two_nodes(),
+            _ => {}
         }
-        let sources = self.sources;
-        refuse_twins(&sources)?;
-        #[cfg(feature = "tls")]
-        tls::validate(&self.settings.tls, sources.iter().any(Source::is_encrypted))?;
-        let names = sources.iter().enumerate().map(|(index, source)| source.name(index));
-        let label = label(&self.settings, names.collect());
-        let mut opened = Opened::new(self.settings, Clock::Boot, &label);
+        Ok(())
+    }
+
+    /// Makes the client, whatever the state of the nodes.
+    pub(crate) fn start(self) -> FifoRedlock {
+        let first = self.open(0).start_lazily();
+        self.client(first)
+    }
+
+    fn client(self, first: Driver) -> FifoRedlock {
+        FifoRedlock {
+            client: Arc::new(Client::new(first, move |slot| self.open(slot).start_lazily())),
+        }
+    }
+
+    /// Begins to connect to the nodes of a slot.
+    fn open(&self, slot: usize) -> Opened {
+        #[cfg(feature = "test-util")]
+        if let Some(cluster) = &self.memory {
+            let mut opened = Opened::new(&self.settings, slot, cluster.clock(), "");
+            cluster.nodes().for_each(|node| opened.add(|context| node.link(context)));
+            return opened;
+        }
+        let names = self.sources.iter().enumerate().map(|(index, source)| source.name(index));
+        let mut opened =
+            Opened::new(&self.settings, slot, Clock::Boot, &label(&self.settings, names.collect()));
         let (roster, now) = (Arc::default(), Clock::Boot.now());
-        for source in sources {
+        for source in self.sources.iter().cloned() {
             opened.add(|context| {
                 Arc::new(RedisNode::open(source, context, Arc::clone(&roster), now))
             });
         }
-        opened.counted()
+        opened
     }
 
-    /// Builds a client on arbitrary nodes, for the simulation.
+    /// Builds a client of one slot on arbitrary nodes, for the simulation.
     #[cfg(test)]
     pub(crate) fn on_nodes(
         self,
@@ -366,9 +432,9 @@ impl Builder {
         open: impl Fn(usize, Context) -> Arc<dyn Node>,
     ) -> FifoRedlock {
         self.settings.validate().expect("valid settings");
-        let mut opened = Opened::new(self.settings, clock, "");
+        let mut opened = Opened::new(&self.settings, 0, clock, "");
         (0..nodes).for_each(|index| opened.add(|context| open(index, context)));
-        opened.start_lazily()
+        self.client(opened.start_lazily())
     }
 }
 
@@ -382,8 +448,8 @@ impl fmt::Debug for Builder {
     }
 }
 
-/// A client whose nodes are opened, but whose driver does not run yet.
-pub(crate) struct Opened {
+/// A slot whose nodes are opened, but whose driver does not run yet.
+struct Opened {
     nodes: Vec<Arc<dyn Node>>,
     context: Context,
     id: ClientId,
@@ -391,21 +457,13 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    fn new(settings: Settings, clock: Clock, label: &str) -> Self {
+    fn new(settings: &Settings, slot: usize, clock: Clock, label: &str) -> Self {
         let name = settings.client_name.clone().unwrap_or_else(default_name);
         let (id, (inbox, pushes)) = (ClientId::new(Rng.uuid(), &name), Inbox::new());
-        let (settings, channel, label) = (Arc::new(settings), id.channel().into(), label.into());
-        let context = Context { index: 0, clock, settings, channel, label, inbox };
+        let (settings, channel, label) =
+            (Arc::new(settings.clone()), id.channel().into(), label.into());
+        let context = Context { index: 0, slot, clock, settings, channel, label, inbox };
         Self { nodes: Vec::new(), context, id, pushes }
-    }
-
-    #[cfg(feature = "test-util")]
-    pub(crate) fn in_memory(cluster: &MemoryCluster, settings: Settings) -> Self {
-        let mut opened = Self::new(settings, cluster.clock(), "");
-        for node in cluster.nodes() {
-            opened.add(|context| node.link(context));
-        }
-        opened
     }
 
     fn add(&mut self, open: impl FnOnce(Context) -> Arc<dyn Node>) {
@@ -416,19 +474,9 @@ impl Opened {
         self.nodes.iter().map(|node| node.status()).collect()
     }
 
-    /// Checks the number of nodes.
-    fn counted(self) -> Result<Self, BuildError> {
-        match self.nodes.len() {
-            0 => return Err(BuildError::invalid("nodes", "is empty")),
-            2 => telemetry::two_nodes(),
-            _ => {}
-        }
-        Ok(self)
-    }
-
     /// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other nodes. It waits longer
     /// if they decide whether the quorum is in its grace (R5).
-    async fn greet(self) -> Result<FifoRedlock, BuildError> {
+    async fn greet(self) -> Result<Driver, BuildError> {
         let Context { clock, settings, inbox, .. } = &self.context;
         let (mut known, since) = (Nodes::new(self.status(), &settings.timing), clock.now());
         let (limit, mut patience) = (since.plus(settings.connect_timeout), None);
@@ -437,7 +485,7 @@ impl Opened {
             let mut failures = Vec::new();
             for (node, status) in self.nodes.iter().zip(&status) {
                 match (node.name().to_owned(), status.link.clone()) {
-                    (_, Ok(_)) => {}
+                    (_, Ok(_) | Err(NodeError::Failover { .. })) => {}
                     (node, Err(NodeError::WrongServer(problem))) => {
                         return Err(BuildError::WrongServer { node, problem });
                     }
@@ -468,15 +516,14 @@ impl Opened {
     }
 
     /// Starts the driver, whatever the state of the nodes.
-    pub(crate) fn start_lazily(self) -> FifoRedlock {
+    fn start_lazily(self) -> Driver {
         let known = Nodes::new(self.status(), &self.context.settings.timing);
         self.start(known)
     }
 
     /// Starts the driver. `known` is what the client has seen of the nodes so far.
-    fn start(self, known: Nodes) -> FifoRedlock {
-        let client = Client::start(self.nodes, known, self.context, self.id, self.pushes);
-        FifoRedlock { client: Arc::new(client) }
+    fn start(self, known: Nodes) -> Driver {
+        Driver::start(self.nodes, known, self.context, self.id, self.pushes)
     }
 }
 
@@ -484,10 +531,12 @@ impl Opened {
 fn refuse_twins(sources: &[Source]) -> Result<(), BuildError> {
     let mut known = BTreeMap::new();
     for (second, source) in sources.iter().enumerate() {
-        if let Source::Address(address) = source
-            && let Some(first) = known.insert(address.server(), second)
-        {
-            let reason = format!("lists {} twice, as nodes {first} and {second}", address.server());
+        let server = match source {
+            Source::Address(address) => address.server().to_owned(),
+            source => source.name(second),
+        };
+        if let Some(first) = known.insert(server.clone(), second) {
+            let reason = format!("lists {server} twice, as nodes {first} and {second}");
             return Err(BuildError::invalid("nodes", reason));
         }
     }

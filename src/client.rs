@@ -2,23 +2,24 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+#[cfg(feature = "test-util")]
+use crate::memory::MemoryCluster;
 use crate::{
     admin::Admin,
     builder::Builder,
-    driver::Client,
     error::{BuildError, Error, StillHeld},
     guard::LockGuard,
     health::Health,
     lock::LockRequest,
     proto::id::Kind,
     semaphore::Semaphore,
+    slots::Client,
 };
-#[cfg(feature = "test-util")]
-use crate::{builder::Opened, memory::MemoryCluster, settings::Settings};
 
 /// A client of the lock: cheap to clone, shared by all tasks of a service.
 ///
-/// It keeps one connection to each node, and one task that keeps all its tickets and leases.
+/// It keeps one connection to each node, and one task that keeps all its tickets and leases; with several
+/// [`slots`](Builder::slots), it does so for each slot.
 ///
 /// # Examples
 ///
@@ -42,9 +43,12 @@ pub struct FifoRedlock {
 }
 
 impl FifoRedlock {
-    /// Connects to independent Redis or Valkey servers, with all settings at their defaults.
+    /// Connects to Redis or Valkey, with all settings at their defaults.
     ///
-    /// Each server is one node. Three nodes survive the failure of one, five the failure of two. Returns once a quorum
+    /// Each URL is one node: a server or a managed service, with or without replicas; a Sentinel service; or a cluster (see
+    /// [`Builder::nodes`]). One is enough. Three independent nodes survive the failure of one without a pause.
+    ///
+    /// Returns once a quorum
     /// of the nodes is connected, and tries for up to 10 s. The client connects to the other nodes when they are back.
     /// For a service that must start while Redis is down, use [`Builder::connect_lazy`].
     ///
@@ -218,7 +222,7 @@ impl FifoRedlock {
     /// # }
     /// ```
     pub fn health(&self) -> Health {
-        self.client.table.health()
+        self.client.health()
     }
 
     /// Shuts this client and all its clones down, and gives the work under its locks up to `limit` to finish. Await this
@@ -258,7 +262,7 @@ impl FifoRedlock {
     /// # }
     /// ```
     pub async fn shutdown(&self, limit: Duration) -> Result<(), StillHeld> {
-        self.client.table.shut_down(limit).await
+        self.client.shut_down(limit).await
     }
 
     /// The calls that list, inspect, watch and revoke the locks of all clients.
@@ -291,7 +295,7 @@ impl FifoRedlock {
     #[cfg(feature = "test-util")]
     pub fn in_memory(nodes: usize) -> Self {
         assert!(nodes > 0, "a lock needs at least one node");
-        Opened::in_memory(&MemoryCluster::new(nodes), Settings::default()).start_lazily()
+        Self::builder().memory(&MemoryCluster::new(nodes)).start()
     }
 }
 

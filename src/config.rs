@@ -16,12 +16,12 @@ use crate::builder::Builder;
 ///
 /// | key | value |
 /// |---|---|
-/// | `nodes` | a list of URLs, or one string of URLs separated by spaces or commas |
+/// | `nodes` | a list of URLs, or one string of URLs separated by commas |
 /// | `username`, `password` | text; these replace the credentials in the URLs |
 /// | `client_name`, `key_prefix` | text |
-/// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"` |
+/// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `address_lag`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"` |
 /// | `fifo_retry_count`, `fifo_queue_length` | a number, or `"unlimited"` |
-/// | `retry_count`, `clock_drift_factor` | a number |
+/// | `slots`, `retry_count`, `clock_drift_factor` | a number |
 /// | `cold_start_grace` | `true` or `false` |
 ///
 /// Neither `Debug` nor this type's errors show a password, and the type cannot be serialized. Some parsers quote the
@@ -86,6 +86,8 @@ struct Keys {
     max_hold: Option<Span>,
     node_timeout: Option<Span>,
     restart_grace: Option<Span>,
+    address_lag: Option<Span>,
+    slots: Option<usize>,
     cold_start_grace: Option<bool>,
     clock_drift_factor: Option<f64>,
     retry_count: Option<u32>,
@@ -100,9 +102,7 @@ impl From<Config> for Builder {
     fn from(Config(config): Config) -> Self {
         let builder = match config.nodes {
             Urls::List(urls) => Self::default().nodes(urls),
-            Urls::Text(urls) => {
-                Self::default().nodes(urls.split([',', ' ', '\n']).filter(|url| !url.is_empty()))
-            }
+            Urls::Text(urls) => Self::default().nodes([urls]),
         };
         let builder = match (config.username, config.password) {
             (user, Some(Password::Text(password))) => {
@@ -120,6 +120,8 @@ impl From<Config> for Builder {
             .with(config.max_hold.map(|span| span.0), Self::max_hold)
             .with(config.node_timeout.map(|span| span.0), Self::node_timeout)
             .with(config.restart_grace.map(|span| span.0), Self::restart_grace)
+            .with(config.address_lag.map(|span| span.0), Self::address_lag)
+            .with(config.slots, Self::slots)
             .with(config.cold_start_grace, Self::cold_start_grace)
             .with(config.clock_drift_factor, Self::clock_drift_factor)
             .with(config.retry_count, Self::retry_count)

@@ -251,12 +251,32 @@ pub enum NodeError {
         /// The time until the node's vote counts again.
         left: Duration,
     },
+    /// The node has a new primary, which may lack the old one's leases. Its vote counts once those must have ended. The
+    /// pause begins when a client first reaches the new primary, however long ago it was promoted.
+    #[error(
+        "failover: locks resume in {left:.1?}, when the former primary's leases must have ended"
+    )]
+    #[non_exhaustive]
+    Failover {
+        /// The time until the node's vote counts again, at the most.
+        left: Duration,
+    },
     /// The server cannot be a node until somebody changes the setup.
     #[error(transparent)]
     WrongServer(#[from] WrongServer),
 }
 
 impl NodeError {
+    /// The error of a server whose term as the primary is over.
+    pub(crate) fn deposed() -> Self {
+        Self::Refused("READONLY".to_owned())
+    }
+
+    /// Whether the server says that another one has its keys now.
+    pub(crate) fn is_deposed(&self) -> bool {
+        matches!(self, Self::Refused(code) if code == "READONLY" || code == "MOVED")
+    }
+
     /// Whether asking again cannot help until somebody changes the setup.
     pub(crate) fn is_lasting(&self) -> bool {
         match self {
@@ -316,6 +336,8 @@ fn meaning(code: &str) -> &'static str {
         "MISCONF" => " (it cannot write to its disk)",
         "NOREPLICAS" => " (too few replicas)",
         "NOPERM" => " (the user may not access the keys)",
+        "READONLY" | "MOVED" => " (it is not the primary)",
+        "ASK" | "TRYAGAIN" => " (the locks' hash slot is being moved)",
         _ => "",
     }
 }

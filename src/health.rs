@@ -14,17 +14,24 @@ use crate::{
 pub struct Health {
     /// Why the client itself takes no requests.
     pub(crate) closed: Option<ErrorKind>,
+    /// The nodes of one slot after those of another.
     pub(crate) nodes: Vec<NodeHealth>,
+    pub(crate) nodes_per_slot: usize,
 }
 
 impl Health {
-    /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is not shut down.
+    /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is not shut down. With
+    /// several [`slots`](crate::Builder::slots), this must hold for each slot that the client has used.
     pub fn is_ready(&self) -> bool {
-        let voting = self.nodes.iter().filter(|node| node.problem.is_none()).count();
-        self.closed.is_none() && voting >= Quorum::of(self.nodes.len()).size()
+        let has_quorum = |slot: &[NodeHealth]| {
+            slot.iter().filter(|node| node.problem.is_none()).count()
+                >= Quorum::of(slot.len()).size()
+        };
+        self.closed.is_none() && self.nodes.chunks(self.nodes_per_slot).all(has_quorum)
     }
 
-    /// The state of each node, in the order in which the nodes were given.
+    /// The state of each node, in the order in which the nodes were given. With several slots, each slot that the client
+    /// has used counts as nodes of its own.
     pub fn nodes(&self) -> &[NodeHealth] {
         &self.nodes
     }
@@ -57,8 +64,8 @@ impl NodeHealth {
 
     /// Why the node cannot vote; `None` if it can.
     ///
-    /// The node is away ([`Down`](NodeError::Down)), has restarted ([`RestartGrace`](NodeError::RestartGrace)), refuses
-    /// writes or is out of memory ([`Refused`](NodeError::Refused)), or is set up wrongly
+    /// The node is away ([`Down`](NodeError::Down)), has restarted ([`RestartGrace`](NodeError::RestartGrace)), has a
+    /// new primary ([`Failover`](NodeError::Failover)), refuses writes or is out of memory ([`Refused`](NodeError::Refused)), or is set up wrongly
     /// ([`WrongServer`](NodeError::WrongServer)).
     pub fn problem(&self) -> Option<&NodeError> {
         self.problem.as_ref()

@@ -1,4 +1,4 @@
-//! A distributed lock on independent Redis or Valkey servers, for Tokio. Requests are served in the order in which they
+//! A distributed lock on Redis or Valkey, for Tokio. Requests are served in the order in which they
 //! arrive, and the lock is held until its guard is dropped.
 //!
 //! ```
@@ -49,6 +49,7 @@
 //! - A lease is extended in the background until its guard is dropped, and is reported
 //!   [lost](LockGuard::lost) before anyone else can get it.
 //! - A cancelled wait leaves nothing behind. A [`Ticket`] keeps its place across cancelled waits.
+//! - A failover of a managed primary, Sentinel or a cluster gives no second holder; see [*Which Redis?*](docs::which_redis)
 //! - If a minority of the nodes hangs or dies, nobody has to wait for it.
 //!
 //! Each promise has a number and tests; see the [guarantees](docs::guarantees) and [what is stable](docs::stability).
@@ -95,6 +96,7 @@ mod proto;
 mod runtime;
 mod semaphore;
 mod settings;
+mod slots;
 mod telemetry;
 mod ticket;
 mod waiter;
@@ -127,6 +129,9 @@ pub mod docs {
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/recipes.md")]
     pub mod recipes {}
+    #[doc = include_str!("docs/links.md")]
+    #[doc = include_str!("docs/which_redis.md")]
+    pub mod which_redis {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/tuning.md")]
     pub mod tuning {}

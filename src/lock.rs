@@ -12,10 +12,10 @@ use futures::future::BoxFuture;
 
 use crate::{
     acquisition::Acquisition,
-    driver::Client,
     error::{Error, ErrorKind},
     guard::{Lease, LockGuard, is_under_lease},
     proto::id::Kind,
+    slots::Client,
     ticket::Ticket,
     waiter::{Options, Wait},
 };

@@ -14,6 +14,9 @@ use crate::{
 /// The longest name of a client, in bytes.
 const MAX_CLIENT_NAME: usize = 128;
 
+/// The most slots of a client. Each has a connection to every node.
+const MOST_SLOTS: usize = 256;
+
 /// Every setting of a client. The builder documents them for users.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
@@ -25,6 +28,8 @@ pub(crate) struct Settings {
     pub(crate) fifo_queue_length: Option<u32>,
     pub(crate) wait_timeout: Option<Duration>,
     pub(crate) connect_timeout: Duration,
+    pub(crate) address_lag: Duration,
+    pub(crate) slots: usize,
     pub(crate) key_prefix: String,
     pub(crate) max_hold: Option<Duration>,
     /// `None`: host name and process id.
@@ -65,6 +70,8 @@ impl Default for Settings {
             fifo_queue_length: Some(64),
             wait_timeout: None,
             connect_timeout: Duration::from_secs(10),
+            address_lag: Duration::from_secs(5),
+            slots: 1,
             key_prefix: String::new(),
             max_hold: None,
             client_name: None,
@@ -111,6 +118,7 @@ impl Settings {
             ("fifo_retry_delay", self.timing.fifo_retry_delay),
             ("node_timeout", self.timing.node_timeout),
             ("restart_grace", self.timing.restart_grace),
+            ("address_lag", self.address_lag),
         ];
         if let Some((setting, _)) = spans.iter().find(|(_, span)| *span > MAX_TTL) {
             return refuse(setting, "is longer than 69 years");
@@ -126,6 +134,15 @@ impl Settings {
         }
         if self.key_prefix.contains(['{', '}']) && !resource::has_tag(&self.key_prefix) {
             return refuse("key_prefix", "has a brace but no hash tag");
+        }
+        if !(1..=MOST_SLOTS).contains(&self.slots) {
+            return refuse("slots", "must be between 1 and 256");
+        }
+        if self.slots > 1 && resource::has_tag(&self.key_prefix) {
+            return refuse(
+                "slots",
+                "must be 1, because the hash tag in key_prefix puts all keys in one slot",
+            );
         }
         if self.client_name.as_ref().is_some_and(|name| !is_printable(name, MAX_CLIENT_NAME)) {
             return refuse("client_name", "must have 1 to 128 bytes, and no control characters");

@@ -396,6 +396,7 @@ pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: T
         NodeError::Garbled => "garbled",
         NodeError::Late => "late",
         NodeError::RestartGrace { .. } => "restart_grace",
+        NodeError::Failover { .. } => "failover",
         NodeError::WrongServer(_) => "wrong_server",
     };
     meter::count_node_error(node, kind);
@@ -419,9 +420,10 @@ fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
 }
 
-/// Registers a node's gauge, so that it appears even if the node never connects.
+/// Registers a node's series, so that they appear even if the node never connects.
 pub(crate) fn node_known(node: &str) {
     meter::change(meter::NODES_UP, 0.0, Some(("node", node)));
+    meter::register(meter::FAILOVERS, Some(("node", node)));
 }
 
 /// Counts an open connection in the metric until dropped.
@@ -461,6 +463,21 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
     } else {
         debug!(target: TARGET, node, cause, in_a_row, "connection ended");
     }
+}
+
+/// A node has a new primary, whose votes count after `left`.
+pub(crate) fn failover(node: &str, left: Duration) {
+    meter::count(meter::FAILOVERS, Some(("node", node)));
+    let help = "the node gives no new lock until the former primary's leases must have ended, counted from when a client \
+                first reached the new one: a shorter restart_grace shortens the pause";
+    warn!(target: TARGET, node, resumes_in_ms = millis(left), help, "failover");
+}
+
+/// A server does not tell whether it has replicas.
+pub(crate) fn replication_unknown(node: &str) {
+    let help = "INFO lacks the replication ids, so a failover of this node can give a lock two holders: have your store \
+                check fencing tokens, or use independent nodes";
+    warn!(target: TARGET, node, help, "failovers are not covered");
 }
 
 /// A client has two nodes.

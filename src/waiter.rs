@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    driver::{Client, Entry, Step},
+    driver::{Entry, Step},
     error::{Error, ErrorKind, NodeError},
     proto::{
         id::{HolderId, Kind, is_printable},
@@ -16,6 +16,7 @@ use crate::{
         timing::{PAUSE, valid_ttl},
     },
     runtime::Rng,
+    slots::Client,
     telemetry,
 };
 
@@ -101,12 +102,11 @@ impl Options {
 
     /// Sends a request for `resource`.
     pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
-        let (client, ttl) = (&self.client, valid_ttl(self.ttl)?);
-        let (span, now) =
-            (client.table.settings.timing.span(ttl), client.table.clock.unix_millis());
-        let id = HolderId::new(Rng.uuid(), &client.id, self.label.as_deref(), self.kind, span, now);
+        let (slot, ttl) = (self.client.slot_of(resource.name()), valid_ttl(self.ttl)?);
+        let (span, now) = (slot.table.settings.timing.span(ttl), slot.table.clock.unix_millis());
+        let id = HolderId::new(Rng.uuid(), &slot.id, self.label.as_deref(), self.kind, span, now);
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
-        client.request(resource, self.is_nested, request)
+        slot.request(resource, self.is_nested, request)
     }
 
     /// Runs `attempt` once if the call waits anyway. Otherwise makes up to `retry_count` attempts, as long as too few nodes
@@ -120,7 +120,10 @@ impl Options {
             return attempt().await;
         }
         self.resources()?;
-        table.started().await;
+        let slots: Vec<_> = self.names.iter().map(|name| self.client.slot_of(name)).collect();
+        for slot in slots {
+            slot.table.started().await;
+        }
         for _ in 1..table.settings.retry_count {
             match attempt().await {
                 Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {

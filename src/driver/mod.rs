@@ -1,4 +1,4 @@
-//! The driver: a client's one background task, and the handles on what it serves.
+//! The driver: the one background task of a client's slot, and the handles on what it serves.
 //!
 //! The driver sends the commands of all requests in batches, and delivers all answers and pushes. The state on the
 //! nodes thus does not depend on whether a caller polls its future (C4, L6), and a slow node never delays another. The
@@ -18,12 +18,11 @@ use std::{
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use smallvec::SmallVec;
 use tokio::{
-    runtime::Handle,
     sync::mpsc,
     task::{coop::consume_budget, unconstrained, yield_now},
 };
 
-pub(crate) use self::table::{Step, Table};
+pub(crate) use self::table::{Admits, Step, Table};
 use self::{
     queues::Lane,
     table::{Signal, wait},
@@ -44,7 +43,7 @@ use crate::{
         time::Time,
         timing::LONGEST_SLEEP,
     },
-    runtime::{Clock, Owned, spawn},
+    runtime::{Clock, spawn},
     telemetry,
 };
 
@@ -54,15 +53,14 @@ const PER_TURN: usize = 256;
 /// Names a request in the table. Keys rise in order of arrival.
 type Key = u64;
 
-/// What all handles, tickets and guards of one client share. The driver runs at least as long as this lives.
+/// What all handles, tickets and guards of one slot share. The driver runs at least as long as this lives.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct Driver {
     pub(crate) table: Arc<Table>,
     pub(crate) id: ClientId,
-    runtime: Handle,
 }
 
-impl Client {
+impl Driver {
     /// Starts the driver on the current runtime. `known` is the state of `nodes` so far.
     pub(crate) fn start(
         nodes: Vec<Arc<dyn Node>>,
@@ -83,7 +81,7 @@ impl Client {
             }
             drop(stop);
         });
-        Self { table, id, runtime: Handle::current() }
+        Self { table, id }
     }
 
     /// Adds a request for `resource`, which the driver sends at once. `is_nested` tells that work under a lease has made it.
@@ -95,22 +93,16 @@ impl Client {
     ) -> Result<Entry, Error> {
         let added = self.table.add(is_nested, request);
         let (key, signal) = added.ok_or_else(|| ErrorKind::ShutDown.about(resource.name()))?;
-        let entry = Entry { client: self.clone(), resource: resource.clone(), key, signal };
+        let entry = Entry { driver: self.clone(), resource: resource.clone(), key, signal };
         if self.table.is_stopped() {
             Err(ErrorKind::Stopped.about(entry.name()))
         } else {
             Ok(entry)
         }
     }
-
-    /// Runs `task` beside the driver, until the returned handle is dropped.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Owned {
-        let _entered = self.runtime.enter();
-        Owned(spawn(task))
-    }
 }
 
-impl Drop for Client {
+impl Drop for Driver {
     fn drop(&mut self) {
         self.table.close();
     }
@@ -209,7 +201,7 @@ fn on_answered(table: &Table, (batch, outcome): Answered, calls: &Calls) {
 /// The sole owner of a request. Dropping it ends the request, and the driver releases its votes and places (C1, C3).
 #[derive(Debug)]
 pub(crate) struct Entry {
-    client: Arc<Client>,
+    driver: Arc<Driver>,
     resource: Arc<Resource>,
     key: Key,
     signal: Arc<Signal>,
@@ -217,7 +209,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     pub(crate) fn table(&self) -> &Table {
-        &self.client.table
+        &self.driver.table
     }
 
     /// The name that the request is for.
@@ -254,7 +246,7 @@ impl Entry {
     }
 
     pub(crate) fn watch(&self) -> Watch {
-        let table = &self.client.table;
+        let table = &self.driver.table;
         Watch {
             table: Arc::downgrade(table),
             clock: table.clock,

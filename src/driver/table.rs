@@ -18,8 +18,8 @@ use uuid::Uuid;
 
 use super::{Batch, Key, queues::Queues};
 use crate::{
-    error::{ErrorKind, LeaseLost, NodeError, StillHeld},
-    health::{Health, NodeHealth},
+    error::{ErrorKind, LeaseLost, NodeError},
+    health::NodeHealth,
     node::{Node, Pushed},
     proto::{
         event::{EventKind, Subject},
@@ -84,7 +84,7 @@ struct State {
 
 /// Which requests a client serves. A shutdown goes through these stages in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Admits {
+pub(crate) enum Admits {
     All,
     /// Those of work under a lease, which has to finish.
     Nested,
@@ -344,17 +344,17 @@ impl Table {
         self.bell.notify_one();
     }
 
-    pub(crate) fn health(&self) -> Health {
+    pub(crate) fn health(&self) -> Vec<NodeHealth> {
         self.with_state(|state| {
             state.sync(&self.nodes);
             let node = |(index, node): (NodeIndex, &Arc<dyn Node>)| NodeHealth {
                 name: node.name().to_owned(),
-                problem: state.known.obstacle(index, state.now).or_else(|| node.refusal()),
+                problem: (state.known.link(index).err().cloned())
+                    .or_else(|| state.known.grace(index, state.now))
+                    .or_else(|| node.refusal()),
                 is_polled: state.known.link(index).is_ok_and(|link| !link.pushes),
             };
-            let shut_down = (state.admits != Admits::All).then_some(ErrorKind::ShutDown);
-            let closed = shut_down.or(self.is_stopped().then_some(ErrorKind::Stopped));
-            Health { closed, nodes: self.nodes.iter().enumerate().map(node).collect() }
+            self.nodes.iter().enumerate().map(node).collect()
         })
     }
 
@@ -386,30 +386,47 @@ impl Table {
         self.lock().admits != Admits::All
     }
 
-    /// Ends the waiting requests and refuses new ones, except those of running work. Then waits until every request is
-    /// released. If `limit` passes first, stops renewing the leases.
-    pub(crate) async fn shut_down(&self, limit: Duration) -> Result<(), StillHeld> {
-        let limit = self.clock.now().plus(limit);
-        // Without a driver, nothing more can be released.
-        let is_final = |request: &Request| self.is_stopped() && request.ended().is_some();
-        self.admit(Admits::Nested);
-        self.wait_for_all(|request, cx| is_final(request) || request.blocks_nobody(cx), limit)
-            .await;
-        let names: BTreeSet<String> = self.with_state(|state| {
+    /// Whether no request waits, holds or blocks anybody.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.with_state(|state| {
+            state.rows.values().all(|row| self.is_released(&row.request, state.cx()))
+        })
+    }
+
+    /// Waits until that is so, or until `limit`.
+    pub(crate) async fn drain(&self, limit: Time) {
+        self.wait_for_all(|request, cx| self.is_released(request, cx), limit).await;
+    }
+
+    /// Waits until nothing is left on any node, or until `limit`.
+    pub(crate) async fn finish(&self, limit: Time) {
+        self.wait_for_all(
+            |request, cx| self.is_stranded(request) || request.is_finished(cx.now),
+            limit,
+        )
+        .await;
+    }
+
+    /// The names that are held, or whose release is not confirmed.
+    pub(crate) fn unreleased(&self) -> Vec<String> {
+        self.with_state(|state| {
             let requests = state.rows.values().map(|row| &row.request);
             let blocking = requests.filter(|it| !it.waits() && !it.blocks_nobody(state.cx()));
             blocking.map(|request| request.resource().name().to_owned()).collect()
-        });
-        self.admit(Admits::None);
-        // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
-        let limit = limit.min(self.clock.now().plus(self.settings.timing.linger()));
-        self.wait_for_all(|request, cx| is_final(request) || request.is_finished(cx.now), limit)
-            .await;
-        if names.is_empty() { Ok(()) } else { Err(StillHeld { names: Vec::from_iter(names) }) }
+        })
+    }
+
+    fn is_released(&self, request: &Request, cx: Cx<'_>) -> bool {
+        self.is_stranded(request) || request.blocks_nobody(cx)
+    }
+
+    /// Whether a request has ended, but there is no driver to release it.
+    fn is_stranded(&self, request: &Request) -> bool {
+        self.is_stopped() && request.ended().is_some()
     }
 
     /// Ends the requests that the client no longer serves.
-    fn admit(&self, admits: Admits) {
+    pub(crate) fn admit(&self, admits: Admits) {
         self.with_state(|state| {
             (state.admits, state.effects.wakes_client) = (state.admits.max(admits), true);
             let refused = state.rows.iter().filter(|(_, row)| !admits.request(row.is_nested));

@@ -166,7 +166,7 @@ impl Node for MemoryLink {
         let state = self.server.state();
         if state.condition == Condition::Stopped {
             // An attempt to connect would fail whenever it was made.
-            return Status { link: Err(stopped()), attempt: Some(Time::NEVER) };
+            return Status { link: Err(stopped()), attempt: Some(Time::NEVER), resumes: None };
         }
         // A real client reads the clock with each heartbeat.
         let now = self.context.clock.now();
@@ -175,9 +175,14 @@ impl Node for MemoryLink {
             self.node_clock.learn(state.micros(self.server.clock) / 1000, now, now);
         }
         let started = state.started;
-        let run = Run { id: state.run, earliest_start: started, latest_start: started };
+        let run = Run {
+            id: state.run,
+            earliest_start: started,
+            latest_start: started,
+            is_successor: false,
+        };
         let link = Link { epoch: state.epoch, run, clock: self.node_clock.get(), pushes: true };
-        Status { link: Ok(link), attempt: Some(started) }
+        Status { link: Ok(link), attempt: Some(started), resumes: None }
     }
 
     fn refusal(&self) -> Option<NodeError> {

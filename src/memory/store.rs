@@ -150,6 +150,7 @@ impl Store {
         };
         let positive = |text| integer(text).ok().filter(|number| *number > 0);
         let expires = match *expiry {
+            [] => None,
             ["KEEPTTL"] => old.and_then(|old| old.expires),
             ["PX", span] => {
                 Some(positive(span).and_then(|it| it.checked_add(now)).ok_or(BAD_EXPIRY)?)

@@ -2,9 +2,74 @@
 
 use std::{fmt, net::IpAddr};
 
-use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, parse_redis_url};
+use redis::{
+    ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
+    parse_redis_url,
+};
 
-use crate::error::BuildError;
+use super::source::Source;
+
+/// The port of a sentinel, unless its URL names one.
+const SENTINEL_PORT: u16 = 26_379;
+
+/// Splits a list of URLs at its commas, but not at those between the hosts of one URL.
+pub(crate) fn split(urls: &str) -> Vec<&str> {
+    let is_scheme = |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'+');
+    let begins_url = |rest: &str| {
+        rest.trim_start().split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
+    };
+    let (mut found, mut start) = (Vec::new(), 0);
+    for (comma, _) in urls.match_indices(',').filter(|(comma, _)| begins_url(&urls[comma + 1..])) {
+        found.push(urls[start..comma].trim());
+        start = comma + 1;
+    }
+    found.push(urls[start..].trim());
+    found
+}
+
+/// Parses the URL of a node. The error says what is wrong, without quoting it.
+pub(crate) fn parse(url: &str) -> Result<Source, &'static str> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let Some((scheme, kind @ ("sentinel" | "cluster"))) = scheme.split_once('+') else {
+        return Address::parse(url).map(|address| Source::Address(Box::new(address)));
+    };
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let (login, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
+    if hosts.contains('#') || path.contains(['@', '#']) || query.contains(['@', '#']) {
+        return Err("percent-encode the special characters in its passwords (`/` is %2F)");
+    }
+    let url_of = |host: &str, db: &str| format!("{scheme}://{login}{}/{db}?{query}", host.trim());
+    let hosts: Vec<&str> = hosts.split(',').collect();
+    let mut members = hosts
+        .iter()
+        .map(|host| Address::parse(&url_of(host, "")))
+        .collect::<Result<Vec<_>, _>>()?;
+    if kind == "cluster" {
+        return if matches!(path, "" | "0") {
+            Ok(Source::Cluster(members))
+        } else {
+            Err("a cluster has only database 0")
+        };
+    }
+
+    let (service, db) = path.split_once('/').unwrap_or((path, ""));
+    if service.is_empty() {
+        return Err("it lacks the name of the service, as in redis+sentinel://s1,s2,s3/mymaster");
+    }
+    let login = Box::new(Address::parse(&url_of(hosts[0], db))?);
+    for (sentinel, host) in members.iter_mut().zip(hosts) {
+        *sentinel = sentinel.of_sentinel(&url_of(host, "")).ok_or("it has an unknown parameter")?;
+    }
+    if members
+        .iter()
+        .enumerate()
+        .any(|(index, one)| members[..index].iter().any(|it| it.server == one.server))
+    {
+        return Err("it lists a sentinel twice");
+    }
+    Ok(Source::Sentinel { sentinels: members, service: service.to_owned(), login })
+}
 
 /// The address of one server and how to log in there.
 #[derive(Clone)]
@@ -12,62 +77,111 @@ pub(crate) struct Address {
     info: ConnectionInfo,
     name: String,
     server: String,
+    /// Whether this is a sentinel, whose login is not that of the servers with the data.
+    is_sentinel: bool,
 }
 
 impl Address {
-    /// Parses the URL of node `index`.
-    pub(crate) fn parse(index: usize, url: &str) -> Result<Self, BuildError> {
-        let refuse = |reason: &str| {
-            BuildError::invalid("nodes", format!("has an invalid URL for node {index}: {reason}"))
-        };
+    /// Parses the URL of one server.
+    pub(crate) fn parse(url: &str) -> Result<Self, &'static str> {
         let url = parse_redis_url(url).ok_or_else(|| {
             let scheme = url.split_once("://").map(|(scheme, _)| scheme);
-            let known =
-                scheme.is_some_and(|scheme| parse_redis_url(&format!("{scheme}://a")).is_some());
-            refuse(if known {
-                "its host or port could not be parsed; percent-encode special characters in the password (`/` is %2F), \
-                 and use one URL per node"
+            if scheme.is_some_and(|scheme| parse_redis_url(&format!("{scheme}://a")).is_some()) {
+                "its host or port could not be parsed; percent-encode special characters in the password (`/` is %2F)"
             } else {
-                "it does not start with redis://, rediss://, valkey:// or redis+unix://"
-            })
+                "it does not start with redis://, rediss://, redis+sentinel://, redis+cluster:// or redis+unix://"
+            }
         })?;
-        let encrypted = matches!(url.scheme(), "rediss" | "valkeys");
-        if encrypted {
+        if matches!(url.scheme(), "rediss" | "valkeys") {
             match url.fragment() {
                 None => {}
                 Some("insecure") => {
-                    return Err(refuse(
-                        "#insecure is not supported: without verification anyone could pose as \
-                         the server; trust its certificate authority with tls_ca_pem instead",
-                    ));
+                    return Err(
+                        "#insecure is not supported: without verification anyone could pose as the server; \
+                                trust its certificate authority with tls_ca_pem instead",
+                    );
                 }
-                Some(_) => return Err(refuse("it has a fragment")),
+                Some(_) => return Err("it has a fragment"),
             }
             if !cfg!(feature = "tls") {
-                return Err(refuse("TLS requires the `tls` feature of redlock-fifo"));
+                return Err("TLS requires the `tls` feature of redlock-fifo");
             }
         }
         if !url.scheme().contains("unix") && url.host_str().is_none_or(str::is_empty) {
-            return Err(refuse("it has no host"));
+            return Err("it has no host");
+        }
+        if url.host_str().is_some_and(|host| host.contains(',')) {
+            return Err("several hosts need redis+sentinel://, redis+cluster://, or a URL each");
         }
         let chosen = url.query_pairs().any(|(key, _)| key == "protocol");
         // redis-rs's own message may quote the URL, so it is not passed on.
-        let info = url
-            .into_connection_info()
-            .map_err(|_| refuse("its host, database, protocol or credentials could not be parsed; use one URL per node"))?;
+        let info = url.into_connection_info();
+        let info =
+            info.map_err(|_| "its host, database, protocol or credentials could not be parsed")?;
         let settings = info.redis_settings().clone();
         let settings =
             if chosen { settings } else { settings.set_protocol(ProtocolVersion::RESP3) };
+        Ok(Self::new(info.set_redis_settings(settings)))
+    }
+
+    fn new(info: ConnectionInfo) -> Self {
         let server = match info.addr() {
             ConnectionAddr::Unix(path) => format!("unix:{}", path.display()),
             addr => authority(addr),
         };
         let name = match info.addr() {
             ConnectionAddr::Unix(_) => server.clone(),
-            _ if encrypted => format!("rediss://{server}/{}", settings.db()),
-            _ => format!("redis://{server}/{}", settings.db()),
+            ConnectionAddr::TcpTls { .. } => {
+                format!("rediss://{server}/{}", info.redis_settings().db())
+            }
+            _ => format!("redis://{server}/{}", info.redis_settings().db()),
         };
-        Ok(Self { info: info.set_redis_settings(settings), name, server })
+        Self { info, name, server, is_sentinel: false }
+    }
+
+    /// Another server of the same group, with the same login. An empty `host` stands for this server's.
+    pub(super) fn at(&self, host: &str, port: u16) -> Option<Self> {
+        let mut addr = match self.info.addr() {
+            ConnectionAddr::Unix(_) => ConnectionAddr::Tcp("127.0.0.1".to_owned(), port),
+            addr => addr.clone(),
+        };
+        let (ConnectionAddr::Tcp(own_host, own_port)
+        | ConnectionAddr::TcpTls { host: own_host, port: own_port, .. }) = &mut addr
+        else {
+            return None;
+        };
+        // The name appears in errors and logs, so arbitrary server output must not pass.
+        if !host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte)) {
+            return None;
+        }
+        if !host.is_empty() {
+            host.clone_into(own_host);
+        }
+        *own_port = port;
+        Some(Self::new(self.info.clone().set_addr(addr)))
+    }
+
+    /// The sentinel at this host, with the port and the sentinel's login from `url`. `None` if a parameter is unknown.
+    fn of_sentinel(&self, url: &str) -> Option<Self> {
+        let (url, mut login) = (parse_redis_url(url)?, RedisConnectionInfo::default());
+        for (key, value) in url.query_pairs() {
+            login = match &*key {
+                "sentinel_username" => login.set_username(value),
+                "sentinel_password" => login.set_password(value),
+                "protocol" => login,
+                _ => return None,
+            };
+        }
+        let sentinel = self.at("", url.port().unwrap_or(SENTINEL_PORT))?;
+        Some(Self { info: sentinel.info.set_redis_settings(login), is_sentinel: true, ..sentinel })
+    }
+
+    pub(super) fn is_sentinel(&self) -> bool {
+        self.is_sentinel
+    }
+
+    pub(super) fn db(&self) -> i64 {
+        self.info.redis_settings().db()
     }
 
     /// Whether the URL asks for TLS.

@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use super::{
     fault,
     handshake::{info, is_from_run},
+    term::Belief,
     wire::Invocation,
 };
 use crate::{error::NodeError, proto::time::Time};
@@ -25,7 +26,11 @@ use crate::{error::NodeError, proto::time::Time};
 #[derive(Clone)]
 pub(super) enum Connection {
     /// Made and watched by this crate. It closes with its last handle, even if answers are outstanding.
-    Own(MultiplexedConnection),
+    Own {
+        own: MultiplexedConnection,
+        /// Set in a cluster: what each key begins with, so that all are in one hash slot.
+        tag: Option<Arc<str>>,
+    },
     /// Supplied by the user. The manager reconnects without a word, perhaps to a server that has restarted.
     Supplied {
         manager: ConnectionManager,
@@ -40,6 +45,19 @@ impl Connection {
         matches!(self, Self::Supplied { .. })
     }
 
+    /// What each key begins with; `None` unless the server is in a cluster.
+    pub(super) fn tag(&self) -> Option<&str> {
+        match self {
+            Self::Own { tag, .. } => tag.as_deref(),
+            Self::Supplied { .. } => None,
+        }
+    }
+
+    /// The name that `key` has on this server.
+    pub(super) fn key(&self, key: &str) -> String {
+        format!("{}{key}", self.tag().unwrap_or_default())
+    }
+
     /// Ties the connection to the run that the handshake found. The crate's own connection ends with that run anyway.
     pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), NodeError> {
         if let Self::Supplied { run_id, .. } = self {
@@ -52,7 +70,7 @@ impl Connection {
     /// Sends one command.
     pub(super) async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
         match self {
-            Self::Own(own) => own.clone().send_packed_command(cmd).await.and_then(refused),
+            Self::Own { own, .. } => own.clone().send_packed_command(cmd).await.and_then(refused),
             Self::Supplied { .. } => {
                 // Box this path, so that it does not enlarge the future of every call.
                 let mut replies = Box::pin(self.requests(vec![cmd.clone()])).await?;
@@ -64,10 +82,12 @@ impl Connection {
     /// Runs a script, and loads it if the server has forgotten it. Both go in one pipeline then, so that no flush comes
     /// between them.
     pub(super) async fn invoke(&self, invocation: &Invocation) -> RedisResult<Value> {
-        match self.request(&invocation.cmd).await {
+        let tagged = self.tag().map(|tag| invocation.tagged(tag));
+        let call = tagged.as_ref().unwrap_or(&invocation.cmd);
+        match self.request(call).await {
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 // Box this rare path, so that it does not enlarge the future of every call.
-                let again = self.requests(vec![invocation.script.load(), invocation.cmd.clone()]);
+                let again = self.requests(vec![invocation.script.load(), call.clone()]);
                 let mut replies = Box::pin(again).await?.into_iter();
                 let (loaded, reply) = (replies.next(), replies.next().unwrap_or(Ok(Value::Nil)));
                 // If the script failed to load, report that error instead of the resulting `NOSCRIPT`.
@@ -88,7 +108,9 @@ impl Connection {
             pipeline.add_command(cmd);
         }
         let values = match self.clone() {
-            Self::Own(mut own) => own.send_packed_commands(&pipeline, 0, pipeline.len()).await?,
+            Self::Own { mut own, .. } => {
+                own.send_packed_commands(&pipeline, 0, pipeline.len()).await?
+            }
             Self::Supplied { mut manager, run_id } => {
                 if run_id.is_some() {
                     pipeline.add_command(info("server"));
@@ -128,6 +150,8 @@ pub(crate) struct Liveness {
     notify: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
+    /// Set if the server is the primary of a group.
+    pub(super) belief: OnceLock<Belief>,
 }
 
 impl Liveness {

@@ -7,7 +7,7 @@ use redis::{
     aio::{ConnectionManager, MultiplexedConnection, SendError},
     io::{AsyncDNSResolver, tcp::TcpSettings},
 };
-use tokio::net::lookup_host;
+use tokio::{net::lookup_host, time::timeout};
 
 #[cfg(feature = "tls")]
 use super::tls;
@@ -29,10 +29,14 @@ const USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum timeout for a connection attempt.
 pub(super) const CONNECT: Duration = Duration::from_secs(1);
 
-/// Where connections come from.
+/// The server that a look-up has found.
 #[derive(Clone)]
-pub(crate) enum Source {
-    Address(Box<Address>),
+pub(super) enum Endpoint {
+    /// In a cluster, each key begins with `tag`.
+    Own {
+        address: Box<Address>,
+        tag: Option<Arc<str>>,
+    },
     Supplied(ConnectionManager),
 }
 
@@ -59,23 +63,37 @@ impl AsyncDNSResolver for Resolved {
     }
 }
 
-impl Source {
-    /// Looks the host name up, if there is one. This is apart from dialling, whose timeout is made for round trips: a
-    /// resolver may take seconds, and has timeouts of its own.
-    pub(super) async fn resolve(&self) -> Result<Option<Resolved>, NodeError> {
-        let Self::Address(address) = self else { return Ok(None) };
-        let Some(host) = address.host_name() else { return Ok(None) };
-        match lookup_host(host).await {
-            Ok(found) => Ok(Some(Resolved(found.collect()))),
-            Err(error) => Err(NodeError::Down(format!("DNS: {error}"))),
+impl Endpoint {
+    pub(super) fn address(&self) -> Option<&Address> {
+        match self {
+            Self::Own { address, .. } => Some(address),
+            Self::Supplied(_) => None,
         }
     }
 
-    /// The name of the node, which has this `index` in the client's list.
-    pub(crate) fn name(&self, index: usize) -> String {
+    /// The same keys on another server.
+    pub(super) fn moved_to(&self, address: Address) -> Self {
         match self {
-            Self::Address(address) => address.name().to_owned(),
-            Self::Supplied(_) => format!("connection {index}"),
+            Self::Own { tag, .. } => Self::Own { address: Box::new(address), tag: tag.clone() },
+            Self::Supplied(_) => self.clone(),
+        }
+    }
+
+    /// Opens a connection for a few questions, without pushes or a handshake.
+    pub(super) async fn open(&self, context: &Context) -> Result<Connection, NodeError> {
+        let resolved = self.resolve().await?;
+        let dialled =
+            timeout(self.patience(context), self.dial(context, resolved.as_ref(), 0, false)).await;
+        Ok(dialled.unwrap_or(Err(NodeError::TimedOut))?.ok_or(NodeError::Broken)?.connection)
+    }
+
+    /// Looks the host name up, if there is one. This is apart from dialling, whose timeout is made for round trips: a
+    /// resolver may take seconds, and has timeouts of its own.
+    pub(super) async fn resolve(&self) -> Result<Option<Resolved>, NodeError> {
+        let Some(host) = self.address().and_then(Address::host_name) else { return Ok(None) };
+        match lookup_host(host).await {
+            Ok(found) => Ok(Some(Resolved(found.collect()))),
+            Err(error) => Err(NodeError::Down(format!("DNS: {error}"))),
         }
     }
 
@@ -89,12 +107,7 @@ impl Source {
         // One each for the socket, `HELLO`, `INFO` and the subscription.
         let plain = 4;
         // TLS 1.2 adds two.
-        if self.is_encrypted() { plain + 2 } else { plain }
-    }
-
-    /// Whether the crate connects by TLS.
-    pub(crate) fn is_encrypted(&self) -> bool {
-        matches!(self, Self::Address(address) if address.is_encrypted())
+        if self.address().is_some_and(Address::is_encrypted) { plain + 2 } else { plain }
     }
 
     /// Opens the connection `epoch`, with support for pushes if `listen` is set. Returns `None` if the server or a proxy
@@ -106,8 +119,8 @@ impl Source {
         epoch: u64,
         listen: bool,
     ) -> Result<Option<Dialled>, NodeError> {
-        let address = match self {
-            Self::Address(address) => address,
+        let (address, tag) = match self {
+            Self::Own { address, tag } => (address, tag),
             Self::Supplied(manager) => {
                 let connection = Connection::Supplied { manager: manager.clone(), run_id: None };
                 return Ok(Some(Dialled { connection, liveness: Arc::default(), listens: false }));
@@ -119,7 +132,11 @@ impl Source {
         let listens = protocol.supports_resp3();
         let liveness = Arc::default();
         match open(address, resolved, protocol, context, epoch, &liveness).await? {
-            Ok(own) => Ok(Some(Dialled { connection: Connection::Own(own), liveness, listens })),
+            Ok(own) => Ok(Some(Dialled {
+                connection: Connection::Own { own, tag: tag.clone() },
+                liveness,
+                listens,
+            })),
             Err(error) if listens && fault::refuses_pushes(&error) => Ok(None),
             Err(error) => Err(fault::no_connection(&error)),
         }
@@ -165,7 +182,9 @@ fn client(
     context: &Context,
 ) -> Result<Client, NodeError> {
     let mut login = address.info().redis_settings().clone();
-    if let Some(credentials) = &context.settings.credentials {
+    if let Some(credentials) =
+        context.settings.credentials.as_ref().filter(|_| !address.is_sentinel())
+    {
         let (user, password) = credentials.tell();
         login = login.set_password(password);
         if !user.is_empty() {
@@ -201,7 +220,10 @@ fn listener(
     move |push| {
         match push.kind {
             PushKind::Disconnection => liveness.lose("the connection broke"),
-            PushKind::Message => {
+            // A push from a primary that may have been replaced is dropped. The next poll finds its vote.
+            PushKind::Message
+                if liveness.belief.get().is_none_or(|it| it.covers(context.clock.now())) =>
+            {
                 if let Some(push) = message(&context.channel, &push).and_then(wire::push) {
                     context.inbox.push((context.index, epoch, push));
                 }

@@ -66,6 +66,7 @@ pub(super) fn in_handshake(error: &RedisError) -> NodeError {
 /// The error for a server that lacks `command`.
 pub(super) fn unknown(command: &str) -> NodeError {
     match command {
+        "cluster|slots" => no_cluster(),
         "script|load" | "evalsha" => unsupported("the server does not support Lua scripts"),
         _ => unsupported(format!(
             "the server, or a proxy in front of it, does not support `{command}`"
@@ -102,12 +103,26 @@ pub(super) fn not_redis() -> NodeError {
     unsupported("this is not a Redis server")
 }
 
+/// A failover may be under way, so this can pass.
 pub(super) fn replica() -> NodeError {
-    unsupported("the server is a read-only replica")
+    NodeError::Down("the server is a replica, not the primary".to_owned())
 }
 
 pub(super) fn cluster_node() -> NodeError {
-    unsupported("the server is part of a cluster (use a standalone server)")
+    unsupported("the server is part of a cluster (pass its URL instead of a connection)")
+}
+
+pub(super) fn no_cluster() -> NodeError {
+    unsupported("the server is not part of a cluster (use a redis:// URL)")
+}
+
+/// Says which `kind` of server other than the node's own has failed, and at which address.
+pub(super) fn at(kind: &str, server: &str, error: NodeError) -> NodeError {
+    match error {
+        NodeError::WrongServer(problem) => unsupported(format!("{kind} {server}: {problem}")),
+        NodeError::Down(cause) => NodeError::Down(format!("{kind} {server}: {cause}")),
+        error => NodeError::Down(format!("{kind} {server}: {error}")),
+    }
 }
 
 pub(super) fn several_servers() -> NodeError {
@@ -117,14 +132,12 @@ pub(super) fn several_servers() -> NodeError {
 fn refusal(code: &str, detail: &str) -> NodeError {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
-        "READONLY" => replica(),
         // The script was just loaded, so a different server must have answered.
         "NOSCRIPT" => several_servers(),
         "ERR" if detail.starts_with("DB index is out of range") => {
             unsupported("the server has no such database")
         }
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
-        "MOVED" | "ASK" | "CROSSSLOT" | "CLUSTERDOWN" => cluster_node(),
         "WRONGTYPE" => NodeError::NotALock,
         _ => NodeError::Refused(clean(code).to_owned()),
     }
@@ -163,15 +176,14 @@ mod tests {
             ("WRONGTYPE Operation against", NodeError::NotALock),
             ("NOAUTH Authentication required.", wrong(WrongServer::NeedsAuthentication)),
             ("WRONGPASS invalid pair", wrong(WrongServer::NeedsAuthentication)),
-            ("READONLY You can't write", replica()),
+            ("READONLY You can't write", code("READONLY")),
             ("ERR DB index is out of range", unsupported("the server has no such database")),
             (
                 "NOPERM this user has no permissions to run the 'evalsha' command",
                 lacking("evalsha"),
             ),
             ("NOPERM No permissions to access a key", code("NOPERM")),
-            ("MOVED 1 a:1", cluster_node()),
-            ("CROSSSLOT keys", cluster_node()),
+            ("MOVED 1 a:1", code("MOVED")),
         ];
         for (line, expected) in cases {
             assert_eq!(failure(&refused(line)), expected, "{line}");

@@ -9,6 +9,7 @@ use super::{
     Context,
     connection::Connection,
     fault,
+    term::{Replica, Replication},
     wire::{self, Invocation, Script, digest},
 };
 use crate::{
@@ -28,6 +29,8 @@ pub(super) struct ServerInfo {
     pub(super) run_id: Option<String>,
     pub(super) run: Run,
     pub(super) clock: NodeClock,
+    /// `None` if the server does not tell.
+    pub(super) replication: Option<Replication>,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
     pub(super) eviction: Option<Eviction>,
     /// Whether the client is subscribed to its channel.
@@ -42,8 +45,13 @@ pub(super) async fn shake(
     context: &Context,
     listen: bool,
 ) -> Result<ServerInfo, NodeError> {
-    let first =
-        [info("server"), info("replication"), info("memory"), cmd("TIME"), empty_write(context)];
+    let first = [
+        info("server"),
+        info("replication"),
+        info("memory"),
+        cmd("TIME"),
+        empty_write(connection, context),
+    ];
     let mut cmds: Vec<_> = first.into_iter().chain(Script::ALL.map(Script::load)).collect();
     if !connection.is_supplied() {
         cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
@@ -61,6 +69,12 @@ pub(super) async fn shake(
     };
 
     let identity = Identity::of(server, replication)?;
+    if identity.is_in_cluster && connection.tag().is_none() {
+        return Err(fault::cluster_node());
+    }
+    if identity.is_replica {
+        return Err(fault::replica());
+    }
     let millis = wire::time(&has(time, "time")?).ok_or_else(fault::not_redis)?;
     let into = Duration::from_millis(millis % 1000);
     for load in loads {
@@ -75,17 +89,18 @@ pub(super) async fn shake(
         id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
         earliest_start: identity.earliest_start(sent, received, into),
         latest_start: identity.up_since(received, into),
+        is_successor: false,
     };
     let clock = NodeClock { micros: millis * 1000, at: received };
     let (eviction, refusal) = (Eviction::of(memory), refusal(write));
-    Ok(ServerInfo { run_id: identity.run_id, run, clock, eviction, listens, refusal })
+    let Identity { run_id, replication, .. } = identity;
+    Ok(ServerInfo { run_id, run, clock, replication, eviction, listens, refusal })
 }
 
 /// A write that changes nothing, since its key never exists. A server that is full or cannot persist refuses it.
-pub(super) fn empty_write(context: &Context) -> Cmd {
-    let mut write = cmd("SET");
-    write.arg(format!("{}{{{}}}", context.settings.key_prefix, context.channel)).arg(&["", "XX"]);
-    write
+pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
+    let key = connection.key(&format!("{}{{{}}}", context.settings.key_prefix, context.channel));
+    cmd("SET").arg(key).arg(&["", "XX"]).clone()
 }
 
 /// Why the server refused an [`empty_write`]. A user who may not access its key may still access the real lock keys.
@@ -93,12 +108,13 @@ pub(super) fn refusal(reply: RedisResult<Value>) -> Option<NodeError> {
     reply.err().filter(|error| error.code() != Some("NOPERM")).as_ref().map(fault::failure)
 }
 
-/// Fetches the server's run id over a connection that the crate opened. This is far cheaper than a handshake.
+/// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
     let replies = connection.requests(vec![info("server"), info("replication")]).await;
     let replies = replies.map_err(|error| fault::in_handshake(&error))?;
     let [server, replication] = replies.try_into().map_err(|_| fault::not_redis())?;
-    Ok(Identity::of(server, replication)?.run_id)
+    let identity = Identity::of(server, replication)?;
+    if identity.is_replica { Err(fault::replica()) } else { Ok(identity.run_id) }
 }
 
 /// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts see no subscriber
@@ -134,7 +150,7 @@ async fn subscribe(
     context: &Context,
     listen: bool,
 ) -> Result<bool, NodeError> {
-    let (Connection::Own(own), true) = (connection, listen) else {
+    let (Connection::Own { own, .. }, true) = (connection, listen) else {
         return Ok(false);
     };
     match own.clone().subscribe(&*context.channel).await {
@@ -161,15 +177,17 @@ fn is_word(text: &str) -> bool {
 
 /// The name for the connections of a client with these `nodes`, in any order. Node names contain no credentials.
 ///
-/// Clients of one lock must use the same nodes and graces (S1, S5), and `CLIENT LIST` shows whether they do. The name is
-/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>`. The key prefix and the nodes
+/// Clients of one lock must use the same nodes, graces and slots (S1, S5), and `CLIENT LIST` shows whether they do. The name is
+/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag in ms>:<slots>`.
+/// The key prefix and the nodes
 /// appear as digests, because a connection's name may contain only printable ASCII without spaces.
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
     let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
     let (grace, cold) =
         (settings.timing.restart_grace.as_millis(), u8::from(settings.timing.cold_start_grace));
-    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}")
+    let (lag, slots) = (settings.address_lag.as_millis(), settings.slots);
+    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}:{lag}:{slots}")
 }
 
 /// The oldest supported version.
@@ -181,6 +199,9 @@ struct Identity {
     /// Identifies this run of the server; `None` if the server reports no run id.
     run_id: Option<String>,
     uptime: Uptime,
+    is_in_cluster: bool,
+    is_replica: bool,
+    replication: Option<Replication>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,7 +217,7 @@ impl Identity {
     /// Parses the *server* and *replication* sections, and rejects a server that cannot be a node.
     fn of(server: RedisResult<Value>, replication: RedisResult<Value>) -> Result<Self, NodeError> {
         let server = info_text(&has(server, "info")?)?;
-        let replication = info_text(&has(replication, "info")?)?;
+        let replication = has(replication, "info")?;
         let server = |key| field(&server, key);
         let version = server("redis_version").ok_or_else(fault::not_redis)?;
         let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
@@ -205,14 +226,11 @@ impl Identity {
             return Err(too_old(version));
         }
         // Valkey 8 renamed this field.
-        match server("redis_mode").or_else(|| server("server_mode")) {
-            Some("cluster") => return Err(fault::cluster_node()),
-            // A sentinel speaks the protocol but stores no keys.
-            Some("sentinel") => return Err(fault::not_redis()),
-            _ => {}
-        }
-        if matches!(field(&replication, "role"), Some("slave" | "replica")) {
-            return Err(fault::replica());
+        let mode = server("redis_mode").or_else(|| server("server_mode"));
+        if mode == Some("sentinel") {
+            return Err(fault::unsupported(
+                "the server is a sentinel (use a redis+sentinel:// URL)",
+            ));
         }
         let uptime = server("uptime_in_seconds").and_then(|uptime| uptime.parse::<i64>().ok());
         let uptime =
@@ -220,6 +238,12 @@ impl Identity {
         Ok(Self {
             run_id: server("run_id").map(str::to_owned),
             uptime: uptime.unwrap_or(Uptime::Unsaid),
+            is_in_cluster: mode == Some("cluster"),
+            is_replica: matches!(
+                field(&info_text(&replication)?, "role"),
+                Some("slave" | "replica")
+            ),
+            replication: self::replication(&replication),
         })
     }
 
@@ -247,6 +271,31 @@ impl Identity {
 }
 
 const SECOND: Duration = Duration::from_secs(1);
+
+/// Parses a reply to `INFO replication`. Returns `None` if fields are missing, as on some managed services.
+pub(super) fn replication(reply: &Value) -> Option<Replication> {
+    let info = info_text(reply).ok()?;
+    let replica = |line: &str| {
+        let fields = line
+            .strip_prefix("slave")?
+            .trim_start_matches(|it: char| it.is_ascii_digit())
+            .strip_prefix(':')?;
+        let field = |key| fields.trim().split(',').find_map(|field| field.strip_prefix(key));
+        // A replica that is still loading has acknowledged nothing.
+        let offset = field("offset=").filter(|_| field("state=") == Some("online"));
+        let (host, port) = (field("ip=")?.to_owned(), field("port=")?.parse().ok()?);
+        Some(Replica { host, port, offset: offset.and_then(|it| it.parse().ok()).unwrap_or(0) })
+    };
+    let former_id = field(&info, "master_replid2")?;
+    Some(Replication {
+        is_primary: field(&info, "role")? == "master",
+        id: field(&info, "master_replid")?.to_owned(),
+        former_id: former_id.bytes().any(|digit| digit != b'0').then(|| former_id.to_owned()),
+        offset: field(&info, "master_repl_offset")?.parse().ok()?,
+        replicas: info.lines().filter_map(replica).collect(),
+        has_backlog: field(&info, "repl_backlog_active") == Some("1"),
+    })
+}
 
 /// Whether this reply to `INFO server` comes from the run `run_id`.
 pub(super) fn is_from_run(reply: &Value, run_id: &str) -> bool {
@@ -407,6 +456,6 @@ mod tests {
     #[test]
     fn the_label_is_the_same_in_every_version() {
         let label = label(&Settings::default(), vec!["foobar".to_owned()]);
-        assert_eq!(label, "redlock-fifo:cbf29ce4:85944171:30000:0");
+        assert_eq!(label, "redlock-fifo:cbf29ce4:85944171:30000:0:5000:1");
     }
 }

@@ -1,4 +1,4 @@
-//! A node: one independent server that has one vote.
+//! A node: one independent server, or one replicated group ([`term`]), that has one vote.
 //!
 //! Two kinds of node implement [`Node`], and run the same scripts: a Redis server ([`redis`]) and, for tests, a store in
 //! this process (`memory`). Only these two modules know the types of redis-rs.
@@ -8,8 +8,11 @@ mod connection;
 mod dial;
 mod fault;
 mod handshake;
+mod primary;
 pub(crate) mod redis;
 mod session;
+mod source;
+pub(crate) mod term;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 pub(crate) mod wire;
@@ -22,9 +25,9 @@ use std::{
 };
 
 use ::redis::Value;
-pub(crate) use dial::Source;
 use futures::future::BoxFuture;
 pub(crate) use handshake::label;
+pub(crate) use source::Source;
 use tokio::{
     sync::{Notify, mpsc},
     time::timeout,
@@ -71,6 +74,8 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 pub(crate) struct Context {
     /// The node's place in the client's list.
     pub(crate) index: NodeIndex,
+    /// The client's slot that the node serves.
+    pub(crate) slot: usize,
     pub(crate) clock: Clock,
     pub(crate) settings: Arc<Settings>,
     /// The channel on which the client is notified of votes.

@@ -8,8 +8,12 @@ use std::{
     collections::{BTreeMap, VecDeque},
     convert::Infallible,
     fmt,
+    future::pending,
     pin::pin,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -20,10 +24,13 @@ use tokio::{
 
 use super::{
     Call, Context, HEARTBEAT, Node,
-    dial::{CONNECT, Dialled, Resolved, Source},
+    dial::{CONNECT, Endpoint, Resolved},
     fault,
-    handshake::{run_id, shake},
-    session::Session,
+    handshake::shake,
+    primary::Reached,
+    session::{REPLICATED, Session},
+    source::{Finder, Source},
+    term::{Belief, DEPOSED, Primary, Term},
     wire::Invocation,
 };
 use crate::{
@@ -62,6 +69,9 @@ const LONGEST_BACKOFF: Duration = Duration::from_secs(2);
 /// A connection that delivered answers for longer than this is reopened without backoff.
 const USEFUL_AFTER: Duration = Duration::from_millis(100);
 
+/// How long a failover goes unreported while the client waits for testimony, which would end it.
+const PLANNED: Duration = Duration::from_millis(1500);
+
 /// One Redis server. Dropping it ends its supervisor; the connection closes after its last call.
 pub(crate) struct RedisNode {
     name: Arc<str>,
@@ -73,8 +83,9 @@ pub(crate) struct RedisNode {
 struct State {
     /// The session, or why there is none.
     session: Result<Arc<Session>, NodeError>,
-    /// See [`Status::attempt`].
+    /// See [`Status`].
     attempt: Option<Time>,
+    resumes: Option<Time>,
 }
 
 impl RedisNode {
@@ -86,11 +97,16 @@ impl RedisNode {
         roster: Arc<Roster>,
         started: Time,
     ) -> Self {
-        let name: Arc<str> = source.name(context.index).into();
+        let slot = if context.settings.slots > 1 {
+            format!(" (slot {})", context.slot)
+        } else {
+            String::new()
+        };
+        let name: Arc<str> = (source.name(context.index) + &slot).into();
         let session = Err(NodeError::Down("connecting".to_owned()));
-        let (sender, state) = watch::channel(State { session, attempt: None });
+        let (sender, state) = watch::channel(State { session, attempt: None, resumes: None });
         let supervisor = Supervisor {
-            source,
+            finder: Finder::new(source, context.clone()),
             name: name.clone(),
             context,
             roster,
@@ -103,6 +119,8 @@ impl RedisNode {
             left: VecDeque::new(),
             reported: Vec::new(),
             is_polled: false,
+            is_opaque: false,
+            failover: AtomicU64::new(0),
             down_since: None,
         };
         Self { name, state, _supervisor: Owned(spawn(supervisor.run())) }
@@ -124,7 +142,11 @@ impl Node for RedisNode {
 
     fn status(&self) -> Status {
         let state = self.state.borrow();
-        Status { link: state.live().map(|session| session.link()), attempt: state.attempt }
+        Status {
+            link: state.live().map(|session| session.link()),
+            attempt: state.attempt,
+            resumes: state.resumes,
+        }
     }
 
     fn refusal(&self) -> Option<NodeError> {
@@ -168,7 +190,7 @@ impl Former {
 }
 
 struct Supervisor {
-    source: Source,
+    finder: Finder,
     name: Arc<str>,
     context: Context,
     roster: Arc<Roster>,
@@ -184,8 +206,11 @@ struct Supervisor {
     left: VecDeque<String>,
     /// The causes that were reported in this outage.
     reported: Vec<NodeError>,
-    /// Set once the warning that this node must be polled has been logged.
+    /// Set once the warnings have been logged that this node must be polled, and that it hides its replication.
     is_polled: bool,
+    is_opaque: bool,
+    /// The run id of the last term whose failover was reported.
+    failover: AtomicU64,
     /// When the current outage began.
     down_since: Option<Time>,
 }
@@ -204,6 +229,7 @@ impl Supervisor {
         loop {
             match self.connect().await {
                 Ok(session) => self.serve(session).await,
+                Err(error) if error == fault::cluster_node() && self.finder.enter_cluster() => {}
                 Err(error) => self.fail(error).await,
             }
             self.attempt = self.context.clock.now();
@@ -211,28 +237,45 @@ impl Supervisor {
     }
 
     fn publish(&self, session: Result<Arc<Session>, NodeError>) {
-        self.state.send_replace(State { session, attempt: Some(self.attempt) });
+        self.state.send_replace(State { session, attempt: Some(self.attempt), resumes: None });
         self.context.inbox.changed();
     }
 
-    /// Connects with pushes, or falls back to polling if the server does not let the client subscribe.
+    /// Opens a session, and waits until the server may vote. The session has pushes unless the server does not let the
+    /// client subscribe.
     async fn connect(&mut self) -> Result<Session, NodeError> {
-        let resolved = self.resolve().await?;
-        let (session, was_refused) = match self.try_to_greet(resolved.as_ref(), true).await? {
+        let asked = self.context.clock.now();
+        let endpoint = self.finder.find().await?;
+        let resolved = self.resolve(&endpoint).await?;
+        let (mut session, was_refused) = match self
+            .greet(&endpoint, resolved.as_ref(), true)
+            .await?
+        {
             Some(session) => (session, false),
-            None => {
-                (self.try_to_greet(resolved.as_ref(), false).await?.ok_or(NodeError::Broken)?, true)
-            }
+            None => (
+                self.greet(&endpoint, resolved.as_ref(), false).await?.ok_or(NodeError::Broken)?,
+                true,
+            ),
         };
+        session.term = self.term(&session).await?;
+        if let Some(term) = &session.term {
+            session.found.run = term.run(session.found.run);
+            session.liveness.belief.get_or_init(|| Belief::new(self.context.clock, asked));
+        }
+        session.found.run.latest_start = self.start_of(&session);
+        session.liveness.heard(self.context.clock.now());
         if (was_refused || session.is_supplied()) && !std::mem::replace(&mut self.is_polled, true) {
             telemetry::polled(&self.name, session.is_supplied());
+        }
+        if session.found.replication.is_none() && !std::mem::replace(&mut self.is_opaque, true) {
+            telemetry::replication_unknown(&self.name);
         }
         Ok(session)
     }
 
     /// Looks the host name up. While that takes long, it is the reason why the node is down.
-    async fn resolve(&self) -> Result<Option<Resolved>, NodeError> {
-        let mut lookup = pin!(self.source.resolve());
+    async fn resolve(&self, endpoint: &Endpoint) -> Result<Option<Resolved>, NodeError> {
+        let mut lookup = pin!(endpoint.resolve());
         if let Ok(found) = timeout(self.context.settings.timing.node_timeout, &mut lookup).await {
             return found;
         }
@@ -241,54 +284,110 @@ impl Supervisor {
         lookup.await
     }
 
-    async fn try_to_greet(
-        &self,
-        resolved: Option<&Resolved>,
-        listen: bool,
-    ) -> Result<Option<Session>, NodeError> {
-        let outcome =
-            timeout(self.source.patience(&self.context), self.greet(resolved, listen)).await;
-        outcome.unwrap_or(Err(NodeError::TimedOut))
-    }
-
-    /// Opens a session. Returns `None` if the server does not let the client subscribe.
+    /// Connects and shakes hands. Returns `None` if the server does not let the client subscribe.
     async fn greet(
         &self,
+        endpoint: &Endpoint,
         resolved: Option<&Resolved>,
         listen: bool,
     ) -> Result<Option<Session>, NodeError> {
-        let Some(mut dialled) =
-            self.source.dial(&self.context, resolved, self.epoch + 1, listen).await?
-        else {
+        let (context, epoch) = (&self.context, self.epoch + 1);
+        let greet = async {
+            let Some(mut dialled) = endpoint.dial(context, resolved, epoch, listen).await? else {
+                return Ok(None);
+            };
+            let found = shake(&dialled.connection, context, dialled.listens).await?;
+            if dialled.listens && !found.listens {
+                return Ok(None);
+            }
+            dialled.connection.tie_to(found.run_id.as_deref())?;
+            let claim = self.roster.claim(context.index, &self.name, found.run_id.as_deref());
+            claim.map_err(|other| {
+                fault::unsupported(format!(
+                    "the server is the same as node {other}, at a different address"
+                ))
+            })?;
+            Ok(Some(Session::new(endpoint.clone(), dialled, found, epoch, context)))
+        };
+        timeout(endpoint.patience(context), greet).await.unwrap_or(Err(NodeError::TimedOut))
+    }
+
+    /// If the server is the primary of a group, joins its term and waits until that has begun.
+    async fn term(&self, session: &Session) -> Result<Option<Term>, NodeError> {
+        let (found, clock) = (&session.found, self.context.clock);
+        let replication =
+            found.replication.clone().filter(|it| it.is_in_use() || self.finder.is_group());
+        let Some((run_id, replication)) = found.run_id.as_deref().zip(replication) else {
             return Ok(None);
         };
-        let mut found = shake(&dialled.connection, &self.context, dialled.listens).await?;
-        if dialled.listens && !found.listens {
-            return Ok(None);
+        if session.is_supplied() {
+            return Err(fault::unsupported(
+                "the server has replicas, and a supplied connection cannot follow a failover safely (pass its URL instead)",
+            ));
         }
-        dialled.connection.tie_to(found.run_id.as_deref())?;
-        let claim = self.roster.claim(self.context.index, &self.name, found.run_id.as_deref());
-        claim.map_err(|other| {
-            fault::unsupported(format!(
-                "the server is the same as node {other}, at a different address"
-            ))
-        })?;
-        if let Some(run_id) = &found.run_id {
-            // A replacement server has missed its predecessor's commands, whatever its uptime (S5). If both ran at the
-            // same time, the predecessor may have served other clients until now.
-            found.run.latest_start = match &self.former {
-                Some(former) if former.run_id == *run_id => {
-                    found.run.latest_start.max(former.up_since)
-                }
-                Some(former) if former.was_beside(found.run.earliest_start) => {
-                    self.context.clock.now()
-                }
-                Some(former) => found.run.latest_start.max(former.ended),
-                None => found.run.latest_start,
-            };
+        let primary = self.reached(session);
+        let mut term = Term::join(
+            &primary,
+            &self.context,
+            (run_id, found.run),
+            replication,
+            self.finder.lag(),
+        )
+        .await?;
+        let (id, joined) = (term.run(found.run).id, clock.now());
+        let wait = |resumes: Time| {
+            let session = Err(NodeError::Failover { left: resumes.since(clock.now()) });
+            self.state.send_replace(State {
+                session,
+                attempt: Some(self.attempt),
+                resumes: Some(resumes),
+            });
+            self.context.inbox.changed();
+            if clock.now().since(joined) >= PLANNED {
+                self.report_failover(id, resumes);
+            }
+        };
+        term.begin(&primary, wait).await?;
+        if term.run(found.run).is_successor {
+            self.report_failover(id, term.counts_from());
         }
-        dialled.liveness.heard(self.context.clock.now());
-        Ok(Some(Session::new(dialled, found, self.epoch + 1, &self.context)))
+        Ok(Some(term))
+    }
+
+    /// Reports the term `id` once, unless it had begun and served its grace before this client first connected.
+    fn report_failover(&self, id: u64, resumes: Time) {
+        let left = resumes.since(self.context.clock.now());
+        if self.failover.swap(id, Ordering::Relaxed) != id
+            && (self.former.is_some() || !left.is_zero())
+        {
+            telemetry::failover(&self.name, left);
+        }
+    }
+
+    fn reached<'a>(&'a self, session: &'a Session) -> Reached<'a> {
+        let Session { endpoint, connection, found, .. } = session;
+        Reached {
+            finder: &self.finder,
+            context: &self.context,
+            endpoint,
+            connection,
+            run_id: found.run_id.as_deref(),
+        }
+    }
+
+    /// From when the server's grace runs. A replacement has missed its predecessor's commands, whatever its uptime (S5). If
+    /// both ran at the same time, the predecessor may have served other clients until now.
+    fn start_of(&self, session: &Session) -> Time {
+        let run = session.found.run;
+        let Some((former, run_id)) = self.former.as_ref().zip(session.found.run_id.as_ref()) else {
+            return run.latest_start;
+        };
+        match &session.term {
+            Some(term) if term.follows(&former.run_id) => run.latest_start,
+            _ if former.run_id == *run_id => run.latest_start.max(former.up_since),
+            _ if former.was_beside(run.earliest_start) => self.context.clock.now(),
+            _ => run.latest_start.max(former.ended),
+        }
     }
 
     /// Publishes the session and returns when it has ended.
@@ -306,11 +405,23 @@ impl Supervisor {
         self.reported.clear();
         self.publish(Ok(session.clone()));
 
-        let Self { name, source, context, .. } = &*self;
-        let checks = Checks { name, source, context, session: &session };
+        let primary = self.reached(&session);
+        let checks = Checks {
+            name: &self.name,
+            context: &self.context,
+            session: &session,
+            primary: &primary,
+        };
+        let term = async {
+            match session.term.clone().zip(session.liveness.belief.get()) {
+                Some((term, belief)) => term.keep(&primary, belief).await,
+                None => pending().await,
+            }
+        };
         let cause = tokio::select! {
             biased;
             cause = self.watch(&session) => cause,
+            () = term => DEPOSED,
             cause = checks.run(), if !session.is_supplied() => cause,
         };
         session.liveness.lose(cause);
@@ -325,7 +436,12 @@ impl Supervisor {
         self.reported.push(NodeError::Down(cause.to_owned()));
         self.pause = FIRST_RETRY;
         self.short = if now.since(since) < STEADY_AFTER { self.short.saturating_add(1) } else { 0 };
-        telemetry::node_lost(&self.name, cause, self.short, is_news(self.short));
+        telemetry::node_lost(
+            &self.name,
+            cause,
+            self.short,
+            is_news(self.short) && cause != REPLICATED,
+        );
         // A single disconnect is usually a restart, so reconnect at once. Do the same after a short but useful
         // connection, because leases may depend on the next one (L6).
         if self.short > 1 && heard <= since.plus(USEFUL_AFTER) {
@@ -342,6 +458,9 @@ impl Supervisor {
         };
         if *run_id == former.run_id {
             return "same";
+        }
+        if session.term.is_some() {
+            return "another";
         }
         if self.left.contains(run_id) {
             telemetry::several_servers(&self.name);
@@ -372,12 +491,13 @@ impl Supervisor {
     async fn watch(&self, session: &Session) -> &'static str {
         let clock = self.context.clock;
         let beats = async {
-            let mut pause = HEARTBEAT;
+            let (mut pause, mut counts_replicas) = (HEARTBEAT, false);
             let mut asked = clock.now();
             loop {
                 clock.sleep_until(asked.plus(pause)).await;
                 asked = clock.now();
-                session.beat().await;
+                counts_replicas = session.term.is_none() && !counts_replicas;
+                session.beat(counts_replicas).await;
                 pause = if session.liveness.last() >= asked { HEARTBEAT } else { LEAST_BEAT };
             }
         };
@@ -443,7 +563,7 @@ const MOVED: &str = "its address leads to another server";
 /// refused, or the user has lost a permission.
 struct Checks<'a> {
     name: &'a str,
-    source: &'a Source,
+    primary: &'a Reached<'a>,
     context: &'a Context,
     session: &'a Session,
 }
@@ -465,9 +585,9 @@ impl Checks<'_> {
         let (mut failures, mut warned) = (0, false);
         loop {
             self.pause().await;
-            match self.trial().await {
-                Ok(true) => return,
-                Ok(false) => (failures, warned) = (0, false),
+            match self.primary.is_current().await {
+                Ok(false) => return,
+                Ok(true) => (failures, warned) = (0, false),
                 Err(cause) => {
                     failures = FAILURES.min(failures + 1);
                     // One slow answer proves nothing.
@@ -478,33 +598,6 @@ impl Checks<'_> {
                 }
             }
         }
-    }
-
-    fn is_another(&self, run_id: &str) -> bool {
-        self.session.found.run_id.as_ref().is_some_and(|own| own != run_id)
-    }
-
-    /// Whether a new connection reaches another usable server.
-    async fn trial(&self) -> Result<bool, NodeError> {
-        let resolved = self.source.resolve().await?;
-        let trial =
-            timeout(self.source.patience(self.context), self.leads_elsewhere(resolved)).await;
-        trial.unwrap_or(Err(NodeError::TimedOut))
-    }
-
-    async fn leads_elsewhere(&self, resolved: Option<Resolved>) -> Result<bool, NodeError> {
-        // Use the session's protocol, because a server may accept one version and refuse the other.
-        let dialled = self
-            .source
-            .dial(self.context, resolved.as_ref(), 0, self.session.found.listens)
-            .await?;
-        let Dialled { connection, .. } = dialled.ok_or(NodeError::Broken)?;
-        let found = run_id(&connection).await?;
-        let is_another = found.is_some_and(|found| self.is_another(&found));
-        if is_another {
-            shake(&connection, self.context, false).await?;
-        }
-        Ok(is_another)
     }
 
     /// Checks that the user may still run every command.

@@ -9,16 +9,17 @@ use std::{
     time::Duration,
 };
 
-use futures::TryFutureExt;
+use futures::{FutureExt, TryFutureExt};
 use redis::{Cmd, RedisError, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
     Context, SharedClock,
     connection::{Connection, Liveness},
-    dial::Dialled,
+    dial::{Dialled, Endpoint},
     fault,
     handshake::{self, ServerInfo},
+    term::{DEPOSED, Term},
     timeout_at,
     wire::{self, Invocation},
 };
@@ -31,27 +32,41 @@ use crate::{
 /// How late a timeout may fire in a process that is not overloaded.
 const LATE: Duration = Duration::from_millis(25);
 
+/// The cause given for ending a session so that the next one joins a term.
+pub(super) const REPLICATED: &str = "the server has got a replica";
+
 /// A connection that has completed its handshake.
 pub(super) struct Session {
-    connection: Connection,
+    pub(super) endpoint: Endpoint,
+    pub(super) connection: Connection,
+    /// The server's term, if it is the primary of a group.
+    pub(super) term: Option<Term>,
     pub(super) epoch: u64,
     pub(super) found: ServerInfo,
     pub(super) liveness: Arc<Liveness>,
     pub(super) node_clock: SharedClock,
-    /// The commands of a heartbeat, and why the server refused the last one's write.
-    beat: Vec<Cmd>,
+    /// The write of a heartbeat, and why the server refused the last one.
+    write: Cmd,
     refusal: Mutex<Option<NodeError>>,
     clock: Clock,
     node_timeout: Duration,
 }
 
 impl Session {
-    pub(super) fn new(dialled: Dialled, found: ServerInfo, epoch: u64, context: &Context) -> Self {
+    pub(super) fn new(
+        endpoint: Endpoint,
+        dialled: Dialled,
+        found: ServerInfo,
+        epoch: u64,
+        context: &Context,
+    ) -> Self {
         Self {
+            write: handshake::empty_write(&dialled.connection, context),
+            endpoint,
             connection: dialled.connection,
+            term: None,
             epoch,
             node_clock: SharedClock::new(found.clock, &context.settings),
-            beat: vec![cmd("TIME"), handshake::empty_write(context)],
             refusal: Mutex::new(found.refusal.clone()),
             found,
             liveness: dialled.liveness,
@@ -77,7 +92,8 @@ impl Session {
         invocation: &Invocation,
         deadline: Time,
     ) -> Result<Vec<Value>, NodeError> {
-        let sent = self.clock.now();
+        let (sent, belief) = (self.clock.now(), self.liveness.belief.get());
+        belief.inspect(|belief| belief.need());
         let call = self.connection.invoke(invocation).map_err(|error| self.failed(&error));
         let reply = timeout_at(self.clock, deadline, call).await.inspect_err(|error| {
             if *error == NodeError::TimedOut {
@@ -90,35 +106,51 @@ impl Session {
         let answers = invocation.answers(reply, &self.node_clock, sent, received);
         let answers = answers.inspect_err(|error| self.judge(error))?;
         answers.iter().filter_map(wire::failure).for_each(|error| self.judge(&error));
+        if let Some(belief) = belief.filter(|belief| !belief.covers(received)) {
+            // The commands have run, but on a server that may have been replaced.
+            let covered = timeout_at(self.clock, deadline, belief.cover(received).map(Ok));
+            Box::pin(covered).await.map_err(|_| unconfirmed())?;
+        }
         Ok(answers)
     }
 
-    /// Sends a heartbeat, which reads the server's clock and finds out whether the server accepts writes.
-    pub(super) async fn beat(&self) {
+    /// Sends a heartbeat, which finds out whether the server accepts writes. It also reads the server's clock, or, if
+    /// `counts_replicas` is set, whether a server without replicas has got one.
+    pub(super) async fn beat(&self, counts_replicas: bool) {
         let sent = self.clock.now();
-        let mut replies =
-            match timeout(self.node_timeout, self.connection.requests(self.beat.clone())).await {
-                Ok(Ok(replies)) => replies.into_iter(),
-                // A user-supplied connection may time out sooner, and then no call can wait for longer.
-                Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
-                    return self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
-                }
-                Ok(Err(_)) => return,
-                Err(_) => return self.unanswered(sent),
-            };
+        let read = if counts_replicas { handshake::info("replication") } else { cmd("TIME") };
+        let mut replies = match timeout(
+            self.node_timeout,
+            self.connection.requests(vec![read, self.write.clone()]),
+        )
+        .await
+        {
+            Ok(Ok(replies)) => replies.into_iter(),
+            // A user-supplied connection may time out sooner, and then no call can wait for longer.
+            Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
+                return self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
+            }
+            Ok(Err(_)) => return,
+            Err(_) => return self.unanswered(sent),
+        };
         let now = self.clock.now();
         self.liveness.heard(now);
-        if let Some(millis) = replies.next().and_then(|time| wire::time(&time.ok()?)) {
+        let read = replies.next().and_then(Result::ok).unwrap_or(Value::Nil);
+        if let Some(millis) = wire::time(&read) {
             self.node_clock.learn(millis, sent, now);
+        }
+        if handshake::replication(&read).is_some_and(|replication| replication.is_in_use()) {
+            self.liveness.lose(REPLICATED);
         }
         let refusal = replies.next().and_then(handshake::refusal);
         refusal.iter().for_each(|refusal| self.judge(refusal));
         *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
     }
 
-    /// Why the server refused the last heartbeat's write, if it did.
+    /// Why the server refused the last heartbeat's write, or why its answers do not count.
     pub(super) fn refusal(&self) -> Option<NodeError> {
-        self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        refusal.or_else(|| self.liveness.belief.get()?.is_stale().then(unconfirmed))
     }
 
     /// Checks again that the user may run every command. Returns `None` if the check is inconclusive.
@@ -145,6 +177,7 @@ impl Session {
         match failure {
             NodeError::Broken => self.liveness.lose("the connection broke"),
             NodeError::Garbled => self.liveness.lose("an answer was not understood"),
+            _ if failure.is_deposed() => self.liveness.lose(DEPOSED),
             // Name the cause now, because the next handshake may miss it by chance.
             _ if *failure == fault::several_servers() => {
                 self.liveness.lose("the address leads to several servers");
@@ -162,4 +195,11 @@ impl Session {
             self.liveness.unanswered(started, waited, self.node_timeout);
         }
     }
+}
+
+fn unconfirmed() -> NodeError {
+    NodeError::Down(
+        "neither its replicas nor a look-up confirm that the server is still the primary"
+            .to_owned(),
+    )
 }

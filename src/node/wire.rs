@@ -3,11 +3,11 @@
 //! Parsing is strict. An answer must have exactly the shape that the script's header gives, with every number in range.
 //! redis-rs's own conversions are too lenient: they read -1 as 18446744073709551615.
 
-use std::{sync::LazyLock, time::Duration};
+use std::{collections::BTreeSet, sync::LazyLock, time::Duration};
 
-use redis::{Cmd, Value, cmd};
+use redis::{Arg, Cmd, Value, cmd};
 
-use super::{SharedClock, fault};
+use super::{SharedClock, fault, term::Replication};
 use crate::{
     error::NodeError,
     proto::{
@@ -33,12 +33,13 @@ pub(crate) enum Script {
     Revoke,
     List,
     Handshake,
+    Term,
 }
 
 impl Script {
     /// All scripts, in the order of the enum: `script as usize` is the index.
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake, Self::Term];
 
     /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
     /// connection on anything longer, instead of saying what it wants.
@@ -60,6 +61,7 @@ impl Script {
             Self::Revoke => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/revoke.lua")],
             Self::List => &[include_str!("../scripts/list.lua")],
             Self::Handshake => &[include_str!("../scripts/handshake.lua")],
+            Self::Term => &[include_str!("../scripts/term.lua")],
         };
         let lines = files.iter().flat_map(|file| file.lines()).map(str::trim_start);
         lines.filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n")
@@ -67,7 +69,7 @@ impl Script {
 
     /// The name by which a server knows the script.
     pub(crate) fn hash(self) -> &'static str {
-        static HASHES: LazyLock<[String; 5]> = LazyLock::new(|| {
+        static HASHES: LazyLock<[String; 6]> = LazyLock::new(|| {
             Script::ALL.map(|script| sha1_smol::Sha1::from(script.code()).digest().to_string())
         });
         &HASHES[self as usize]
@@ -86,7 +88,8 @@ impl Script {
 pub(crate) struct Invocation {
     pub(crate) script: Script,
     pub(crate) cmd: Cmd,
-    /// How many answers must come back.
+    /// How many keys it has, and how many answers must come back.
+    keys: usize,
     answers: usize,
 }
 
@@ -97,7 +100,7 @@ impl Invocation {
         let words = 6 + 3 * keys.len();
         let mut cmd = Cmd::with_capacity(words, 32 * words);
         cmd.arg("EVALSHA").arg(script.hash()).arg(keys.len()).arg(keys);
-        Self { script, cmd, answers }
+        Self { script, cmd, keys: keys.len(), answers }
     }
 
     /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock.
@@ -143,6 +146,39 @@ impl Invocation {
         let mut call = Self::new(Script::Handshake, &keys, 1);
         call.cmd.arg(channel);
         call
+    }
+
+    /// See `scripts/term.lua`.
+    pub(crate) fn term(key: &str, mark: Mark, run_id: &str, replication: &Replication) -> Self {
+        let (action, span, uptime) = match mark {
+            Mark::Join { overlap, uptime } => ("join", overlap, uptime),
+            Mark::Beat => ("beat", Duration::ZERO, Duration::ZERO),
+            Mark::Vouch { served } => ("vouch", served, Duration::ZERO),
+        };
+        let mut call = Self::new(Script::Term, &[key], 1);
+        call.cmd
+            .arg(&[action, run_id, &replication.id])
+            .arg(u8::from(replication.former_id.is_some()));
+        call.cmd.arg(replication.replicas.len()).arg(&[as_millis(span), as_millis(uptime)]);
+        call
+    }
+
+    /// The command for a cluster, with `tag` in front of each key. `list.lua` has no keys, and gets it as an argument.
+    pub(super) fn tagged(&self, tag: &str) -> Cmd {
+        let mut tagged = Cmd::new();
+        for (index, word) in self.cmd.args_iter().enumerate() {
+            match word {
+                Arg::Simple(key) if (3..3 + self.keys).contains(&index) => {
+                    tagged.arg([tag.as_bytes(), key].concat())
+                }
+                Arg::Simple(word) => tagged.arg(word),
+                _ => continue,
+            };
+        }
+        if self.script == Script::List {
+            tagged.arg(tag);
+        }
+        tagged
     }
 
     /// Takes the script's reply apart, and returns the answers. The reply begins with a reading of the node's clock,
@@ -326,6 +362,82 @@ pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
     })
 }
 
+/// What a call of `term.lua` does.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Mark {
+    Join { overlap: Duration, uptime: Duration },
+    Beat,
+    Vouch { served: Duration },
+}
+
+/// The marker of a term; see `term.lua`. Times are in milliseconds of the server's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Marker {
+    pub(crate) now: u64,
+    pub(crate) begins: u64,
+    pub(crate) since: u64,
+    pub(crate) replicas: usize,
+    pub(crate) previous: Option<Predecessor>,
+}
+
+/// The primary of the previous term.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Predecessor {
+    pub(crate) run_id: String,
+    pub(crate) id: String,
+    /// The time from its last known beat to the first join of this term.
+    pub(crate) gap: Duration,
+}
+
+/// The reply of `term.lua`; `None` if the term is over.
+pub(crate) fn marker(reply: Value) -> Result<Option<Marker>, NodeError> {
+    let (now, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
+    let parse = |word: &str, values: &[Value]| match (word, values) {
+        ("over", []) => Some(None),
+        ("term", [begins, since, replicas, run_id, id, gap]) => {
+            let previous = Predecessor { run_id: shown(run_id)?, id: shown(id)?, gap: span(gap)? };
+            let (previous, replicas) =
+                (Some(previous).filter(|it| it.run_id != "-"), number(replicas)?.try_into().ok()?);
+            Some(Some(Marker {
+                now,
+                begins: number(begins)?,
+                since: number(since)?,
+                replicas,
+                previous,
+            }))
+        }
+        _ => None,
+    };
+    read(answers.first().ok_or(NodeError::Garbled)?, parse)
+}
+
+/// A sentinel's answer that names a primary.
+pub(super) fn host_and_port(reply: &Value) -> Option<(&str, u16)> {
+    let [host, port] = array(reply)? else { return None };
+    Some((text(host)?, text(port)?.parse().ok()?))
+}
+
+/// The primaries of a cluster, each as its host and port, and the one that serves a certain hash slot.
+pub(super) struct Shards<'a> {
+    pub(super) primaries: BTreeSet<(&'a str, u16)>,
+    pub(super) owner: Option<(&'a str, u16)>,
+}
+
+/// The answer of `CLUSTER SLOTS`. A host is empty if it is that of the server that answered.
+pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
+    let mut shards = Shards { primaries: BTreeSet::new(), owner: None };
+    for range in array(reply)? {
+        let [first, last, primary, ..] = array(range)? else { return None };
+        let [host, port, ..] = array(primary)? else { return None };
+        let primary = (text(host).unwrap_or_default(), number(port)?.try_into().ok()?);
+        shards.primaries.insert(primary);
+        if (number(first)?..=number(last)?).contains(&(slot as u64)) {
+            shards.owner = Some(primary);
+        }
+    }
+    Some(shards)
+}
+
 /// A message that a script has published to the client.
 pub(crate) fn push(payload: &str) -> Option<Push> {
     let mut parts = payload.splitn(3, ' ');
@@ -334,7 +446,7 @@ pub(crate) fn push(payload: &str) -> Option<Push> {
 }
 
 /// Hashes with FNV-1a, which gives the same result in every process and version.
-pub(super) fn digest(text: &str) -> u64 {
+pub(crate) fn digest(text: &str) -> u64 {
     let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
 }

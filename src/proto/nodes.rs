@@ -12,7 +12,7 @@ use super::{
 };
 use crate::error::NodeError;
 
-/// One run of a server: the life of its process.
+/// One run of a server: the life of its process, or the time for which it serves in place of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Run {
     /// A digest of the run id; 0 if the server reports none.
@@ -20,6 +20,8 @@ pub(crate) struct Run {
     /// The server started between these two times.
     pub(crate) earliest_start: Time,
     pub(crate) latest_start: Time,
+    /// Whether the server has taken over from another. Only errors tell this apart from a restart.
+    pub(crate) is_successor: bool,
 }
 
 /// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines need (R1).
@@ -73,6 +75,8 @@ pub(crate) struct Status {
     pub(crate) link: Result<Link, NodeError>,
     /// When the attempt began that made the connection, or that failed. `None` if no attempt has ended yet.
     pub(crate) attempt: Option<Time>,
+    /// If the node is down on purpose, when it will be back and past its grace.
+    pub(crate) resumes: Option<Time>,
 }
 
 /// The nodes of one client.
@@ -144,10 +148,12 @@ impl Nodes {
         self.grace_ends[index]
     }
 
-    /// When a quorum of the connected nodes is past its grace; `None` if too few are connected.
+    /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many are away.
     pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
-        let connected = self.indices().filter(|index| self.link(*index).is_ok());
-        self.quorum().earliest(connected.map(|index| self.grace_ends[index]))
+        let end = |index| {
+            self.link(index).map(|_| self.grace_ends[index]).ok().or(self.status[index].resumes)
+        };
+        self.quorum().earliest(self.indices().filter_map(end))
     }
 
     /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes fail or are as young.
@@ -165,11 +171,13 @@ impl Nodes {
         is_open || self.may_leave_grace(now, timing)
     }
 
-    /// Why a node cannot give a fresh vote.
-    pub(crate) fn obstacle(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
-        let left = self.grace_end(index).since(now);
-        let grace = || (!left.is_zero()).then_some(NodeError::RestartGrace { left });
-        self.link(index).err().cloned().or_else(grace)
+    /// The error for a connected node that is in its grace.
+    pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
+        let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
+        Some(match self.link(index).ok()?.run.is_successor {
+            true => NodeError::Failover { left },
+            false => NodeError::RestartGrace { left },
+        })
     }
 
     /// Whether a quorum of the nodes pushes to this client.
@@ -230,13 +238,18 @@ mod tests {
 
     /// A node whose run `id` started at `start`, reached at 100 s.
     fn up(id: u64, start: u64) -> Status {
-        let run = Run { id, earliest_start: at(start), latest_start: at(start) };
+        let run =
+            Run { id, earliest_start: at(start), latest_start: at(start), is_successor: false };
         let clock = NodeClock { micros: 0, at: Time::ORIGIN };
-        Status { link: Ok(Link { epoch: id, run, clock, pushes: true }), attempt: Some(at(100)) }
+        Status {
+            link: Ok(Link { epoch: id, run, clock, pushes: true }),
+            attempt: Some(at(100)),
+            resumes: None,
+        }
     }
 
     fn down(attempt: Option<u64>) -> Status {
-        Status { link: Err(NodeError::TimedOut), attempt: attempt.map(at) }
+        Status { link: Err(NodeError::TimedOut), attempt: attempt.map(at), resumes: None }
     }
 
     /// Which of the nodes are exempt from the grace after a client has seen these states.

@@ -571,7 +571,10 @@ impl Request {
         let sent = self.votes.iter().filter_map(|vote| Some(vote.last()?.at));
         self.moved = self.quorum().earliest(sent).unwrap_or(cx.now);
         if cx.nodes.quorum_grace_end() > Some(cx.now) && !cx.nodes.is_starting(cx.now, cx.timing) {
-            let left = |node| Some((node, grace_left(node, cx)?));
+            let left = |node| match cx.nodes.grace(node, cx.now)? {
+                NodeError::RestartGrace { left } => Some((node, left)),
+                _ => None,
+            };
             let nodes = cx.nodes.indices().filter_map(left).collect();
             self.events.push(EventKind::InGrace { nodes });
         }
@@ -810,10 +813,8 @@ impl Request {
             (Some(error), _) => Answer::Fails(error.clone()),
             // A request that stands aside has only sent releases.
             (None, Standing::Waiting { .. } | Standing::Released { .. }) => Answer::Agrees,
-            (None, Standing::Voted { counter, .. }) => match grace_left(node, cx) {
-                Some(left) if vote.trust(cx.now).is_none() => {
-                    Answer::Fails(NodeError::RestartGrace { left })
-                }
+            (None, Standing::Voted { counter, .. }) => match cx.nodes.grace(node, cx.now) {
+                Some(grace) if vote.trust(cx.now).is_none() => Answer::Fails(grace),
                 _ if *counter < self.floor(cx.now) => Answer::Open,
                 _ => Answer::Agrees,
             },
@@ -906,10 +907,10 @@ impl Request {
             None if vote.is_open() && !matches!(vote.standing, Standing::Waiting { .. }) => {
                 Answer::Open
             }
-            None => match grace_left(node, cx).filter(|_| !vote.is_denied()) {
-                Some(left) => Answer::Fails(NodeError::RestartGrace { left }),
-                None => Answer::Fails(NodeError::NoLease),
-            },
+            None => {
+                let grace = cx.nodes.grace(node, cx.now).filter(|_| !vote.is_denied());
+                Answer::Fails(grace.unwrap_or(NodeError::NoLease))
+            }
         });
         if tally.agreed >= self.quorum().size() {
             return Some(Ok(()));
@@ -1182,10 +1183,4 @@ fn when_unblocked(vote: &Vote) -> Time {
 /// When to ask a node again whose vote does not count: at the end of its grace (R6).
 fn when_counted(vote: &Vote, node: NodeIndex, cx: Cx<'_>) -> Time {
     if vote.trust(cx.now).is_some() { Time::NEVER } else { cx.nodes.grace_end(node) }
-}
-
-/// What is left of a connected node's grace.
-fn grace_left(node: NodeIndex, cx: Cx<'_>) -> Option<Duration> {
-    let left = cx.nodes.grace_end(node).since(cx.now);
-    (cx.nodes.link(node).is_ok() && !left.is_zero()).then_some(left)
 }

@@ -13,6 +13,9 @@ const SUFFIXES: [&str; 3] = [":redlock-fifo:queue", ":redlock-fifo:waiters", ":r
 /// Follows the name in the first key of a semaphore, so that a lock of the same name is unrelated.
 pub(crate) const SEMAPHORE: &str = ":redlock-fifo:permits";
 
+/// Follows the prefix in the key that records the term of a replicated server.
+const MARKER: &str = ":redlock-fifo:term";
+
 /// A valid name and its four keys. The keys share one allocation, because every request builds its own set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Resource {
@@ -64,7 +67,7 @@ impl Resource {
             }
             None => ("{", "}"),
         };
-        if SUFFIXES.iter().chain([&SEMAPHORE]).any(|suffix| keys.ends_with(suffix)) {
+        if SUFFIXES.iter().chain([&SEMAPHORE, &MARKER]).any(|suffix| keys.ends_with(suffix)) {
             return refuse("the name ends in a reserved suffix, such as `:redlock-fifo:queue`");
         }
         keys.push_str(kind);
@@ -94,6 +97,11 @@ impl Resource {
     pub(crate) fn is_semaphore(&self) -> bool {
         self.name.1 < self.ends[0]
     }
+}
+
+/// The key that records the term of a replicated server.
+pub(crate) fn marker_key(prefix: &str) -> String {
+    format!("{prefix}{MARKER}")
 }
 
 /// A key's Redis Cluster hash tag: the text between the first `{` and the next `}`, unless it is empty.

@@ -174,6 +174,14 @@ impl Timing {
         Some(self.restart_grace / 2).filter(|half| !half.is_zero())
     }
 
+    /// The shortest span whose drift allowance is `allowance`.
+    pub(crate) fn span_with_drift(&self, allowance: Duration) -> Duration {
+        scaled(
+            allowance.saturating_sub(GRANULARITY),
+            1.0 / self.clock_drift_factor.max(f64::EPSILON),
+        )
+    }
+
     fn drift(&self, duration: Duration) -> Duration {
         scaled(duration, self.clock_drift_factor).saturating_add(GRANULARITY)
     }

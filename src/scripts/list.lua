@@ -6,17 +6,18 @@
 -- KEYS    none
 -- ARGV    cursor  0 at first, then the one from the last answer
 --         prefix  the prefix of the lock keys
+--         tag     in a cluster: what every key has in front of that
 -- answer  {clock in ms, {'page', the next cursor or '0' at the end, {each lock key}}}
 --         {clock in ms, {'forbidden'}} if the user may not run SCAN
 
-local cursor, prefix = ARGV[1], ARGV[2]
+local cursor, prefix, tag = ARGV[1], ARGV[2], ARGV[3] or ''
 
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
 -- A key that the user may not access counts as missing.
 local function exists(key)
-  local left = redis.pcall('PTTL', key)
+  local left = redis.pcall('PTTL', tag .. key)
   return type(left) == 'number' and left ~= -2
 end
 
@@ -27,7 +28,7 @@ for _ = 1, 32 do
   cursor = page[1]
   for _, counter in ipairs(page[2]) do
     -- The stem is `{name}`, or a name that has a {hash tag} of its own.
-    local stem = string.match(counter, '^(.*):redlock%-fifo:seq$')
+    local stem = string.sub(counter, 1, #tag) == tag and string.match(counter, '^(.*):redlock%-fifo:seq$', #tag + 1) or ''
     local key = string.match(stem, '^{([^{}]+)}$') or string.find(stem, '{[^}]+}') and stem
     if key and string.sub(key, 1, #prefix) == prefix and (exists(key) or exists(stem .. ':redlock-fifo:queue')) then
       locks[#locks + 1] = key

@@ -17,6 +17,7 @@ pub(crate) const RENEWALS: &str = "redlock_fifo_renewals_total";
 pub(crate) const LOST: &str = "redlock_fifo_leases_lost_total";
 pub(crate) const SPLIT_VOTES: &str = "redlock_fifo_split_votes_total";
 pub(crate) const UNPOLLED: &str = "redlock_fifo_unpolled_grants_total";
+pub(crate) const FAILOVERS: &str = "redlock_fifo_failovers_total";
 pub(crate) const REFUSALS: &str = "redlock_fifo_refusals_total";
 #[cfg(feature = "metrics")]
 pub(crate) const NODE_ERRORS: &str = "redlock_fifo_node_errors_total";
@@ -39,6 +40,10 @@ mod facade {
 
     pub(crate) fn count(name: &'static str, label: Label<'_>) {
         counter!(name, labels(label)).increment(1);
+    }
+
+    pub(crate) fn register(name: &'static str, label: Label<'_>) {
+        counter!(name, labels(label)).increment(0);
     }
 
     pub(crate) fn count_node_error(node: &str, kind: &'static str) {
@@ -79,6 +84,7 @@ mod facade {
             (LOST, "Leases that were lost."),
             (SPLIT_VOTES, "How many times votes were given back."),
             (UNPOLLED, "Grants passed on because nobody polled."),
+            (FAILOVERS, "New primaries of the node that this process has seen."),
             (REFUSALS, "Calls that ended without a guard."),
             (NODE_ERRORS, "Calls to the node that failed."),
         ] {
@@ -105,6 +111,8 @@ mod facade {
 
     pub(crate) fn count(_: &'static str, _: Label<'_>) {}
 
+    pub(crate) fn register(_: &'static str, _: Label<'_>) {}
+
     pub(crate) fn count_node_error(_: &str, _: &'static str) {}
 
     pub(crate) fn change(_: &'static str, _: f64, _: Label<'_>) {}
@@ -114,4 +122,4 @@ mod facade {
     pub(crate) fn describe() {}
 }
 
-pub(crate) use facade::{change, count, count_node_error, describe, observe};
+pub(crate) use facade::{change, count, count_node_error, describe, observe, register};

@@ -25,6 +25,8 @@ fn every_key_reaches_its_setting() {
         max_hold = "1h 30m"
         node_timeout = "250ms"
         restart_grace = "15s"
+        address_lag = "2s"
+        slots = 6
         cold_start_grace = true
         clock_drift_factor = 0.02
         retry_count = 3
@@ -44,6 +46,8 @@ fn every_key_reaches_its_setting() {
         .max_hold(secs(5400))
         .node_timeout(millis(250))
         .restart_grace(secs(15))
+        .address_lag(secs(2))
+        .slots(6)
         .cold_start_grace(true)
         .clock_drift_factor(0.02)
         .retry_count(3)
@@ -57,7 +61,7 @@ fn every_key_reaches_its_setting() {
 
 #[test]
 fn missing_keys_keep_their_defaults_and_nodes_may_be_one_string() {
-    let config = read(r#"nodes = "redis://a, redis://b redis://c""#).unwrap();
+    let config = read(r#"nodes = "redis://a, redis://b,redis://c""#).unwrap();
     assert_eq!(
         shown(config),
         shown(FifoRedlock::builder().nodes(["redis://a", "redis://b", "redis://c"]))

@@ -53,6 +53,9 @@ pub(crate) struct Nodes {
         hide_default_value = true
     )]
     key_prefix: String,
+    /// The number of `slots` that the lock's clients use
+    #[arg(long, value_name = "N", global = true, default_value = "1")]
+    slots: usize,
     /// The username for the password in REDISCLI_AUTH. That password applies to all nodes, but is ignored if any URL
     /// contains a password
     #[arg(long, value_name = "NAME", global = true, default_value = "", hide_default_value = true)]
@@ -181,8 +184,10 @@ impl Nodes {
             let missing = "no nodes: set REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
             return Err(Failure::usage(missing));
         }
-        let mut builder =
-            FifoRedlock::builder().key_prefix(self.key_prefix).connect_timeout(CONNECT_TIMEOUT);
+        let mut builder = FifoRedlock::builder()
+            .key_prefix(self.key_prefix)
+            .slots(self.slots)
+            .connect_timeout(CONNECT_TIMEOUT);
         #[cfg(feature = "tls")]
         {
             let read = |file: &std::path::Path| {
@@ -207,7 +212,7 @@ impl Nodes {
             let user = self.user;
             builder = builder.credentials(move || (user.clone(), password.clone()));
         }
-        Ok(builder.nodes(urls))
+        Ok(builder.nodes([&nodes]))
     }
 }
 

@@ -1,0 +1,328 @@
+//! How a node's server is found: at a fixed address, through sentinels, or in a cluster.
+//!
+//! One sentinel or cluster member may be cut off together with a primary that has been replaced, and go on naming it. A
+//! look-up therefore needs a majority.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use redis::{Cmd, RedisResult, Value, aio::ConnectionManager, cmd};
+use tokio::time::timeout;
+
+use super::{
+    Context,
+    address::Address,
+    connection::Connection,
+    dial::Endpoint,
+    fault,
+    wire::{self, Shards},
+};
+use crate::{
+    error::NodeError,
+    proto::{quorum::Quorum, resource::has_tag},
+    settings::Settings,
+};
+
+/// How many hash slots a cluster has.
+const HASH_SLOTS: usize = 16_384;
+
+/// With fewer shards than this, a majority of them would not outlast the failure of one.
+const LEAST_SHARDS: usize = 3;
+
+/// What a user has given as a node.
+#[derive(Clone)]
+pub(crate) enum Source {
+    /// A server, a service's address, or a member of a cluster.
+    Address(Box<Address>),
+    /// `login` tells how to log in to the primary that the sentinels know as `service`.
+    Sentinel {
+        sentinels: Vec<Address>,
+        service: String,
+        login: Box<Address>,
+    },
+    Cluster(Vec<Address>),
+    Supplied(ConnectionManager),
+}
+
+impl Source {
+    /// The name of the node, which has this `index` in the client's list.
+    pub(crate) fn name(&self, index: usize) -> String {
+        match self {
+            Self::Address(address) => address.name().to_owned(),
+            Self::Sentinel { sentinels, service, login } => {
+                format!("{}/{service}/{}", list("sentinel", sentinels), login.db())
+            }
+            Self::Cluster(seeds) => list("cluster", seeds),
+            Self::Supplied(_) => format!("connection {index}"),
+        }
+    }
+
+    /// Whether the crate connects by TLS.
+    #[cfg(feature = "tls")]
+    pub(crate) fn is_encrypted(&self) -> bool {
+        match self {
+            Self::Address(address) | Self::Sentinel { login: address, .. } => {
+                address.is_encrypted()
+            }
+            Self::Cluster(seeds) => seeds.iter().any(Address::is_encrypted),
+            Self::Supplied(_) => false,
+        }
+    }
+}
+
+/// The URL of several servers, in an order that does not depend on the user's.
+fn list(kind: &str, addresses: &[Address]) -> String {
+    let mut servers: Vec<_> = addresses.iter().map(Address::server).collect();
+    servers.sort_unstable();
+    let scheme = if addresses.iter().any(Address::is_encrypted) { "rediss" } else { "redis" };
+    format!("{scheme}+{kind}://{}", servers.join(","))
+}
+
+/// Looks up the server of one node.
+pub(super) struct Finder {
+    source: Source,
+    context: Context,
+    /// Set once the node is known to be in a cluster.
+    slot: OnceLock<Slot>,
+    /// The primaries that the cluster had at the last look-up.
+    shards: Mutex<Vec<Address>>,
+    /// The connections to sentinels and to shards, by their addresses.
+    connections: Mutex<BTreeMap<String, Connection>>,
+}
+
+/// The hash slot that has all keys of a node.
+struct Slot {
+    number: usize,
+    /// What each key begins with, so that it is in that slot.
+    tag: Arc<str>,
+}
+
+impl Finder {
+    pub(super) fn new(source: Source, context: Context) -> Self {
+        let (slot, shards, connections) = Default::default();
+        let finder = Self { source, context, slot, shards, connections };
+        if let Source::Cluster(_) = finder.source {
+            finder.enter_cluster();
+        }
+        finder
+    }
+
+    /// Notes that the node's address leads into a cluster. Returns false if that changes nothing.
+    pub(super) fn enter_cluster(&self) -> bool {
+        let may_be_seed = matches!(self.source, Source::Address(_) | Source::Cluster(_));
+        may_be_seed && self.slot.set(Slot::new(&self.context.settings, self.context.slot)).is_ok()
+    }
+
+    /// Whether the server is one of a group, whatever it says of its replicas.
+    pub(super) fn is_group(&self) -> bool {
+        self.slot.get().is_some() || matches!(self.source, Source::Sentinel { .. })
+    }
+
+    /// For how long a look-up may still lead to a primary after another has led to its successor. Two majorities of the
+    /// sentinels share one. Those of a cluster need not, since a failover changes its primaries.
+    pub(super) fn lag(&self) -> Duration {
+        match self.source {
+            Source::Sentinel { .. } => Duration::ZERO,
+            _ => self.context.settings.address_lag,
+        }
+    }
+
+    /// The primaries of the cluster, if the node is in one.
+    pub(super) fn shards(&self) -> Vec<Address> {
+        lock(&self.shards).clone()
+    }
+
+    /// Where the node's server is now.
+    pub(super) async fn find(&self) -> Result<Endpoint, NodeError> {
+        let address = match (&self.source, self.slot.get()) {
+            (Source::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
+            (Source::Sentinel { sentinels, service, login }, _) => {
+                let asks = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
+                majority("sentinels", asks).await?
+            }
+            (Source::Address(seed), Some(slot)) => {
+                self.owner(std::slice::from_ref(seed), slot).await?
+            }
+            (Source::Cluster(seeds), Some(slot)) => self.owner(seeds, slot).await?,
+            (Source::Address(address), None) => (**address).clone(),
+            (Source::Cluster(_), None) => return Err(fault::no_cluster()),
+        };
+        Ok(Endpoint::Own {
+            address: Box::new(address),
+            tag: self.slot.get().map(|slot| slot.tag.clone()),
+        })
+    }
+
+    /// The primary of `service`, according to one sentinel.
+    async fn primary(
+        &self,
+        sentinel: &Address,
+        service: &str,
+        login: &Address,
+    ) -> Result<Address, NodeError> {
+        let question = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).clone();
+        let named = self
+            .ask(sentinel, question, "sentinel|get-master-addr-by-name")
+            .await
+            .and_then(|reply| {
+                let unknown =
+                    || fault::unsupported(format!("it does not know the service `{service}`"));
+                let (host, port) = wire::host_and_port(&reply).ok_or_else(unknown)?;
+                login.at(host, port).ok_or(NodeError::Garbled)
+            });
+        named.map_err(|error| fault::at("sentinel", sentinel.server(), error))
+    }
+
+    /// The primary that serves `slot`.
+    async fn owner(&self, seeds: &[Address], slot: &Slot) -> Result<Address, NodeError> {
+        let vote = async |shards: Vec<Address>| {
+            majority("shards", shards.iter().map(|shard| self.view(shard, slot))).await
+        };
+        let known = self.shards();
+        if known.len() >= LEAST_SHARDS
+            && let Ok(owner) = vote(known).await
+        {
+            return Ok(owner);
+        }
+        // A seed may be a name that has moved to another member, so ask over a new connection.
+        lock(&self.connections)
+            .retain(|server, _| seeds.iter().all(|seed| seed.server() != server));
+        let mut views: FuturesUnordered<_> =
+            seeds.iter().map(|seed| self.view(seed, slot)).collect();
+        let mut owner = Err(fault::no_cluster());
+        while owner.is_err()
+            && let Some(view) = views.next().await
+        {
+            owner = view;
+        }
+        drop(views);
+        match self.shards() {
+            shards if owner.is_ok() && shards.len() >= LEAST_SHARDS => vote(shards).await,
+            _ => owner,
+        }
+    }
+
+    /// The primary that serves `slot`, according to one member of the cluster. Remembers the shards that it names.
+    async fn view(&self, member: &Address, slot: &Slot) -> Result<Address, NodeError> {
+        let reply = self.ask(member, cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots").await?;
+        let Shards { primaries, owner } =
+            wire::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
+        let owner = owner
+            .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
+        *lock(&self.shards) =
+            primaries.iter().filter_map(|(host, port)| member.at(host, *port)).collect();
+        member.at(owner.0, owner.1).ok_or(NodeError::Garbled)
+    }
+
+    /// Sends `question`, the command `right`, over a connection that is kept for the next look-up.
+    async fn ask(&self, address: &Address, question: Cmd, right: &str) -> Result<Value, NodeError> {
+        let kept = lock(&self.connections).get(address.server()).cloned();
+        let endpoint = Endpoint::Own { address: Box::new(address.clone()), tag: None };
+        let connection = match kept {
+            Some(connection) => connection,
+            None => endpoint.open(&self.context).await?,
+        };
+        lock(&self.connections).insert(address.server().to_owned(), connection.clone());
+        let reply: Option<RedisResult<Value>> =
+            timeout(self.context.settings.timing.node_timeout, connection.request(&question))
+                .await
+                .ok();
+        let reply = reply
+            .ok_or(NodeError::TimedOut)
+            .and_then(|it| it.map_err(|error| fault::missing(&error, right)));
+        reply.inspect_err(|_| drop(lock(&self.connections).remove(address.server())))
+    }
+}
+
+impl Slot {
+    /// The hash slot for the client's slot `index`. A prefix that has a hash tag decides it. Otherwise the client's slots
+    /// lie evenly among the cluster's, so that shards of equal size get equal shares.
+    fn new(settings: &Settings, index: usize) -> Self {
+        let prefix = &settings.key_prefix;
+        if has_tag(prefix) {
+            return Self { number: hash_slot(prefix), tag: "".into() };
+        }
+        let width = HASH_SLOTS / settings.slots;
+        let middle = index * width + width / 4..(index + 1) * width - width / 4;
+        let candidate = |serial: u32| {
+            let tag = format!("{{{prefix}redlock-fifo:{serial}}}");
+            Self { number: hash_slot(&tag), tag: tag.into() }
+        };
+        (0..u32::MAX)
+            .map(candidate)
+            .find(|slot| middle.contains(&slot.number))
+            .unwrap_or_else(|| candidate(0))
+    }
+}
+
+/// The hash slot of a key that has a hash tag (redis.io, "Redis cluster specification").
+fn hash_slot(key: &str) -> usize {
+    let tag =
+        key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
+    usize::from(crc16::State::<crc16::XMODEM>::calculate(tag.as_bytes())) % HASH_SLOTS
+}
+
+/// The address that a majority of `asks` returns, as soon as there is one.
+async fn majority<F>(who: &str, asks: impl Iterator<Item = F>) -> Result<Address, NodeError>
+where
+    F: Future<Output = Result<Address, NodeError>>,
+{
+    let mut asks: FuturesUnordered<F> = asks.collect();
+    let (quorum, mut named, mut failures) = (Quorum::of(asks.len()), Vec::new(), Vec::new());
+    while let Some(answer) = asks.next().await {
+        match answer {
+            Ok(address) => {
+                named.push(address.server().to_owned());
+                if named.iter().filter(|server| *server == address.server()).count()
+                    >= quorum.size()
+                {
+                    return Ok(address);
+                }
+            }
+            Err(error) => failures.push(error),
+        }
+    }
+    let lasting = failures.iter().filter(|error| error.is_lasting()).count();
+    failures.sort_by_key(|error| !error.is_lasting());
+    let disagree = format!("no majority of the {who} names the same primary");
+    Err(match failures.into_iter().next() {
+        Some(error) if !quorum.possible_without(lasting) => error,
+        Some(NodeError::Down(cause)) => NodeError::Down(format!("{disagree}; {cause}")),
+        Some(error) => NodeError::Down(format!("{disagree}; {error}")),
+        None => NodeError::Down(disagree),
+    })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hash_slots_are_those_of_the_cluster_specification() {
+        assert_eq!(hash_slot("{123456789}"), 0x31c3);
+        assert_eq!(hash_slot("a{foo}b{bar}"), 12_182);
+    }
+
+    /// Clients of different versions must agree on the keys.
+    #[test]
+    fn slots_lie_evenly_and_never_change() {
+        let slots = |slots| {
+            (0..slots)
+                .map(move |index| Slot::new(&Settings { slots, ..Settings::default() }, index))
+        };
+        for count in [3, 6, 30, 255] {
+            let on =
+                |shard| slots(count).filter(|slot| slot.number * 3 / HASH_SLOTS == shard).count();
+            assert_eq!([0, 1, 2].map(on), [count / 3; 3]);
+        }
+        assert_eq!(slots(3).map(|slot| slot.tag.to_string()).collect::<Vec<_>>(), ["", "", ""]);
+    }
+}

@@ -1,0 +1,378 @@
+//! A replicated group as one node, whose primaries serve in terms.
+//!
+//! A successor may lack any number of writes, and its predecessor may go on answering. Three rules keep their votes apart:
+//!
+//! - **Belief.** An answer or a push counts only if it arrives within [`BELIEF`] of a moment at which the server was
+//!   confirmed to be the primary: a look-up begun then reached it, or all its replicas acknowledged a write made then.
+//! - **Overlap.** The first client to reach a successor records in the marker (`scripts/term.lua`) that its term begins one
+//!   overlap later. By then nobody believes the predecessor any more. Until then the node is down.
+//! - **Grace.** To the protocol, a term's beginning is a server's start, so the restart grace outlasts the old leases (R5).
+//!
+//! A planned failover loses nothing. If the predecessor testifies to that, the term begins at once, and continues the
+//! predecessor's grace.
+//!
+//! This module does no I/O of its own: it talks to a [`Primary`], which the simulation provides too.
+
+use std::{collections::VecDeque, convert::Infallible, time::Duration};
+
+use redis::Value;
+use tokio::sync::watch;
+
+use super::{
+    Context, HEARTBEAT,
+    wire::{self, Invocation, Mark, Marker},
+};
+use crate::{
+    error::NodeError,
+    proto::{
+        nodes::Run,
+        resource::marker_key,
+        time::Time,
+        timing::{Timing, scaled},
+    },
+    runtime::Clock,
+};
+
+/// How often the marker is written. Replicas acknowledge once a second.
+const BEAT: Duration = Duration::from_millis(500);
+
+/// How old a confirmation may get before the client looks the primary up.
+const DOUBT: Duration = Duration::from_secs(2);
+
+/// How long a confirmation lasts.
+const BELIEF: Duration = Duration::from_secs(3);
+
+/// After this long without a call, the client beats only with each heartbeat, and doubts later. Its next call then waits
+/// for a look-up.
+const IDLE: Duration = Duration::from_secs(30);
+const IDLE_DOUBT: Duration = Duration::from_secs(5);
+
+/// How often a client that waits for a term looks for testimony.
+const RECHECK: Duration = Duration::from_millis(200);
+
+/// The least grace after testimony. Waiters need it to subscribe and put their places back, or others would pass them (R4).
+const SETTLE: Duration = Duration::from_secs(1);
+
+/// The cause given for ending a connection to a server that is no longer the primary.
+pub(super) const DEPOSED: &str = "another server is the primary";
+
+/// What a server reports of its replication.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Replication {
+    pub(crate) is_primary: bool,
+    /// Names the stream of writes that the server makes or follows.
+    pub(crate) id: String,
+    /// The stream that this one continues without a gap: since a promotion, or since a demotion that lost nothing.
+    pub(crate) former_id: Option<String>,
+    /// How far the stream has got.
+    pub(crate) offset: u64,
+    pub(crate) replicas: Vec<Replica>,
+    /// Whether the server has had a replica lately.
+    pub(crate) has_backlog: bool,
+}
+
+/// A replica, as its primary sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Replica {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    /// How much of the stream it has acknowledged.
+    pub(crate) offset: u64,
+}
+
+impl Replication {
+    /// Whether the server may have a successor, or be one.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.has_backlog || self.former_id.is_some() || !self.replicas.is_empty()
+    }
+
+    /// How much of the stream all replicas have acknowledged; `None` if fewer than `expected` are attached, or none. A
+    /// missing replica may have been promoted.
+    fn acknowledged(&self, expected: usize) -> Option<u64> {
+        let least = self.replicas.iter().map(|replica| replica.offset).min();
+        least.filter(|_| self.replicas.len() >= expected)
+    }
+}
+
+/// What the previous term's server says of itself.
+#[derive(Clone, Debug)]
+pub(crate) struct Witness {
+    pub(crate) replication: Replication,
+    /// Whether it says that the marker's cluster slot is elsewhere.
+    pub(crate) has_moved_slot: bool,
+    /// The most by which the primary's clock can be ahead of this server's.
+    pub(crate) behind: Duration,
+}
+
+/// The server that a look-up has reached, and the ways to check on it.
+pub(crate) trait Primary: Sync {
+    /// Runs the script, and then reads the server's replication.
+    fn mark(
+        &self,
+        script: Invocation,
+    ) -> impl Future<Output = Result<(Value, Replication), NodeError>> + Send;
+
+    /// Looks the primary up again, and returns whether it is still this server.
+    fn is_current(&self) -> impl Future<Output = Result<bool, NodeError>> + Send;
+
+    /// Looks for the run `run_id` among these replicas, and among the other shards of a cluster.
+    fn witness(
+        &self,
+        run_id: &str,
+        replicas: &[Replica],
+    ) -> impl Future<Output = Option<Witness>> + Send;
+}
+
+/// One client's knowledge of one primary's term.
+#[derive(Clone, Debug)]
+pub(crate) struct Term {
+    context: Context,
+    run_id: String,
+    /// The last answer: when it came, and what it said.
+    heard: Time,
+    marker: Marker,
+    replication: Replication,
+}
+
+impl Term {
+    /// Joins the term of `primary`, and begins one if it is new. `run` is the server's process. A look-up may still lead to
+    /// a predecessor for `lag`.
+    pub(crate) async fn join(
+        primary: &impl Primary,
+        context: &Context,
+        (run_id, run): (&str, Run),
+        replication: Replication,
+        lag: Duration,
+    ) -> Result<Self, NodeError> {
+        let (now, overlap) =
+            (context.clock.now(), context.settings.timing.by_a_slow_clock(BELIEF + lag));
+        let (context, run_id) = (context.clone(), run_id.to_owned());
+        let mut term = Self { context, run_id, heard: now, marker: Marker::default(), replication };
+        term.mark(primary, Mark::Join { overlap, uptime: now.since(run.latest_start) }).await?;
+        Ok(term)
+    }
+
+    /// Waits until the term has begun. Meanwhile, `report` is told at intervals when votes will count at the latest.
+    pub(crate) async fn begin(
+        &mut self,
+        primary: &impl Primary,
+        mut report: impl FnMut(Time),
+    ) -> Result<(), NodeError> {
+        let clock = self.context.clock;
+        while self.marker.now < self.marker.begins {
+            report(self.counts_from());
+            let left = Duration::from_millis(self.marker.begins - self.marker.now);
+            let testimony = tokio::select! {
+                biased;
+                pause = self.testimony(primary) => pause,
+                // A witness that cannot be reached must not delay the term.
+                () = clock.sleep_until(self.heard.plus(left.min(DOUBT))) => None,
+            };
+            let grace = self.timing().grace();
+            let mark = match testimony {
+                Some(pause) => Mark::Vouch { served: grace.saturating_sub(pause) },
+                None => {
+                    clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
+                    Mark::Beat
+                }
+            };
+            self.mark(primary, mark).await?;
+        }
+        Ok(())
+    }
+
+    /// If the predecessor has handed over everything, how much grace the term still needs.
+    async fn testimony(&self, primary: &impl Primary) -> Option<Duration> {
+        let (own, previous) = (&self.replication, self.marker.previous.as_ref()?);
+        let Witness { replication: its, has_moved_slot, behind } =
+            primary.witness(&previous.run_id, &own.replicas).await?;
+        // A replica that is missing may have served a term in between, of which the marker knows nothing.
+        let has_stepped_down = !its.is_primary
+            && its.id == own.id
+            && its.former_id.as_ref() == Some(&previous.id)
+            && own.replicas.len() + its.replicas.len() >= self.marker.replicas;
+        // So may the slot's new shard, if it has failed over since the marker was last written.
+        let has_handed_over = its.is_primary
+            && its.id == previous.id
+            && has_moved_slot
+            && (own.former_id.is_none() || previous.gap <= IDLE_DOUBT);
+        // Keys expire by the clock, so here they end early. The grace must outlast the leases that allow for less drift.
+        (has_stepped_down || has_handed_over)
+            .then(|| SETTLE.max(self.timing().span_with_drift(behind)))
+    }
+
+    /// The term as the protocol sees it, from the server's process `run`.
+    pub(crate) fn run(&self, run: Run) -> Run {
+        let Marker { begins, previous, .. } = &self.marker;
+        Run {
+            id: if *begins == 0 {
+                run.id
+            } else {
+                wire::digest(&format!("{}{previous:?}", self.run_id)) | 1
+            },
+            // Another server of the group may be older, so this is never a new deployment (R5).
+            earliest_start: Time::ORIGIN,
+            latest_start: self.time_of(self.marker.since),
+            is_successor: *begins > 0,
+        }
+    }
+
+    /// When the term's fresh votes count.
+    pub(crate) fn counts_from(&self) -> Time {
+        self.time_of(self.marker.since).plus(self.timing().grace())
+    }
+
+    /// Whether the marker names the run `run_id` as this term's predecessor.
+    pub(crate) fn follows(&self, run_id: &str) -> bool {
+        self.marker.previous.as_ref().is_some_and(|previous| previous.run_id == run_id)
+    }
+
+    /// Keeps `belief` up to date. Returns when the term is over.
+    pub(crate) async fn keep(mut self, primary: &impl Primary, belief: &Belief) {
+        let clock = self.context.clock;
+        let look_ups = async {
+            loop {
+                belief.rest(|state| state.confirmed, DOUBT, IDLE_DOUBT).await;
+                let asked = clock.now();
+                match primary.is_current().await {
+                    Ok(true) => belief.confirm(asked),
+                    Ok(false) => return,
+                    Err(_) => {}
+                }
+                clock.sleep_until(asked.plus(BEAT)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            Err(()) = self.beat(primary, belief) => {}
+            () = look_ups => {}
+        }
+    }
+
+    /// Writes the marker at intervals, and sees which of those writes the replicas have acknowledged.
+    async fn beat(&mut self, primary: &impl Primary, belief: &Belief) -> Result<Infallible, ()> {
+        let mut written = VecDeque::new();
+        loop {
+            let sent = self.context.clock.now();
+            match self.mark(primary, Mark::Beat).await {
+                Ok(()) => {
+                    written.push_back((sent, self.replication.offset));
+                    written.retain(|(at, _)| sent.since(*at) <= IDLE_DOUBT);
+                    let acknowledged = self.replication.acknowledged(self.marker.replicas);
+                    let replicated =
+                        written.iter().rfind(|(_, offset)| Some(*offset) <= acknowledged);
+                    replicated.inspect(|(at, _)| belief.confirm(*at));
+                    belief.state.send_modify(|state| state.marked = sent);
+                }
+                Err(error) if error.is_deposed() => return Err(()),
+                Err(_) => {}
+            }
+            belief.rest(|_| sent, BEAT, HEARTBEAT).await;
+        }
+    }
+
+    /// Runs the marker's script. Fails if the server is no longer in this term.
+    async fn mark(&mut self, primary: &impl Primary, mark: Mark) -> Result<(), NodeError> {
+        let key = marker_key(&self.context.settings.key_prefix);
+        let (reply, replication) =
+            primary.mark(Invocation::term(&key, mark, &self.run_id, &self.replication)).await?;
+        let is_same = replication.is_primary && replication.id == self.replication.id;
+        self.marker = wire::marker(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
+        (self.heard, self.replication) = (self.context.clock.now(), replication);
+        Ok(())
+    }
+
+    /// The latest time at which the server's clock reads `millis`.
+    fn time_of(&self, millis: u64) -> Time {
+        let span = Duration::from_millis(millis.abs_diff(self.marker.now));
+        if millis < self.marker.now {
+            self.heard.minus(scaled(span, 1.0 - self.timing().clock_drift_factor))
+        } else {
+            self.heard.plus(span)
+        }
+    }
+
+    fn timing(&self) -> &Timing {
+        &self.context.settings.timing
+    }
+}
+
+/// Until when a client believes that the server on one connection is the primary.
+#[derive(Debug)]
+pub(crate) struct Belief {
+    clock: Clock,
+    state: watch::Sender<Grounds>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Grounds {
+    /// The last moments at which the server had no successor, and at which it was in the same term.
+    confirmed: Time,
+    marked: Time,
+    /// When the last call was made.
+    used: Time,
+}
+
+impl Grounds {
+    fn as_of(&self) -> Time {
+        self.confirmed.min(self.marked)
+    }
+}
+
+impl Belief {
+    /// The belief in a server that was reached by a look-up begun at `asked`, and whose term was joined afterwards.
+    pub(crate) fn new(clock: Clock, asked: Time) -> Self {
+        Self {
+            clock,
+            state: watch::Sender::new(Grounds {
+                confirmed: asked,
+                marked: asked,
+                used: clock.now(),
+            }),
+        }
+    }
+
+    /// Notes that a call is being made, so that the belief is kept fresh.
+    pub(crate) fn need(&self) {
+        let now = self.clock.now();
+        self.state
+            .send_if_modified(|state| now.since(std::mem::replace(&mut state.used, now)) >= IDLE);
+    }
+
+    /// Whether a message that has arrived at `received` counts.
+    pub(crate) fn covers(&self, received: Time) -> bool {
+        received < self.state.borrow().as_of().plus(BELIEF)
+    }
+
+    /// Waits until a message that has arrived at `received` counts. A later confirmation covers it as well.
+    pub(crate) async fn cover(&self, received: Time) {
+        let mut changes = self.state.subscribe();
+        while !self.covers(received) {
+            // This cannot fail, since `self` has the sender.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Whether the attempts to confirm the primary are failing.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.clock.now().since(self.state.borrow().as_of()) > IDLE_DOUBT + BEAT * 2
+    }
+
+    fn confirm(&self, as_of: Time) {
+        self.state.send_modify(|state| state.confirmed = state.confirmed.max(as_of));
+    }
+
+    /// Sleeps until `busy` after the time `from`, or until `idle` after it while no calls are made.
+    async fn rest(&self, from: impl Fn(&Grounds) -> Time, busy: Duration, idle: Duration) {
+        let mut changes = self.state.subscribe();
+        loop {
+            let (state, now) = (*changes.borrow_and_update(), self.clock.now());
+            let until = from(&state).plus(if now.since(state.used) < IDLE { busy } else { idle });
+            tokio::select! {
+                biased;
+                () = self.clock.sleep_until(until) => return,
+                _ = changes.changed() => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+-- Keeps the marker of a replicated server, which says when the present primary's term begins. See node/term.rs.
+--
+-- The marker is replicated like any key and never expires, so a successor finds its predecessor's. Each call writes it,
+-- which gives the replicas something to acknowledge.
+--
+-- KEYS    the marker
+-- ARGV    action    join   on a new connection: begins a term if the marker is another's
+--                   beat   later: never begins a term, because its ids may be stale
+--                   vouch  a beat that brings the start forward, because the predecessor has lost nothing
+--         run, id   the server's run id and replication id
+--         promoted  1 if the server has been a replica
+--         replicas  how many are attached
+--         span      in ms; join: the overlap; vouch: how much of the grace may count as served
+--         uptime    in ms, at least
+-- answer  {clock in ms, {'term', begins, since, replicas, previous run, previous id, ms from its last beat to the join}}
+--           begins    the term's first moment; 0 if it has no predecessor
+--           since     the moment from which the restart grace runs
+--           replicas  the most that were attached within an hour
+--         {clock in ms, {'over'}} if the marker is not this term's
+--         {clock in ms, {'error', message}} if the server refuses the write
+--
+-- Upholds S1 and S2 across failovers.
+
+local HOUR = 3600000
+local TEXTS = { 'run', 'id', 'previous_run', 'previous_id' }
+local NUMBERS = { 'begins', 'since', 'marked', 'replicas', 'counted', 'previous_begins', 'previous_since', 'gap' }
+
+local action, run, id, promoted = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '1'
+local replicas, span, uptime = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7])
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+
+local function read()
+  local text = redis.call('GET', KEYS[1])
+  if not text then return nil end
+  local term, word = {}, string.gmatch(text, '%S+')
+  for _, field in ipairs(TEXTS) do term[field] = word() end
+  for _, field in ipairs(NUMBERS) do term[field] = tonumber(word()) end
+  return term
+end
+
+-- Returns the error message if the server refuses.
+local function write(term)
+  local words = {}
+  for _, field in ipairs(TEXTS) do words[#words + 1] = term[field] end
+  for _, field in ipairs(NUMBERS) do words[#words + 1] = string.format('%.0f', term[field]) end
+  local text = table.concat(words, ' ')
+  local refusal = redis.pcall('SET', KEYS[1], text).err
+  if not refusal or not string.find(refusal, 'OOM', 1, true) then return refusal end
+  -- A full server lets a script go on writing if its first write needs no memory.
+  redis.call('DEL', KEYS[1])
+  redis.call('SET', KEYS[1], text)
+end
+
+local function begin(previous)
+  local begins = (previous or promoted) and now + span or 0
+  previous = previous or { run = '-', id = '-', begins = 0, since = 0, marked = now, replicas = 0, counted = now }
+  return {
+    run = run, begins = begins, since = begins > 0 and begins or now - uptime,
+    -- A replica that has not followed the successor yet may still be promoted.
+    replicas = previous.replicas, counted = previous.counted,
+    previous_run = previous.run, previous_id = previous.id,
+    previous_begins = previous.begins, previous_since = previous.since, gap = math.max(now - previous.marked, 0),
+  }
+end
+
+local term = read()
+if action ~= 'join' then
+  if not term or term.run ~= run or term.id ~= id then return { now, { 'over' } } end
+-- The replication id also changes when the first replica attaches, or the last has long been gone.
+elseif not term or term.run ~= run or (term.id ~= id and promoted) then
+  term = begin(term)
+end
+
+if action == 'vouch' and now < term.begins then
+  term.begins = math.max(now, term.previous_begins)
+  term.since = math.max(now - span, term.previous_since)
+end
+if replicas >= term.replicas or now - term.counted > HOUR then term.replicas, term.counted = replicas, now end
+term.id, term.marked = id, now
+local refusal = write(term)
+if refusal then return { now, { 'error', refusal } } end
+return { now, { 'term', term.begins, term.since, term.replicas, term.previous_run, term.previous_id, term.gap } }

@@ -1,0 +1,141 @@
+//! The slots of a client, and what concerns all of them: health and shutdown.
+//!
+//! Each name belongs to one slot, and each slot has nodes, connections and a driver of its own. Slots form no quorum, so
+//! one that is down stops only its own names. The first slot is opened with the client, the others when they are first used.
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use tokio::runtime::Handle;
+
+use crate::{
+    driver::{Admits, Driver, Table},
+    error::{ErrorKind, StillHeld},
+    health::Health,
+    node::wire::digest,
+};
+
+/// What all handles of one client share.
+pub(crate) struct Client {
+    /// The first slot's table. Its settings and its clock are those of all slots.
+    pub(crate) table: Arc<Table>,
+    slots: Box<[OnceLock<Arc<Driver>>]>,
+    open: Box<dyn Fn(usize) -> Driver + Send + Sync>,
+    /// The stage of the shutdown. It is locked while a slot is opened, so that no slot misses a stage.
+    admits: Mutex<Admits>,
+    /// The runtime on which the client was made, and which runs its tasks.
+    pub(crate) runtime: Handle,
+}
+
+impl Client {
+    pub(crate) fn new(
+        first: Driver,
+        open: impl Fn(usize) -> Driver + Send + Sync + 'static,
+    ) -> Self {
+        let table = first.table.clone();
+        let others = (1..table.settings.slots).map(|_| OnceLock::new());
+        let slots = [OnceLock::from(Arc::new(first))].into_iter().chain(others).collect();
+        Self {
+            table,
+            slots,
+            open: Box::new(open),
+            admits: Mutex::new(Admits::All),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// The slot of the lock or semaphore `name`.
+    pub(crate) fn slot_of(&self, name: &str) -> &Arc<Driver> {
+        self.slot(slot_of(name, self.slots.len()))
+    }
+
+    /// Opens all slots.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = &Arc<Driver>> {
+        (0..self.slots.len()).map(|index| self.slot(index))
+    }
+
+    fn slot(&self, index: usize) -> &Arc<Driver> {
+        self.slots[index].get().unwrap_or_else(|| {
+            let admits = self.admits.lock().unwrap_or_else(PoisonError::into_inner);
+            self.slots[index].get_or_init(|| {
+                let _entered = self.runtime.enter();
+                let driver = (self.open)(index);
+                driver.table.admit(*admits);
+                Arc::new(driver)
+            })
+        })
+    }
+
+    /// The tables of the slots that are open.
+    fn tables(&self) -> impl Iterator<Item = &Table> {
+        self.slots.iter().filter_map(OnceLock::get).map(|driver| &*driver.table)
+    }
+
+    pub(crate) fn health(&self) -> Health {
+        let shut_down = self.table.is_shut_down().then_some(ErrorKind::ShutDown);
+        let closed =
+            shut_down.or(self.tables().any(Table::is_stopped).then_some(ErrorKind::Stopped));
+        let nodes = self.tables().flat_map(Table::health).collect();
+        Health { closed, nodes, nodes_per_slot: self.table.nodes.len() }
+    }
+
+    /// Ends the waiting requests and refuses new ones, except those of running work. Then waits until every request is
+    /// released. If `limit` passes first, stops renewing the leases.
+    pub(crate) async fn shut_down(&self, limit: Duration) -> Result<(), StillHeld> {
+        let (clock, timing) = (self.table.clock, &self.table.settings.timing);
+        let limit = clock.now().plus(limit);
+        self.admit(Admits::Nested);
+        // Work under a lease in one slot may take a lock in another, which had already drained.
+        while let Some(table) =
+            self.tables().find(|table| clock.now() < limit && !table.is_drained())
+        {
+            table.drain(limit).await;
+        }
+        let names: BTreeSet<String> = self.tables().flat_map(Table::unreleased).collect();
+        self.admit(Admits::None);
+        // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
+        let limit = limit.min(clock.now().plus(timing.linger()));
+        join_all(self.tables().map(|table| table.finish(limit)).collect::<Vec<_>>()).await;
+        if names.is_empty() { Ok(()) } else { Err(StillHeld { names: Vec::from_iter(names) }) }
+    }
+
+    fn admit(&self, admits: Admits) {
+        let mut stage = self.admits.lock().unwrap_or_else(PoisonError::into_inner);
+        *stage = admits.max(*stage);
+        // Ending a request runs subscribers, so it must not happen under the mutex.
+        drop(stage);
+        self.tables().for_each(|table| table.admit(admits));
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("slots", &self.slots).finish_non_exhaustive()
+    }
+}
+
+/// The slot of `name` among `slots`. Multiplying by the golden ratio spreads names that differ only in their last digit
+/// (Knuth's multiplicative hashing).
+fn slot_of(name: &str, slots: usize) -> usize {
+    let hash = digest(name).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    ((hash * slots as u64) >> 32) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clients of different versions must agree on the slots.
+    #[test]
+    fn names_are_spread_evenly_and_never_move() {
+        let on = |slot| {
+            (0..3000).filter(|number| slot_of(&format!("invoice:{number}"), 3) == slot).count()
+        };
+        assert_eq!([0, 1, 2].map(on), [0, 0, 0]);
+    }
+}
