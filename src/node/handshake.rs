@@ -52,7 +52,7 @@ pub(super) async fn shake(
         cmd("TIME"),
         empty_write(connection, context),
     ];
-    let mut cmds: Vec<_> = first.into_iter().chain(Script::ALL.map(Script::load)).collect();
+    let mut cmds: Vec<_> = first.into_iter().chain(Script::PRELOADED.map(Script::load)).collect();
     if !connection.is_supplied() {
         cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
     }
@@ -61,9 +61,9 @@ pub(super) async fn shake(
         connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error))?;
     let received = context.clock.now();
     // Only operators read the name, so the server may refuse it.
-    replies.truncate(5 + Script::ALL.len());
+    replies.truncate(5 + Script::PRELOADED.len());
     let Ok([server, replication, memory, time, write, loads @ ..]) =
-        <[_; 5 + Script::ALL.len()]>::try_from(replies)
+        <[_; 5 + Script::PRELOADED.len()]>::try_from(replies)
     else {
         return Err(fault::not_redis());
     };
@@ -399,13 +399,12 @@ mod tests {
 
     #[test]
     fn a_server_that_cannot_be_a_node_is_told_apart() {
+        let sentinel = "the server is a sentinel (use a redis+sentinel:// URL)";
         let cases = [
             (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
             (SERVER.replace("7.0.15", "hunter 2"), MASTER, too_old("unknown")),
             (SERVER.replace("redis_version", "x"), MASTER, fault::not_redis()),
-            (SERVER.replace("standalone", "cluster"), MASTER, fault::cluster_node()),
-            (SERVER.replace("standalone", "sentinel"), MASTER, fault::not_redis()),
-            (SERVER.to_owned(), "role:slave\r\n", fault::replica()),
+            (SERVER.replace("standalone", "sentinel"), MASTER, fault::unsupported(sentinel)),
         ];
         for (server, replication, expected) in cases {
             assert_eq!(identity(&server, replication), Err(expected), "{server}");
@@ -416,8 +415,68 @@ mod tests {
         let valkey = SERVER.replace("7.0.15", "x") + "valkey_version:9.0.0\r\n";
         let valkey = valkey.replace("redis_mode", "server_mode");
         assert!(identity(&valkey, MASTER).is_ok());
-        let cluster = valkey.replace("standalone", "cluster");
-        assert_eq!(identity(&cluster, MASTER), Err(fault::cluster_node()));
+    }
+
+    #[test]
+    fn replicas_and_members_of_a_cluster_are_recognized() {
+        let kind = |server: &str, replication| {
+            let found = identity(server, replication).expect("a server");
+            (found.is_in_cluster, found.is_replica)
+        };
+        assert_eq!(kind(SERVER, MASTER), (false, false));
+        for role in ["role:slave\r\n", "role:replica\r\n"] {
+            assert_eq!(kind(SERVER, role), (false, true));
+        }
+        let cluster = SERVER.replace("standalone", "cluster");
+        for server in [cluster.replace("redis_mode", "server_mode"), cluster] {
+            assert_eq!(kind(&server, MASTER), (true, false));
+        }
+    }
+
+    const LONE: &str = "# Replication\r\nrole:master\r\nconnected_slaves:0\r\nmaster_replid:ab12\r\n\
+        master_replid2:0000\r\nmaster_repl_offset:70\r\nsecond_repl_offset:-1\r\nrepl_backlog_active:0\r\n";
+
+    fn replication_of(info: &str) -> Option<Replication> {
+        replication(&Value::BulkString(info.as_bytes().to_vec()))
+    }
+
+    #[test]
+    fn replication_is_in_use_after_a_promotion_or_a_replica() {
+        let of = |info: &str| replication_of(info).expect("all fields");
+        let lone = Replication {
+            is_primary: true,
+            id: "ab12".to_owned(),
+            offset: 70,
+            ..Replication::default()
+        };
+        assert_eq!(of(LONE), lone);
+        assert!(!lone.is_in_use());
+        let (promoted, left) =
+            (of(&LONE.replace(":0000", ":00c0")), of(&LONE.replace("active:0", "active:1")));
+        assert_eq!(promoted.former_id.as_deref(), Some("00c0"));
+        assert!(promoted.is_in_use() && left.is_in_use());
+        let replica = of(&(LONE.replace("role:master", "role:slave") + "slave_repl_offset:70\r\n"));
+        assert_eq!(replica, Replication { is_primary: false, ..lone });
+    }
+
+    #[test]
+    fn only_a_replica_that_is_online_has_acknowledged_anything() {
+        let info = format!(
+            "{LONE}slave0:ip=10.0.0.1,port=6380,state=online,offset=56,lag=0\r\n\
+             slave1:ip=::1,port=6381,state=wait_bgsave,offset=56,lag=0\r\n\
+             slave12:ip=db.example,port=6382,state=online,offset=70,lag=1,type=replica\r\n"
+        );
+        let expected = [("10.0.0.1", 6380, 56), ("::1", 6381, 0), ("db.example", 6382, 70)]
+            .map(|(host, port, offset)| Replica { host: host.to_owned(), port, offset });
+        assert_eq!(replication_of(&info).expect("all fields").replicas, expected);
+    }
+
+    #[test]
+    fn replication_is_unknown_if_a_field_is_missing() {
+        for field in ["role:", "master_replid:", "master_replid2:", "master_repl_offset:"] {
+            assert_eq!(replication_of(&LONE.replace(field, "other:")), None, "{field}");
+        }
+        assert_eq!(replication(&Value::Nil), None);
     }
 
     fn found(maxmemory: &str, policy: &str) -> Option<Eviction> {

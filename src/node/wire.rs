@@ -41,6 +41,10 @@ impl Script {
     pub(crate) const ALL: [Self; 6] =
         [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake, Self::Term];
 
+    /// The scripts that a handshake loads. Only a replicated server needs `Term`, which is loaded at its first call.
+    pub(super) const PRELOADED: [Self; 5] =
+        [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
+
     /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
     /// connection on anything longer, instead of saying what it wants.
     pub(crate) fn code(self) -> String {
@@ -623,7 +627,7 @@ mod tests {
             ("WRONGTYPE Operation against a key holding the wrong kind", NodeError::NotALock),
             ("OOM command not allowed when used memory > 'maxmemory'.", refused("OOM")),
             ("@user_script: 12: -OOM command not allowed when used memory", refused("OOM")),
-            ("@user_script: 12: -READONLY You can't write", fault::replica()),
+            ("@user_script: 12: -READONLY You can't write", refused("READONLY")),
             ("user_script:40: attempt to compare nil with number", refused("ERR")),
             ("@user_script: 3: The user executing the script can't access SECRET", refused("ERR")),
         ] {
@@ -647,6 +651,67 @@ mod tests {
         assert_eq!(listed.line, [("w".to_owned(), 3, millis(4))]);
         assert_eq!(report_of(b"", "w 3 4").expect("a report").owner, None);
         assert_eq!(report_of(b"h", "w 3"), Err(NodeError::Garbled));
+    }
+
+    #[test]
+    fn a_marker_is_read_strictly() {
+        let read = |answer| marker(Value::Array(vec![Value::Int(9), answer]));
+        let first = Marker { now: 9, begins: 0, since: 4, replicas: 2, previous: None };
+        assert_eq!(read(answer("term 0 4 2 - - 0")), Ok(Some(first.clone())));
+        let gap = Duration::from_millis(70);
+        let previous = Some(Predecessor { run_id: "run".to_owned(), id: "id".to_owned(), gap });
+        let next = Marker { begins: 12, previous, ..first };
+        assert_eq!(read(answer("term 12 4 2 run id 70")), Ok(Some(next)));
+        assert_eq!(read(answer("over")), Ok(None));
+        assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
+        for words in ["over 1", "term 0 4 2 - -", "term -1 4 2 - - 0", "term 0 4 2 7 - 0", "gone"] {
+            assert_eq!(read(answer(words)), Err(NodeError::Garbled), "{words}");
+        }
+        for reply in [answer("9"), Value::Nil] {
+            assert_eq!(marker(reply), Err(NodeError::Garbled));
+        }
+    }
+
+    #[test]
+    fn a_shard_counts_once_and_its_replicas_never() {
+        let range = |first, last, primary| {
+            Value::Array(vec![Value::Int(first), Value::Int(last), primary, answer("replica 9 id")])
+        };
+        let reply = Value::Array(vec![
+            range(0, 9, answer("a 1 id []")),
+            range(10, 10, Value::Array(vec![Value::Nil, Value::Int(2)])),
+            range(20, 29, answer("a 1 id []")),
+        ]);
+        let of = |slot| shards(&reply, slot).expect("shards");
+        assert_eq!(of(0).primaries, BTreeSet::from([("", 2), ("a", 1)]));
+        let (a, own) = (Some(("a", 1)), Some(("", 2)));
+        assert_eq!([0, 9, 10, 11, 29, 30].map(|slot| of(slot).owner), [a, a, own, None, a, None]);
+        let garbled = [range(0, 9, answer("a 65536")), range(-1, 9, answer("a 1")), answer("0 9")];
+        for range in garbled {
+            assert!(shards(&Value::Array(vec![range.clone()]), 0).is_none(), "{range:?}");
+        }
+    }
+
+    #[test]
+    fn a_tag_goes_before_each_key_and_before_nothing_else() {
+        let words = |cmd: &Cmd| -> Vec<String> {
+            let word = |word| match word {
+                Arg::Simple(word) => String::from_utf8_lossy(word).into_owned(),
+                _ => unreachable!(),
+            };
+            cmd.args_iter().map(word).collect()
+        };
+        let handshake = Invocation::handshake(["a", "{b}"], "channel");
+        let hash = Script::Handshake.hash();
+        assert_eq!(
+            words(&handshake.tagged("{t}")),
+            ["EVALSHA", hash, "2", "{t}a", "{t}{b}", "channel"]
+        );
+        assert_eq!(words(&handshake.tagged("")), words(&handshake.cmd));
+        assert_eq!(
+            words(&Invocation::list("app:", 7).tagged("{t}"))[2..],
+            ["0", "7", "app:", "{t}"]
+        );
     }
 
     #[test]
@@ -691,6 +756,7 @@ mod tests {
             values in prop::collection::vec(any_value(), 0..8),
         ) {
             let whole = Value::Array(values.clone());
+            let _ = (shards(&whole, 0).is_some(), host_and_port(&whole), marker(whole.clone()));
             let _ = (time(&whole), answers(whole), values.iter().filter_map(text).find_map(push));
             let answer = [Value::Array([bulk(&word)].into_iter().chain(values).collect())];
             let _ = (report(&answer), page(&answer), revoked(&answer));

@@ -13,7 +13,7 @@ use test_support::Server;
 use super::rig::{Rig, address, impatient, until};
 use crate::{
     error::{NodeError, WrongServer},
-    node::Node,
+    node::{Node, wire::Script},
     proto::message::{Op, Reply},
     runtime::Clock,
     settings::Settings,
@@ -266,26 +266,40 @@ async fn a_password_is_asked_for_and_checked() {
 }
 
 #[tokio::test]
-async fn a_replica_is_refused_and_used_once_promoted() {
+async fn a_replica_is_down_and_waits_for_its_term_once_promoted() {
     let server = Server::start_with(&["--replicaof", "127.0.0.1", "1"]);
     let rig = Rig::open(&server.url());
-    let replica =
-        NodeError::from(WrongServer::Unsupported("the server is a read-only replica".into()));
+    let replica = NodeError::Down("the server is a replica, not the primary".to_owned());
     assert_eq!(rig.greeted().await, Err(replica.clone()));
-    assert_eq!(rig.lock("r").await, Err(replica.clone()));
+    assert_eq!(rig.lock("r").await, Err(replica));
     server.command(&["REPLICAOF", "NO", "ONE"]);
-    rig.back_after(0).await;
-    rig.lock("r").await.expect("answered");
+    until(|| matches!(rig.link(), Err(NodeError::Failover { .. }))).await;
+}
 
+#[tokio::test]
+async fn a_server_that_becomes_a_replica_is_down() {
+    let server = Server::start();
+    let rig = Rig::open(&server.url()).up().await;
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    assert_eq!(rig.lock("s").await, Err(replica.clone()));
+    rig.lock("r").await.expect_err("a replica");
+    let replica = NodeError::Down("the server is a replica, not the primary".to_owned());
     until(|| rig.link() == Err(replica.clone())).await;
 }
 
 #[tokio::test]
-async fn a_node_of_a_cluster_is_refused() {
+async fn a_cluster_without_slots_is_down() {
     let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
-    assert_unsupported(&server.url(), "part of a cluster").await;
+    let unserved = NodeError::Down("no shard serves the locks' hash slot".to_owned());
+    assert_eq!(Rig::open(&server.url()).greeted().await, Err(unserved));
+}
+
+#[tokio::test]
+async fn a_lone_server_gets_no_marker_and_no_script_for_one() {
+    let server = Server::start();
+    let _rig = Rig::open(&server.url()).up().await;
+    let known = server.command(&["SCRIPT", "EXISTS", Script::Batch.hash(), Script::Term.hash()]);
+    assert_eq!(redis::from_redis_value::<[bool; 2]>(known).expect("flags"), [true, false]);
+    assert_eq!(server.keys(), [""; 0]);
 }
 
 #[tokio::test]
