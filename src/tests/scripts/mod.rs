@@ -12,3 +12,4 @@ mod permits;
 mod readers;
 mod rig;
 mod subject;
+mod term;
