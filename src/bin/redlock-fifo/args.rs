@@ -56,8 +56,11 @@ pub(crate) struct Nodes {
     /// The number of `slots` that the lock's clients use
     #[arg(long, value_name = "N", global = true, default_value = "1")]
     slots: usize,
+    /// The `address_lag` that the lock's clients use. The first client to reach a new primary sets the pause for all
+    #[arg(long, value_name = "S", global = true, value_parser = seconds, default_value = "5")]
+    address_lag: Duration,
     /// The username for the password in REDISCLI_AUTH. That password applies to all nodes, but is ignored if any URL
-    /// contains a password
+    /// contains a password. Sentinels get only the `sentinel_password` of their URL
     #[arg(long, value_name = "NAME", global = true, default_value = "", hide_default_value = true)]
     user: String,
     /// The CA certificate (PEM) for rediss:// nodes, if the system does not trust it
@@ -178,8 +181,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
 impl Nodes {
     pub(crate) fn builder(self) -> Result<Builder, Failure> {
         let nodes = self.nodes.unwrap_or_default();
-        let urls: Vec<&str> =
-            nodes.split(',').map(str::trim).filter(|url| !url.is_empty()).collect();
+        let urls = nodes.trim_matches(|it: char| it == ',' || it.is_whitespace());
         if urls.is_empty() {
             let missing = "no nodes: set REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
             return Err(Failure::usage(missing));
@@ -187,6 +189,7 @@ impl Nodes {
         let mut builder = FifoRedlock::builder()
             .key_prefix(self.key_prefix)
             .slots(self.slots)
+            .address_lag(self.address_lag)
             .connect_timeout(CONNECT_TIMEOUT);
         #[cfg(feature = "tls")]
         {
@@ -208,16 +211,16 @@ impl Nodes {
         }
         // As redis-cli has it.
         let password = env::var("REDISCLI_AUTH").unwrap_or_default();
-        if !password.is_empty() && !urls.iter().any(|url| has_password(url)) {
+        if !password.is_empty() && !urls.split("://").any(has_password) {
             let user = self.user;
             builder = builder.credentials(move || (user.clone(), password.clone()));
         }
-        Ok(builder.nodes([&nodes]))
+        Ok(builder.nodes([urls]))
     }
 }
 
-fn has_password(url: &str) -> bool {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+/// Whether the `rest` of a URL, after its scheme, has a password for the servers with the data.
+fn has_password(rest: &str) -> bool {
     let login = rest.rsplit_once('@').map_or("", |(login, _)| login);
     login.contains(':') || rest.contains("pass=")
 }

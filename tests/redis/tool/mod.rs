@@ -1,5 +1,6 @@
 //! The program for operators, run on real servers.
 
+mod groups;
 mod locks;
 mod readers;
 mod run;
