@@ -80,7 +80,7 @@ fn ms(ms: u64) -> Duration {
 
 async fn connect() -> Result<FifoRedlock, BuildError> {
     match env::var("REDIS_URLS") {
-        Ok(urls) => FifoRedlock::connect(urls.split(',')).await,
+        Ok(urls) => FifoRedlock::connect([urls]).await,
         Err(_) => Ok(FifoRedlock::in_memory(3)),
     }
 }

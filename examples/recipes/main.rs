@@ -64,7 +64,7 @@ async fn main() -> Outcome {
 async fn connect() -> Result<FifoRedlock, BuildError> {
     static CLUSTER: LazyLock<MemoryCluster> = LazyLock::new(|| MemoryCluster::new(3));
     match env::var("REDIS_URLS") {
-        Ok(urls) => FifoRedlock::connect(urls.split(',')).await,
+        Ok(urls) => FifoRedlock::connect([urls]).await,
         Err(_) => FifoRedlock::builder().memory(&CLUSTER).connect().await,
     }
 }
