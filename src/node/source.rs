@@ -246,8 +246,8 @@ impl Slot {
         if has_tag(prefix) {
             return Self { number: hash_slot(prefix), tag: "".into() };
         }
-        let width = HASH_SLOTS / settings.slots;
-        let middle = index * width + width / 4..(index + 1) * width - width / 4;
+        let (start, width) = (index * HASH_SLOTS / settings.slots, HASH_SLOTS / settings.slots);
+        let middle = start + width / 4..start + width - width / 4;
         let candidate = |serial: u32| {
             let tag = format!("{{{prefix}redlock-fifo:{serial}}}");
             Self { number: hash_slot(&tag), tag: tag.into() }
@@ -323,6 +323,9 @@ mod tests {
                 |shard| slots(count).filter(|slot| slot.number * 3 / HASH_SLOTS == shard).count();
             assert_eq!([0, 1, 2].map(on), [count / 3; 3]);
         }
-        assert_eq!(slots(3).map(|slot| slot.tag.to_string()).collect::<Vec<_>>(), ["", "", ""]);
+        assert_eq!(
+            slots(3).map(|slot| slot.tag.to_string()).collect::<Vec<_>>(),
+            ["{redlock-fifo:21}", "{redlock-fifo:1}", "{redlock-fifo:0}"]
+        );
     }
 }
