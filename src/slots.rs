@@ -136,6 +136,7 @@ mod tests {
         let on = |slot| {
             (0..3000).filter(|number| slot_of(&format!("invoice:{number}"), 3) == slot).count()
         };
-        assert_eq!([0, 1, 2].map(on), [0, 0, 0]);
+        assert_eq!([0, 1, 2].map(on), [1005, 996, 999]);
+        assert_eq!(["a", "deploy"].map(|name| slot_of(name, 256)), [96, 125]);
     }
 }

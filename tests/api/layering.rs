@@ -14,6 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["ticket"],
     &["acquisition"],
     &["waiter"],
+    &["slots"],
     &["guard"],
     &["driver", "memory"],
     &["node"],

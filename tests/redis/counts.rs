@@ -84,6 +84,12 @@ async fn an_idle_client_sends_nothing_but_heartbeats() {
     reset(&servers);
     sleep(Duration::from_secs(6)).await;
     for server in &servers {
+        // A heartbeat is one write and one read, of either the clock or the replicas.
+        let calls = server.commandstats();
+        let [time, info, write] =
+            ["time", "info", "set"].map(|name| *calls.get(name).unwrap_or(&0));
+        // The reset, and this reading, may each fall between the two.
+        assert!(write > 0 && time + info <= write + 1, "{calls:?}");
         let (scripts, beats, others) = sent(server);
         assert_eq!((scripts, others), (0, Vec::new()));
         assert!(beats <= 7, "{beats}");

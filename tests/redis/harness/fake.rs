@@ -215,7 +215,9 @@ impl Connection {
                 "redis_version:7.0.15\r\nredis_mode:standalone\r\nrun_id:{}\r\nuptime_in_seconds:1\r\n",
                 self.run_id
             )),
-            "INFO" => bulk("role:master\r\n"),
+            "INFO" => bulk(
+                "role:master\r\nmaster_replid:1\r\nmaster_replid2:0\r\nmaster_repl_offset:0\r\n",
+            ),
             "TIME" => {
                 let now = now_millis();
                 let (seconds, micros) = (now / 1000, now % 1000 * 1000);
