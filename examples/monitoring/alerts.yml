@@ -29,6 +29,14 @@ groups:
           summary: "no process of {{ $labels.job }} reaches the node {{ $labels.node }}"
           description: "With three nodes, the next failure stops all locks."
 
+      - alert: LockNodeFailedOver
+        expr: sum by (job, node) (increase(redlock_fifo_failovers_total[5m])) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "the node {{ $labels.node }} of {{ $labels.job }} has a new primary, and new locks may pause"
+          description: "Find the event `failover` in the log. Its field `resumes_in_ms` says when locks resume."
+
       - alert: LockClientStopped
         expr: sum by (job, instance) (increase(redlock_fifo_refusals_total{reason="stopped"}[5m])) > 0
         labels:

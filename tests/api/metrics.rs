@@ -108,8 +108,9 @@ async fn alerts_and_dashboard_name_what_is_exported() {
             .lines()
             .any(|line| line.strip_prefix(*name).is_some_and(|it| it.starts_with(['{', ' '])))
     };
-    // Memory nodes have no connections.
-    let missing = all.iter().filter(|name| !starts(name) && !name.ends_with("_node_connections"));
+    // Memory nodes have no connections and no replicas.
+    let of_servers = ["redlock_fifo_node_connections", "redlock_fifo_failovers_total"];
+    let missing = all.iter().filter(|name| !starts(name) && !of_servers.contains(*name));
     let missing: Vec<_> = missing.collect();
     assert!(missing.is_empty() && all.len() > 10, "{missing:?} of {all:?}\n{exported}");
     assert!(exported.contains("le=\"0.33\""), "{exported}");
