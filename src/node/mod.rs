@@ -53,7 +53,7 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 /// were sent may still run.
 pub(crate) type Call = BoxFuture<'static, Result<Vec<Value>, NodeError>>;
 
-/// One independent server.
+/// One server, or the primary of one replicated group.
 pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// The node's address, without credentials.
     fn name(&self) -> &str;
