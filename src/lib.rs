@@ -9,7 +9,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let redlock = FifoRedlock::in_memory(3);
 //! # if false {
-//! let redlock = FifoRedlock::connect(["redis://a", "redis://b", "redis://c"]).await?;
+//! let redlock = FifoRedlock::connect(["redis://my-redis"]).await?;
 //! # }
 //! let invoice = redlock.lock("invoice:42", Duration::from_secs(10));
 //! // Waits in line, and stops the work if the lock is lost.

@@ -30,7 +30,7 @@ use super::{
     primary::Reached,
     session::{REPLICATED, Session},
     source::{Finder, Source},
-    term::{Belief, DEPOSED, Primary, Term},
+    term::{Belief, DEPOSED, Primary, Replication, Term},
     wire::Invocation,
 };
 use crate::{
@@ -71,6 +71,9 @@ const USEFUL_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a failover goes unreported while the client waits for testimony, which would end it.
 const PLANNED: Duration = Duration::from_millis(1500);
+
+/// How long a replica that is away may still be promoted. `scripts/term.lua` assumes the same.
+const REPLICA_MEMORY: Duration = Duration::from_secs(3600);
 
 /// One Redis server. Dropping it ends its supervisor; the connection closes after its last call.
 pub(crate) struct RedisNode {
@@ -116,6 +119,7 @@ impl RedisNode {
             pause: FIRST_RETRY,
             short: 0,
             former: None,
+            replicated_until: Time::ORIGIN,
             left: VecDeque::new(),
             reported: Vec::new(),
             is_polled: false,
@@ -202,6 +206,9 @@ struct Supervisor {
     /// How many connections in a row ended before they were steady.
     short: u32,
     former: Option<Former>,
+    /// Until when the node counts as replicated, whatever its server says. A primary that has restarted shows no trace of
+    /// its replicas, although one of them may have been promoted.
+    replicated_until: Time,
     /// The ids of earlier runs, latest first.
     left: VecDeque<String>,
     /// The causes that were reported in this outage.
@@ -315,8 +322,8 @@ impl Supervisor {
     /// If the server is the primary of a group, joins its term and waits until that has begun.
     async fn term(&self, session: &Session) -> Result<Option<Term>, NodeError> {
         let (found, clock) = (&session.found, self.context.clock);
-        let replication =
-            found.replication.clone().filter(|it| it.is_in_use() || self.finder.is_group());
+        let is_group = self.finder.is_group() || clock.now() < self.replicated_until;
+        let replication = found.replication.clone().filter(|it| it.is_in_use() || is_group);
         let Some((run_id, replication)) = found.run_id.as_deref().zip(replication) else {
             return Ok(None);
         };
@@ -431,6 +438,9 @@ impl Supervisor {
         let run_id = found.run_id.clone();
         let (up_since, moved) = (found.run.latest_start, cause == MOVED);
         self.former = run_id.map(|run_id| Former { run_id, heard, ended: now, up_since, moved });
+        if found.replication.as_ref().is_some_and(Replication::is_in_use) {
+            self.replicated_until = now.plus(REPLICA_MEMORY);
+        }
         drop(session);
         self.down_since = Some(now);
         self.reported.push(NodeError::Down(cause.to_owned()));
