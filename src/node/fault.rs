@@ -67,6 +67,9 @@ pub(super) fn in_handshake(error: &RedisError) -> NodeError {
 pub(super) fn unknown(command: &str) -> NodeError {
     match command {
         "cluster|slots" => no_cluster(),
+        "sentinel|get-master-addr-by-name" => {
+            unsupported("the server is not a sentinel (use a redis:// URL)")
+        }
         "script|load" | "evalsha" => unsupported("the server does not support Lua scripts"),
         _ => unsupported(format!(
             "the server, or a proxy in front of it, does not support `{command}`"
