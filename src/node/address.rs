@@ -39,6 +39,10 @@ pub(crate) fn parse(url: &str) -> Result<Source, &'static str> {
     if hosts.contains('#') || path.contains(['@', '#']) || query.contains(['@', '#']) {
         return Err("percent-encode the special characters in its passwords (`/` is %2F)");
     }
+    // The path appears in the node's name, so a misplaced password must not pass.
+    if path.contains('=') {
+        return Err("its parameters must follow a `?`");
+    }
     let url_of = |host: &str, db: &str| format!("{scheme}://{login}{}/{db}?{query}", host.trim());
     let hosts: Vec<&str> = hosts.split(',').collect();
     let mut members = hosts
