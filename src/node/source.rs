@@ -9,7 +9,11 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, Shared},
+    stream::FuturesUnordered,
+};
 use redis::{Cmd, RedisResult, Value, aio::ConnectionManager, cmd};
 use tokio::time::timeout;
 
@@ -24,6 +28,7 @@ use super::{
 use crate::{
     error::NodeError,
     proto::{quorum::Quorum, resource::has_tag},
+    runtime::spawn,
     settings::Settings,
 };
 
@@ -91,8 +96,11 @@ pub(super) struct Finder {
     /// The primaries that the cluster had at the last look-up.
     shards: Mutex<Vec<Address>>,
     /// The connections to sentinels and to shards, by their addresses.
-    connections: Mutex<BTreeMap<String, Connection>>,
+    connections: Mutex<BTreeMap<String, Kept>>,
 }
+
+/// A connection that is open, or being opened.
+type Kept = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
 
 /// The hash slot that has all keys of a node.
 struct Slot {
@@ -220,13 +228,7 @@ impl Finder {
 
     /// Sends `question`, the command `right`, over a connection that is kept for the next look-up.
     async fn ask(&self, address: &Address, question: Cmd, right: &str) -> Result<Value, NodeError> {
-        let kept = lock(&self.connections).get(address.server()).cloned();
-        let endpoint = Endpoint::Own { address: Box::new(address.clone()), tag: None };
-        let connection = match kept {
-            Some(connection) => connection,
-            None => endpoint.open(&self.context).await?,
-        };
-        lock(&self.connections).insert(address.server().to_owned(), connection.clone());
+        let connection = self.connection(address).await?;
         let reply: Option<RedisResult<Value>> =
             timeout(self.context.settings.timing.node_timeout, connection.request(&question))
                 .await
@@ -235,6 +237,21 @@ impl Finder {
             .ok_or(NodeError::TimedOut)
             .and_then(|it| it.map_err(|error| fault::missing(&error, right)));
         reply.inspect_err(|_| drop(lock(&self.connections).remove(address.server())))
+    }
+
+    /// The connection to `address`. A task opens it, because a look-up ends with its majority: the slowest server would
+    /// otherwise be dialled anew each time. That task ends with the attempt.
+    fn connection(&self, address: &Address) -> Kept {
+        let mut connections = lock(&self.connections);
+        connections.retain(|_, kept| kept.peek().is_none_or(Result::is_ok));
+        let open = || {
+            let endpoint = Endpoint::Own { address: Box::new(address.clone()), tag: None };
+            let context = self.context.clone();
+            let kept = async move { endpoint.open(&context).await }.boxed().shared();
+            drop(spawn(kept.clone().map(drop)));
+            kept
+        };
+        connections.entry(address.server().to_owned()).or_insert_with(open).clone()
     }
 }
 
