@@ -334,4 +334,96 @@ mod tests {
             assert!(!format!("{error:?} {error}").contains("hunter2"), "{url}");
         }
     }
+
+    #[test]
+    fn a_list_is_split_between_urls_but_not_between_hosts() {
+        let cases: [&[&str]; 5] = [
+            &["redis://a"],
+            &["redis://a:1", "rediss://b", "redis+unix:///c.sock"],
+            &["redis+sentinel://a,b:1,[::1]:2/one", "redis+cluster://c,d", "valkey://e"],
+            &["redis://:pass,word@a", "redis://ann:,@b"],
+            &["redis+sentinel://a, b/one?sentinel_password=x,y"],
+        ];
+        for urls in cases {
+            assert_eq!(split(&urls.join(",")), urls);
+            assert_eq!(split(&format!(" {} ", urls.join(" , "))), urls);
+        }
+    }
+
+    #[test]
+    fn a_group_has_one_name_however_it_is_spelt() {
+        let cases = [
+            ("redis+sentinel://a/one", "redis+sentinel://a:26379/one/0"),
+            (
+                "valkey+sentinel://ann:hunter2@C, b:6379,a.:1/one/3?sentinel_password=hunter2",
+                "redis+sentinel://a:1,b:6379,c:26379/one/3",
+            ),
+            ("redis+sentinel://[::2]:1,[::1]/one/", "redis+sentinel://[::1]:26379,[::2]:1/one/0"),
+            ("redis+cluster://:hunter2@b,a:7000", "redis+cluster://a:7000,b:6379"),
+            ("redis+cluster://[::1],[::2]:1/0", "redis+cluster://[::1]:6379,[::2]:1"),
+            #[cfg(feature = "tls")]
+            ("rediss+sentinel://a,b/one", "rediss+sentinel://a:26379,b:26379/one/0"),
+            #[cfg(feature = "tls")]
+            ("rediss+cluster://a,b/", "rediss+cluster://a:6379,b:6379"),
+        ];
+        for (url, name) in cases {
+            assert_eq!(parse(url).expect(url).name(0), name);
+        }
+    }
+
+    #[test]
+    fn each_server_of_a_group_gets_its_own_login() {
+        fn login_of(address: &Address) -> (Option<&str>, Option<&str>, i64) {
+            let settings = address.info().redis_settings();
+            (settings.username(), settings.password(), address.db())
+        }
+        let cases = [
+            ("", (None, None, 0)),
+            ("?protocol=2&sentinel_password=a%26%40%2B", (None, Some("a&@+"), 0)),
+            ("?sentinel_username=bob&sentinel_password=a/b", (Some("bob"), Some("a/b"), 0)),
+        ];
+        for (query, expected) in cases {
+            let url = format!("redis+sentinel://ann:p%2F,%40@a,b/one/3{query}");
+            let Ok(Source::Sentinel { sentinels, login, .. }) = parse(&url) else {
+                panic!("{url}")
+            };
+            assert_eq!(sentinels.iter().map(login_of).collect::<Vec<_>>(), [expected; 2]);
+            let primary = login.at("::1", 7000).expect("an address");
+            assert_eq!(primary.name(), "redis://[::1]:7000/3");
+            assert_eq!(login_of(&primary), (Some("ann"), Some("p/,@"), 3));
+        }
+        let Ok(Source::Cluster(seeds)) = parse("redis+cluster://ann:p,%40@a,b") else { panic!() };
+        assert!(seeds.iter().map(login_of).eq([(Some("ann"), Some("p,@"), 0); 2]));
+    }
+
+    #[test]
+    fn a_bad_url_of_a_group_is_explained_without_repeating_it() {
+        let cases = [
+            ("redis+sentinel://:hunter2@a,b", "name of the service"),
+            ("redis+sentinel://:hunter2@a,b//3", "name of the service"),
+            ("redis+sentinel:///one", "no host"),
+            ("redis+sentinel://a,,b/one", "no host"),
+            ("redis+sentinel://a,b:hunter2/one", "host or port"),
+            ("redis+sentinel://::1/one", "host or port"),
+            ("redis+sentinel://a,b,A:26379/one", "a sentinel twice"),
+            ("redis+sentinel://a/one/hunter2", "database"),
+            ("redis+sentinel://a/one?password=hunter2", "unknown parameter"),
+            ("redis+sentinel://a/one&sentinel_password=hunter2", "must follow a `?`"),
+            ("redis+sentinel://ann:1/hunter2@a/one", "percent-encode"),
+            ("redis+sentinel://ann:1?hunter2@a/one", "percent-encode"),
+            ("redis+sentinel://ann:1#hunter2@a/one", "percent-encode"),
+            ("redis+sentinel://a/one?sentinel_password=x#hunter2", "percent-encode"),
+            ("redis+sentinel://a/one?sentinel_password=x@hunter2", "percent-encode"),
+            ("http+sentinel://:hunter2@a/one", "does not start"),
+            ("redis+sentinels://:hunter2@a/one", "does not start"),
+            ("redis+cluster://:hunter2@a,b/1", "only database 0"),
+            ("redis+cluster://a,", "no host"),
+            ("redis+cluster://ann:1/hunter2@a", "percent-encode"),
+            ("redis://:hunter2@a,b", "several hosts"),
+        ];
+        for (url, expected) in cases {
+            let reason = parse(url).err().unwrap_or("accepted");
+            assert!(reason.contains(expected) && !reason.contains("hunter2"), "{url}: {reason}");
+        }
+    }
 }
