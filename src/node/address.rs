@@ -36,7 +36,7 @@ pub(crate) fn parse(url: &str) -> Result<Source, &'static str> {
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
     let (login, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
-    if hosts.contains('#') || path.contains(['@', '#']) || query.contains(['@', '#']) {
+    if authority.contains('#') || path.contains(['@', '#']) || query.contains(['@', '#']) {
         return Err("percent-encode the special characters in its passwords (`/` is %2F)");
     }
     // The path appears in the node's name, so a misplaced password must not pass.
