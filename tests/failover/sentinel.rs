@@ -185,17 +185,21 @@ impl Group {
 
     /// Cuts the last sentinel off from all news, so that it goes on naming the present primary.
     fn deafen_a_sentinel(&self) {
-        for member in self.replicas.iter().chain([&self.primary]) {
-            member.run("ACL SETUSER deaf on >deaf +ping");
-        }
+        let members = || self.replicas.iter().chain([&self.primary]);
+        members().for_each(|it| it.run("ACL SETUSER deaf on >deaf +ping"));
         self.sentinels[2].set("auth-user deaf auth-pass deaf");
+        // A sentinel of Redis 6 keeps its subscriptions when its login changes.
+        members().for_each(|it| it.run("CLIENT KILL TYPE pubsub"));
         self.sentinels[2].run("ACL SETUSER default -publish");
     }
 
     /// Adds the users `lock` and `watch`. The default user remains, for the servers' own connections.
     fn add_users(&self) {
         for member in self.replicas.iter().chain([&self.primary]) {
-            member.run(&format!("ACL SETUSER lock on >{} {DATA_RIGHTS}", DATA_PASSWORD.0));
+            member.run(&format!(
+                "ACL SETUSER lock on >{} resetchannels {DATA_RIGHTS}",
+                DATA_PASSWORD.0
+            ));
         }
         for member in &self.sentinels {
             member.run(&format!("ACL SETUSER watch on >{} {SENTINEL_RIGHTS}", SENTINEL_PASSWORD.0));
@@ -332,9 +336,9 @@ async fn f1_leases_and_lines_survive_a_planned_failover_without_a_grace() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn s1_a_replaced_primary_grants_nothing_although_it_lives_and_a_sentinel_names_it() {
     let (group, ledger) = (Group::start(2).await, Ledger::default());
-    let mut clients = vec![connect(&group.builder()).await, connect(&group.builder()).await];
     group.discover().await;
     group.deafen_a_sentinel();
+    let mut clients = vec![connect(&group.builder()).await, connect(&group.builder()).await];
     // Otherwise the sentinels would demote the old primary after some seconds.
     group.primary.run("ACL SETUSER default -slaveof -replicaof");
     let _early = ledger.contend(&clients, HOLD);
