@@ -25,6 +25,9 @@ const EXACT: u64 = 1 << 53;
 /// The most waiters, and the most shared votes, in a report.
 const MOST_REPORTED: usize = 1000;
 
+/// The suffix of a key that is never written.
+const ABSENT: &[u8] = b":redlock-fifo:absent";
+
 /// The scripts that a node must know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Script {
@@ -164,17 +167,21 @@ impl Invocation {
     }
 
     /// The command for a cluster, with `tag` in front of each key. `list.lua` has no keys, and gets it as an argument.
+    ///
+    /// While its slot is being moved, a server runs a script whose keys all exist, but aborts it at the first use of a key
+    /// that the script has emptied. Votes and totals would then disagree (S8). One more key, which never exists, makes the
+    /// server refuse the whole call instead.
     pub(super) fn tagged(&self, tag: &str) -> Cmd {
-        let mut tagged = Cmd::new();
-        for (index, word) in self.cmd.args_iter().enumerate() {
-            match word {
-                Arg::Simple(key) if (3..3 + self.keys).contains(&index) => {
-                    tagged.arg([tag.as_bytes(), key].concat())
-                }
-                Arg::Simple(word) => tagged.arg(word),
-                _ => continue,
-            };
-        }
+        let words = self.cmd.args_iter().skip(3).filter_map(|word| match word {
+            Arg::Simple(word) => Some(word),
+            _ => None,
+        });
+        let words: Vec<_> = words.collect();
+        let (keys, arguments) = words.split_at(self.keys);
+        let mut keys: Vec<_> = keys.iter().map(|key| [tag.as_bytes(), key].concat()).collect();
+        keys.extend(keys.first().map(|key| [key, ABSENT].concat()));
+        let mut tagged = cmd("EVALSHA");
+        tagged.arg(self.script.hash()).arg(keys.len()).arg(keys).arg(arguments);
         if self.script == Script::List {
             tagged.arg(tag);
         }

@@ -1,6 +1,6 @@
 -- Runs the commands of one call, in order. A call that arrives after its deadline does nothing (R1, S4).
 --
--- KEYS    four for each command; see common.lua
+-- KEYS    four for each command; see common.lua. In a cluster, one more follows, which is not used.
 -- ARGV    the deadline, and then these for each command:
 --           name    one of COMMANDS
 --           id
