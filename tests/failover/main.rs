@@ -9,3 +9,4 @@ mod ledger;
 mod relay;
 mod rig;
 mod sentinel;
+mod slots;
