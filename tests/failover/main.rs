@@ -9,4 +9,5 @@ mod ledger;
 mod relay;
 mod rig;
 mod sentinel;
+mod shards;
 mod slots;
