@@ -4,8 +4,15 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod address;
+#[allow(dead_code)] // This binary needs only some of it.
+#[path = "../common/chance.rs"]
+mod chance;
 mod cluster;
+#[path = "../common/events.rs"]
+mod events;
 mod ledger;
+#[path = "../common/recorder.rs"]
+mod recorder;
 mod relay;
 mod rig;
 mod sentinel;
