@@ -168,9 +168,12 @@ impl Term {
                 // A witness that cannot be reached must not delay the term.
                 () = clock.sleep_until(self.heard.plus(left.min(DOUBT))) => None,
             };
-            let grace = self.timing().grace();
+            // `time_of` deducts the drift from a span in the past, which would lengthen the pause by a part of the grace.
+            let (grace, rate) = (self.timing().grace(), 1.0 - self.timing().clock_drift_factor);
             let mark = match testimony {
-                Some(pause) => Mark::Vouch { served: grace.saturating_sub(pause) },
+                Some(pause) => {
+                    Mark::Vouch { served: scaled(grace.saturating_sub(pause), 1.0 / rate) }
+                }
                 None => {
                     clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
                     Mark::Beat
