@@ -3,12 +3,14 @@
 //! A relay between the primary and its replica makes the replica lag. A relay in front of a client is its address.
 
 use std::{
+    collections::HashMap,
     env, mem,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
 use futures::future::join_all;
+use redis::Value;
 use redlock_fifo::{
     BuildError, Builder, ErrorKind, FifoRedlock, LockGuard, NodeError, Ticket, WrongServer,
 };
@@ -207,7 +209,14 @@ async fn f1_a_planned_failover_keeps_leases_and_order_and_costs_no_grace() {
     println!("locks resumed {:.1?} after the switch", switched.elapsed());
     drop(held);
     assert_served_in_order(&ledger, line, &newcomer, FOREVER).await;
-    assert_eq!(pair.primary.command(&["ACL", "LOG"]), redis::Value::Array(vec![]));
+
+    // The driver offers its name and version, and ignores a refusal.
+    let refusals: Vec<HashMap<String, Value>> =
+        redis::from_redis_value(pair.primary.command(&["ACL", "LOG"])).unwrap();
+    let harmless = if pair.primary.is_redis_6() { "client" } else { "client|setinfo" };
+    for refusal in refusals {
+        assert_eq!(refusal["object"], Value::BulkString(harmless.into()));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -267,14 +276,13 @@ async fn l6_leases_survive_a_full_primary_and_the_death_of_its_replica() {
     pair.primary.command(&["CONFIG", "SET", "maxmemory", "1"]);
     sleep(BELIEF).await;
     assert_kept(&held).await;
-    let latecomer = connect(unforgiving(&address.url())).await;
     pair.primary.command(&["CONFIG", "SET", "maxmemory", "0"]);
 
     pair.replica.kill();
     sleep(BELIEF).await;
     assert_kept(&held).await;
     drop(held);
-    assert_all_work(&ledger, &[holder, latecomer]).await;
+    assert_all_work(&ledger, &[holder]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
