@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     fn address(url: &str) -> Address {
-        Address::parse(0, url).expect("valid")
+        Address::parse(url).expect("valid")
     }
 
     #[test]
@@ -268,10 +268,7 @@ mod tests {
 
     #[test]
     fn what_tls_cannot_do_is_explained() {
-        let reason = |url| match Address::parse(0, url) {
-            Err(BuildError::InvalidSetting { reason, .. }) => reason,
-            other => panic!("{url}: {other:?}"),
-        };
+        let reason = |url| Address::parse(url).expect_err(url);
         assert!(reason("rediss://a#insecure").contains("tls_ca_pem"));
         assert!(reason("valkeys://a#x").contains("fragment"));
         if cfg!(not(feature = "tls")) {
@@ -281,10 +278,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_is_named() {
-        let reason = |url| match Address::parse(0, url) {
-            Err(BuildError::InvalidSetting { reason, .. }) => reason,
-            other => panic!("{url}: {other:?}"),
-        };
+        let reason = |url| Address::parse(url).expect_err(url);
         for url in ["redis://a:99999", "redis://a:port", "redis://a:1,redis://b:1"] {
             assert!(reason(url).contains("host or port"), "{url}");
         }
@@ -325,9 +319,7 @@ mod tests {
             "redis://:hunter2@a,redis://:hunter2@b",
         ];
         for url in urls {
-            let error = Address::parse(4, url).expect_err(url);
-            assert!(error.to_string().contains("invalid URL for node 4"), "{url}");
-            assert!(!format!("{error:?} {error}").contains("hunter2"), "{url}");
+            assert!(!Address::parse(url).expect_err(url).contains("hunter2"), "{url}");
         }
     }
 }

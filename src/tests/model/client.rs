@@ -65,7 +65,7 @@ pub(super) enum Open {
 
 impl Client {
     pub(super) fn new(servers: usize) -> Self {
-        let status = Status { link: Err(NodeError::TimedOut), attempt: None };
+        let status = Status { link: Err(NodeError::TimedOut), attempt: None, resumes: None };
         let nodes = Nodes::new(vec![status.clone(); servers], &TIMING);
         let line = Line { status, epoch: 0, fault: None, open: None, stamp: 0, pushes: Vec::new() };
         let lines = vec![line; servers];
@@ -96,7 +96,8 @@ impl Client {
     /// Records the end of a connection attempt.
     pub(super) fn connect(&mut self, node: usize, link: Option<Link>, cold: bool, now: Time) {
         let line = &mut self.lines[node];
-        line.status = Status { link: link.ok_or(NodeError::Broken), attempt: Some(now) };
+        line.status =
+            Status { link: link.ok_or(NodeError::Broken), attempt: Some(now), resumes: None };
         line.epoch = link.map_or(line.epoch, |link| link.epoch);
         self.update_nodes(cold);
         if link.is_some() {

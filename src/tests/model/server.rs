@@ -97,7 +97,12 @@ impl Server {
     /// What a handshake finds.
     pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> Link {
         let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
-        let run = Run { id: self.restarts + 1, earliest_start: start, latest_start: start };
+        let run = Run {
+            id: self.restarts + 1,
+            earliest_start: start,
+            latest_start: start,
+            is_successor: false,
+        };
         Link { epoch, run, clock: self.clock(now), pushes: true }
     }
 

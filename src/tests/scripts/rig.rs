@@ -58,7 +58,8 @@ impl Rig {
     ) -> Self {
         let ((inbox, pushes), clock) = (Inbox::new(), Clock::Boot);
         let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
-        let context = Context { index, clock, settings: Arc::new(settings), channel, label, inbox };
+        let context =
+            Context { index, slot: 0, clock, settings: Arc::new(settings), channel, label, inbox };
         Self {
             node: RedisNode::open(source, context.clone(), roster, clock.now()),
             context,
@@ -120,7 +121,7 @@ impl Rig {
 }
 
 pub(super) fn address(url: &str) -> Source {
-    Source::Address(Box::new(Address::parse(0, url).expect("a url")))
+    Source::Address(Box::new(Address::parse(url).expect("a url")))
 }
 
 /// Waits until `condition` holds.

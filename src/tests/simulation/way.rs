@@ -142,7 +142,7 @@ impl Way {
             clock: it.clock.get(),
             pushes: self.listens,
         });
-        Status { link, attempt: self.attempt }
+        Status { link, attempt: self.attempt, resumes: None }
     }
 }
 
@@ -527,6 +527,7 @@ impl World {
             id,
             earliest_start: sent.minus(Duration::from_secs(uptime + 1)),
             latest_start: received.minus(Duration::from_secs(uptime.saturating_sub(1))),
+            is_successor: false,
         };
         let reading = NodeClock { micros: millis * 1000, at: received };
         let clock = Arc::new(SharedClock::new(reading, &way.context.settings));
