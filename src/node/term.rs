@@ -168,15 +168,15 @@ impl Term {
                 // A witness that cannot be reached must not delay the term.
                 () = clock.sleep_until(self.heard.plus(left.min(DOUBT))) => None,
             };
-            let grace = self.timing().grace();
-            let mark = match testimony {
-                Some(pause) => Mark::Vouch { served: grace.saturating_sub(pause) },
-                None => {
-                    clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
-                    Mark::Beat
-                }
-            };
-            self.mark(primary, mark).await?;
+            if let Some(pause) = testimony {
+                let served = self.timing().grace().saturating_sub(pause);
+                self.mark(primary, Mark::Vouch { served }).await?;
+            }
+            // Testimony does not shorten the predecessor's own overlap, so the wait may go on after it.
+            if self.marker.now < self.marker.begins {
+                clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
+                self.mark(primary, Mark::Beat).await?;
+            }
         }
         Ok(())
     }
