@@ -8,6 +8,7 @@
 //! What is simulated: `world` (what is under way), `way` and `wire` (network), `server` (nodes), `life` (clients that
 //! stop), `chaos` (faults), `work` (what the clients do), `scenarios` (what is promised of time). What is checked:
 //! `promises`, by the table in `faults`, and of leases that are out in `whole`. How far it reaches: `count`.
+//! A replicated group has a sweep of its own: `failovers`.
 
 // A test may fail by panicking.
 #![allow(clippy::unwrap_used)]
@@ -15,6 +16,7 @@
 mod chance;
 mod chaos;
 mod count;
+mod failovers;
 mod faults;
 mod history;
 mod life;
@@ -29,31 +31,27 @@ mod wire;
 mod work;
 mod world;
 
-use self::sweep::{Outlook, sweep};
-
-/// How many seeds a run has if nothing else is asked for.
-const SEEDS: u64 = 400;
+use self::sweep::sweep;
 
 #[test]
 fn simulation_keeps_every_promise() {
-    let number = |name: &str| std::env::var(name).ok().map(|number| number.parse().unwrap());
-    let first = number("SEED");
-    let many = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
-    let first = first.unwrap_or(0);
-    let seeds = first..first + many;
-    // Names the promise that a deliberate bug must be found to break; see tests/mutants.
-    let outlook = match std::env::var("BROKEN") {
-        Ok(promise) => Outlook::Breaks(promise),
-        Err(_) => Outlook::Keeps,
-    };
-    sweep(seeds, outlook);
+    let faults = faults::FAULTS.iter().map(|fault| fault.name);
+    let expected: Vec<_> = faults.chain(count::EXPECTED.iter().copied()).collect();
+    sweep(run::run, 400, &expected);
+}
+
+#[test]
+fn simulation_of_failovers_keeps_one_holder_tokens_and_order() {
+    sweep(failovers::run, 240, failovers::EXPECTED);
 }
 
 #[test]
 fn simulation_replays_a_seed_exactly() {
-    for seed in 0..8 {
-        let history = || format!("{:#?}", run::run(seed).history);
-        assert!(history() == history(), "seed {seed} ran differently the second time");
+    for run in [run::run, failovers::run] {
+        for seed in 0..8 {
+            let history = || format!("{:#?}", run(seed).history);
+            assert!(history() == history(), "seed {seed} ran differently the second time");
+        }
     }
 }
 

@@ -9,9 +9,9 @@ use super::{
     chaos,
     count::{self, Counts},
     faults::{self, ONE_MORE, OTHER_LISTS, RATE},
-    history::{History, Ms, Settings, What},
+    history::{History, Ms, Settings, Violation, What},
     life::{self, Life, Part},
-    scenarios,
+    promises, scenarios,
     server::Server,
     way::{Way, Weather},
     wire::Wire,
@@ -39,6 +39,7 @@ pub(super) const CLOCKS_APART: Ms = 600;
 pub(super) struct Outcome {
     pub(super) history: History,
     pub(super) counts: Counts,
+    pub(super) violations: Vec<Violation>,
     /// The one fault of this run that voids promises.
     pub(super) beyond: Option<&'static str>,
 }
@@ -46,14 +47,6 @@ pub(super) struct Outcome {
 /// Runs `seed` from beginning to end.
 pub(super) fn run(seed: u64) -> Outcome {
     let mut chance = Chance::new(seed);
-    chance::seed_uuids(seed);
-    life::follow_spawns();
-    count::take();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .expect("a runtime");
     let voiding = faults::voiding().map(|fault| fault.name);
     let voiding: Vec<_> = voiding.filter(|fault| *fault != OTHER_LISTS).collect();
     let beyond = chance.is(25).then(|| chance.pick(&voiding));
@@ -65,9 +58,24 @@ pub(super) fn run(seed: u64) -> Outcome {
     };
     let beyond = lists.filter(|lists| *lists == OTHER_LISTS).or(beyond);
     let readers = Chance::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
-    let mut history = runtime.block_on(play(chance, beyond, lists, readers));
+    let history = in_virtual_time(seed, play(chance, beyond, lists, readers));
+    let violations = promises::violations(&history).filter(|it| is_checked(it.promise, beyond));
+    Outcome { violations: violations.collect(), history, counts: count::take(), beyond }
+}
+
+/// Plays a run on a runtime of its own, with the uuids of `seed`.
+pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) -> History {
+    chance::seed_uuids(seed);
+    life::follow_spawns();
+    count::take();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime");
+    let mut history = runtime.block_on(play);
     history.close();
-    Outcome { history, counts: count::take(), beyond }
+    history
 }
 
 /// A client as the run sees it.
@@ -451,8 +459,8 @@ async fn shuts_down(redlock: FifoRedlock, mut chance: Chance, within: Ms) {
     }
 }
 
-/// Whether a promise is to be checked in this run.
-pub(super) fn is_checked(promise: &str, outcome: &Outcome) -> bool {
+/// Whether a promise is to be checked in a run with the fault `beyond`.
+fn is_checked(promise: &str, beyond: Option<&str>) -> bool {
     // The promises of the other kinds of lock are void where those are that they rest on.
     let rests_on: &[&str] = match promise {
         "S6" | "one count" => &["S1"],
@@ -461,5 +469,5 @@ pub(super) fn is_checked(promise: &str, outcome: &Outcome) -> bool {
         "F5" | "F7" => &["F1"],
         _ => &[promise],
     };
-    rests_on.iter().all(|promise| faults::holds(promise, outcome.beyond))
+    rests_on.iter().all(|promise| faults::holds(promise, beyond))
 }

@@ -13,15 +13,10 @@ use std::{
 };
 
 use super::{
-    count::{Counts, EXPECTED},
-    faults::FAULTS,
+    count::Counts,
     history::{Note, Violation, What},
-    promises::violations,
-    run::{self, Outcome, is_checked},
+    run::Outcome,
 };
-
-/// So many seeds are enough for every fault and every branch to occur.
-const ENOUGH: u64 = 400;
 
 /// The costliest runs take half a minute. One that takes this long has a task that spins.
 const STUCK: Duration = Duration::from_secs(240);
@@ -30,15 +25,23 @@ const STUCK: Duration = Duration::from_secs(240);
 const TOLD: usize = 3;
 
 /// What is expected of the runs.
-pub(super) enum Outlook {
+enum Outlook {
     /// Every promise is kept, and everything that can happen has happened.
     Keeps,
     /// This promise is found broken.
     Breaks(String),
 }
 
-/// Runs all `seeds`, and panics if they did not come out as expected.
-pub(super) fn sweep(seeds: Range<u64>, outlook: Outlook) {
+/// Runs the seeds that the environment asks for, or else `enough` of them for all that is `expected` to occur. Panics if
+/// they did not come out as expected.
+pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
+    let number = |name: &str| std::env::var(name).ok().map(|number| number.parse().unwrap());
+    let first = number("SEED");
+    let many = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { enough });
+    let first = first.unwrap_or(0);
+    let seeds = first..first + many;
+    // Names the promise that a deliberate bug must be found to break; see tests/mutants.
+    let outlook = std::env::var("BROKEN").map_or(Outlook::Keeps, Outlook::Breaks);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let (sender, outcomes) = mpsc::sync_channel(threads);
     let (next, stop) = (Arc::new(AtomicU64::new(seeds.start)), Arc::new(AtomicBool::new(false)));
@@ -54,7 +57,7 @@ pub(super) fn sweep(seeds: Range<u64>, outlook: Outlook) {
                     return;
                 }
                 in_flight.lock().unwrap_or_else(PoisonError::into_inner).insert(seed);
-                let outcome = catch_unwind(|| run::run(seed)).ok();
+                let outcome = catch_unwind(|| run(seed)).ok();
                 in_flight.lock().unwrap_or_else(PoisonError::into_inner).remove(&seed);
                 if sender.send((seed, outcome)).is_err() {
                     return;
@@ -80,7 +83,7 @@ pub(super) fn sweep(seeds: Range<u64>, outlook: Outlook) {
         }
     }
     match outlook {
-        Outlook::Keeps => tally.expect_kept(&seeds),
+        Outlook::Keeps => tally.expect_kept(&seeds, enough, expected),
         Outlook::Breaks(promise) => tally.expect_broken(&promise),
     }
 }
@@ -114,29 +117,26 @@ impl Tally {
         self.calls += outcome.history.calls.len() as u64 - 1;
         // Names the promise that is looked at alone.
         let only = std::env::var("ONLY").ok();
-        let mut found: Vec<_> = violations(&outcome.history).collect();
-        found.retain(|it| {
-            is_checked(it.promise, &outcome) && only.as_ref().is_none_or(|only| only == it.promise)
-        });
+        let mut found: Vec<_> = outcome.violations.iter().collect();
+        found.retain(|it| only.as_ref().is_none_or(|only| only == it.promise));
         found.sort_by_key(|it| (it.promise, it.at));
         for same in found.chunk_by(|one, other| one.promise == other.promise) {
             self.broken.entry(same[0].promise).or_default().insert(seed);
-            self.bad.entry(seed).or_default().push(tell(seed, &outcome, &same[0], same.len()));
+            self.bad.entry(seed).or_default().push(tell(seed, &outcome, same[0], same.len()));
         }
     }
 
-    fn expect_kept(&self, seeds: &Range<u64>) {
+    fn expect_kept(&self, seeds: &Range<u64>, enough: u64, expected: &[&str]) {
         println!("{} calls, {} acquisitions over seeds {seeds:?}", self.calls, self.acquisitions);
         for (what, times) in &self.counts {
             println!("{times:>9}  {what}");
         }
         self.tell_violations();
-        let faults = FAULTS.iter().map(|fault| fault.name);
-        let expected = faults.chain(EXPECTED.iter().copied());
-        let never: Vec<_> = expected.filter(|what| !self.counts.contains_key(what)).collect();
+        let never: Vec<_> =
+            expected.iter().filter(|what| !self.counts.contains_key(**what)).collect();
         println!("never occurred: {never:?}");
         assert!(self.bad.is_empty(), "broken in {} seeds\n{}", self.bad.len(), self.which());
-        if self.runs >= ENOUGH {
+        if self.runs >= enough {
             assert!(never.is_empty(), "never occurred, so nothing of it was tested: {never:#?}");
         }
     }

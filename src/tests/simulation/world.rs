@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use super::{
     chance::Chance,
     count::count,
+    failovers::Group,
     history::{Call, History, Kind, Ms, Note, Settings, What},
     life::Life,
     server::{Server, place_of},
@@ -53,6 +54,8 @@ pub(super) struct World {
     pub(super) chance: Chance,
     pub(super) history: History,
     pub(super) servers: Vec<Server>,
+    /// In a run of `failovers`, this takes the place of the servers and the ways.
+    pub(super) group: Group,
     /// By client, then node.
     pub(super) ways: Vec<Vec<Way>>,
     pub(super) lives: Vec<Life>,
@@ -87,6 +90,7 @@ impl Sim {
                 chance,
                 history,
                 servers,
+                group: Group::default(),
                 ways: Vec::new(),
                 lives: Vec::new(),
                 entered: Vec::new(),
