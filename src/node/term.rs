@@ -168,18 +168,17 @@ impl Term {
                 // A witness that cannot be reached must not delay the term.
                 () = clock.sleep_until(self.heard.plus(left.min(DOUBT))) => None,
             };
-            // `time_of` deducts the drift from a span in the past, which would lengthen the pause by a part of the grace.
-            let (grace, rate) = (self.timing().grace(), 1.0 - self.timing().clock_drift_factor);
-            let mark = match testimony {
-                Some(pause) => {
-                    Mark::Vouch { served: scaled(grace.saturating_sub(pause), 1.0 / rate) }
-                }
-                None => {
-                    clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
-                    Mark::Beat
-                }
-            };
-            self.mark(primary, mark).await?;
+            if let Some(pause) = testimony {
+                // `time_of` deducts the drift from a span in the past, which would lengthen the pause by a part of the grace.
+                let (grace, rate) = (self.timing().grace(), 1.0 - self.timing().clock_drift_factor);
+                let served = scaled(grace.saturating_sub(pause), 1.0 / rate);
+                self.mark(primary, Mark::Vouch { served }).await?;
+            }
+            // Testimony does not shorten the predecessor's own overlap, so the wait may go on after it.
+            if self.marker.now < self.marker.begins {
+                clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
+                self.mark(primary, Mark::Beat).await?;
+            }
         }
         Ok(())
     }
