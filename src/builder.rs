@@ -64,6 +64,7 @@ impl Builder {
     /// | a cluster, by several members | `redis+cluster://[user:password@]seed1[:6379],seed2` |
     /// | a local server | `redis+unix:///path` |
     ///
+    /// Percent-encode special characters in passwords, and a `+` in `sentinel_password`.
     /// Replication and cluster mode are detected; see [*Which Redis?*](crate::docs::which_redis). `rediss` in place of
     /// `redis` means TLS, with the feature `tls`, and the server's certificate is always verified. The connection speaks
     /// RESP3, unless the URL says `?protocol=resp2`; then the node is polled, as it cannot push.

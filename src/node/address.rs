@@ -23,7 +23,7 @@ pub(crate) fn split(urls: &str) -> Vec<&str> {
         found.push(urls[start..comma].trim());
         start = comma + 1;
     }
-    found.push(urls[start..].trim());
+    found.push(urls[start..].trim().trim_end_matches(','));
     found
 }
 

@@ -63,6 +63,11 @@ impl Primary for Reached<'_> {
         timeout(endpoint.patience(self.context), is_same).await.unwrap_or(Err(NodeError::TimedOut))
     }
 
+    async fn replication_of(&self, replica: &Replica) -> Option<Replication> {
+        let address = self.endpoint.address()?.at(&replica.host, replica.port)?;
+        self.replication(&self.endpoint.moved_to(address).open(self.context).await.ok()?).await.ok()
+    }
+
     async fn witness(&self, run_id: &str, replicas: &[Replica]) -> Option<Witness> {
         let own = self.endpoint.address()?;
         let replicas = replicas.iter().filter_map(|replica| own.at(&replica.host, replica.port));

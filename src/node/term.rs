@@ -13,8 +13,13 @@
 //!
 //! This module does no I/O of its own: it talks to a [`Primary`], which the simulation provides too.
 
-use std::{collections::VecDeque, convert::Infallible, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    convert::Infallible,
+    time::Duration,
+};
 
+use futures::future::join_all;
 use redis::Value;
 use tokio::sync::watch;
 
@@ -115,6 +120,10 @@ pub(crate) trait Primary: Sync {
     /// Looks the primary up again, and returns whether it is still this server.
     fn is_current(&self) -> impl Future<Output = Result<bool, NodeError>> + Send;
 
+    /// What a replica says of its replication; `None` if it cannot be asked.
+    fn replication_of(&self, replica: &Replica)
+    -> impl Future<Output = Option<Replication>> + Send;
+
     /// Looks for the run `run_id` among these replicas, and among the other shards of a cluster.
     fn witness(
         &self,
@@ -188,11 +197,26 @@ impl Term {
         let (own, previous) = (&self.replication, self.marker.previous.as_ref()?);
         let Witness { replication: its, has_moved_slot, behind } =
             primary.witness(&previous.run_id, &own.replicas).await?;
-        // A replica that is missing may have served a term in between, of which the marker knows nothing.
-        let has_stepped_down = !its.is_primary
-            && its.id == own.id
-            && its.former_id.as_ref() == Some(&previous.id)
-            && own.replicas.len() + its.replicas.len() >= self.marker.replicas;
+        // Any replica that is missing, or had to copy the data anew, may have served a term in between.
+        let has_followed = |its: &Replication| {
+            !its.is_primary && its.id == own.id && its.former_id.as_ref() == Some(&previous.id)
+        };
+        let has_stepped_down = has_followed(&its) && {
+            let replicas: BTreeMap<_, _> = own
+                .replicas
+                .iter()
+                .chain(&its.replicas)
+                .map(|it| ((&it.host, it.port), it))
+                .collect();
+            let heard = join_all(
+                replicas
+                    .into_values()
+                    .map(|replica| primary.replication_of(replica))
+                    .collect::<Vec<_>>(),
+            )
+            .await;
+            heard.into_iter().flatten().filter(has_followed).count() >= self.marker.replicas
+        };
         // So may the slot's new shard, if it has failed over since the marker was last written.
         let has_handed_over = its.is_primary
             && its.id == previous.id

@@ -286,6 +286,12 @@ impl Primary for Connection {
         if is_same || is_primary { Ok(is_same) } else { Err(NodeError::deposed()) }
     }
 
+    async fn replication_of(&self, replica: &Replica) -> Option<Replication> {
+        let member =
+            Self::open(&self.sim, (self.route.0, replica.port.into()), &self.context).ok()?;
+        member.ask(|member, _| member.replication()).await.ok()
+    }
+
     async fn witness(&self, run_id: &str, replicas: &[Replica]) -> Option<Witness> {
         let hearings = replicas.iter().map(|replica| self.hear(replica.port.into(), run_id));
         hearings.collect::<FuturesUnordered<_>>().filter_map(ready).next().await
