@@ -246,6 +246,39 @@ async fn s10_a_demoted_primary_that_lost_writes_does_not_shorten_the_pause() {
     }
 }
 
+/// The first primary loses nothing in either case, and all replicas are attached in the end.
+#[tokio::test(flavor = "multi_thread")]
+async fn s10_testimony_fails_if_another_replica_has_served_in_between() {
+    let fail_over = async |has_served: bool| {
+        let ((pair, address), other) = (Pair::start().await, server());
+        let (first, successor) = (&pair.primary, &pair.replica);
+        let follow = async |primary: &Server, replicas: &str| {
+            other.command(&["REPLICAOF", "127.0.0.1", &port(primary).to_string()]);
+            until("the other replica is attached", || {
+                info(&other, "master_link_status") == "up"
+                    && info(primary, "connected_slaves") == replicas
+            })
+            .await;
+        };
+        follow(first, "2").await;
+        drop(connect(builder(&address.url())).await);
+        if has_served {
+            other.command(&["REPLICAOF", "NO", "ONE"]);
+            drop(connect(builder(&other.url())).await);
+        }
+        first.command(&["FAILOVER", "TO", "127.0.0.1", &port(successor).to_string()]);
+        until("the first primary follows", || info(first, "master_link_status") == "up").await;
+        follow(successor, "2").await;
+
+        let hearings = || first.commandstats().get("time").map_or(0, |calls| calls / 3);
+        let (before, rival) = (hearings(), connect(unforgiving(&successor.url())).await);
+        let is_spared = || pause(&rival) < Some(FOREVER);
+        until("a verdict", || is_spared() || has_served && hearings() >= before + 8).await;
+        assert_eq!(is_spared(), !has_served, "{}", rival.health());
+    };
+    tokio::join!(fail_over(true), fail_over(false));
+}
+
 /// The overlap alone is longer than the default wait limit of 12 s.
 #[tokio::test]
 async fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
