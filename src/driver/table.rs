@@ -393,7 +393,7 @@ impl Table {
         })
     }
 
-    /// Waits until that is so, or until `limit`.
+    /// Waits until the table is drained, or until `limit`.
     pub(crate) async fn drain(&self, limit: Time) {
         self.wait_for_all(|request, cx| self.is_released(request, cx), limit).await;
     }

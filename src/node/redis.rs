@@ -216,7 +216,7 @@ struct Supervisor {
     /// Set once the warnings have been logged that this node must be polled, and that it hides its replication.
     is_polled: bool,
     is_opaque: bool,
-    /// The run id of the last term whose failover was reported.
+    /// Identifies the last term whose failover was reported.
     failover: AtomicU64,
     /// When the current outage began.
     down_since: Option<Time>,

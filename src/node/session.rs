@@ -108,7 +108,7 @@ impl Session {
         answers.iter().filter_map(wire::failure).for_each(|error| self.judge(&error));
         if let Some(belief) = belief.filter(|belief| !belief.covers(received)) {
             // The commands have run, but on a server that may have been replaced.
-            let covered = timeout_at(self.clock, deadline, belief.cover(received).map(Ok));
+            let covered = timeout_at(self.clock, deadline, belief.wait_for(received).map(Ok));
             Box::pin(covered).await.map_err(|_| unconfirmed())?;
         }
         Ok(answers)

@@ -131,7 +131,7 @@ impl Finder {
     }
 
     /// For how long a look-up may still lead to a primary after another has led to its successor. Two majorities of the
-    /// sentinels share one. Those of a cluster need not, since a failover changes its primaries.
+    /// sentinels always overlap. Those of a cluster's primaries need not, because a failover changes the set.
     pub(super) fn lag(&self) -> Duration {
         match self.source {
             Source::Sentinel { .. } => Duration::ZERO,
@@ -226,7 +226,7 @@ impl Finder {
         member.at(owner.0, owner.1).ok_or(NodeError::Garbled)
     }
 
-    /// Sends `question`, the command `right`, over a connection that is kept for the next look-up.
+    /// Sends `question` over a connection that is kept for the next look-up. `right` names the permission that it needs.
     async fn ask(&self, address: &Address, question: Cmd, right: &str) -> Result<Value, NodeError> {
         let connection = self.connection(address).await?;
         let reply: Option<RedisResult<Value>> =

@@ -91,7 +91,7 @@ impl Replication {
         self.has_backlog || self.former_id.is_some() || !self.replicas.is_empty()
     }
 
-    /// How much of the stream all replicas have acknowledged; `None` if fewer than `expected` are attached, or none. A
+    /// How much of the stream all replicas have acknowledged; `None` if no replica, or fewer than `expected`, is attached. A
     /// missing replica may have been promoted.
     fn acknowledged(&self, expected: usize) -> Option<u64> {
         let least = self.replicas.iter().map(|replica| replica.offset).min();
@@ -217,7 +217,7 @@ impl Term {
             .await;
             heard.into_iter().flatten().filter(has_followed).count() >= self.marker.replicas
         };
-        // So may the slot's new shard, if it has failed over since the marker was last written.
+        // If the slot's new shard has failed over since the marker was last written, it may have served a term in between.
         let has_handed_over = its.is_primary
             && its.id == previous.id
             && has_moved_slot
@@ -371,7 +371,7 @@ impl Belief {
     }
 
     /// Waits until a message that has arrived at `received` counts. A later confirmation covers it as well.
-    pub(crate) async fn cover(&self, received: Time) {
+    pub(crate) async fn wait_for(&self, received: Time) {
         let mut changes = self.state.subscribe();
         while !self.covers(received) {
             // This cannot fail, since `self` has the sender.

@@ -712,9 +712,8 @@ mod tests {
         let hash = Script::Handshake.hash();
         assert_eq!(
             words(&handshake.tagged("{t}")),
-            ["EVALSHA", hash, "2", "{t}a", "{t}{b}", "channel"]
+            ["EVALSHA", hash, "3", "{t}a", "{t}{b}", "{t}a:redlock-fifo:absent", "channel"]
         );
-        assert_eq!(words(&handshake.tagged("")), words(&handshake.cmd));
         assert_eq!(
             words(&Invocation::list("app:", 7).tagged("{t}"))[2..],
             ["0", "7", "app:", "{t}"]

@@ -196,7 +196,7 @@ impl Session {
         let answers = invocation.answers(reply, &self.clock, sent, received)?;
         if !belief.covers(received) {
             count("answer waited for a confirmation");
-            let covered = timeout_at(clock, deadline, belief.cover(received).map(Ok));
+            let covered = timeout_at(clock, deadline, belief.wait_for(received).map(Ok));
             covered.await.map_err(|_| NodeError::Down("unconfirmed".to_owned()))?;
         }
         Ok(answers)
