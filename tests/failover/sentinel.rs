@@ -65,7 +65,7 @@ impl Member {
     }
 
     /// Makes this sentinel watch `primary`. Only a `quorum` of at most three lets it begin a failover.
-    fn monitor(&self, primary: &Member, quorum: u32) {
+    fn monitor(&self, primary: &Self, quorum: u32) {
         self.run(&format!("SENTINEL MONITOR {SERVICE} 127.0.0.1 {} {quorum}", primary.port));
         self.set("failover-timeout 5000");
     }
@@ -74,7 +74,7 @@ impl Member {
         self.run(&format!("SENTINEL SET {SERVICE} {options}"));
     }
 
-    fn names(&self, primary: &Member) -> bool {
+    fn names(&self, primary: &Self) -> bool {
         info(&self.server, "master0").contains(&format!("address={},", primary.address()))
     }
 
