@@ -30,7 +30,7 @@ use super::{
     primary::Reached,
     session::{REPLICATED, Session},
     source::{Finder, Source},
-    term::{Belief, DEPOSED, Primary, Replication, Term},
+    term::{Belief, DEPOSED, Primary, REPLICA_MEMORY, Replication, Term},
     wire::Invocation,
 };
 use crate::{
@@ -71,9 +71,6 @@ const USEFUL_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a failover goes unreported while the client waits for testimony, which would end it.
 const PLANNED: Duration = Duration::from_millis(1500);
-
-/// How long a replica that is away may still be promoted. `scripts/term.lua` assumes the same.
-const REPLICA_MEMORY: Duration = Duration::from_secs(3600);
 
 /// One Redis server. Dropping it ends its supervisor; the connection closes after its last call.
 pub(crate) struct RedisNode {
@@ -254,16 +251,23 @@ impl Supervisor {
         let asked = self.context.clock.now();
         let endpoint = self.finder.find().await?;
         let resolved = self.resolve(&endpoint).await?;
-        let (mut session, was_refused) = match self
-            .greet(&endpoint, resolved.as_ref(), true)
-            .await?
-        {
-            Some(session) => (session, false),
-            None => (
-                self.greet(&endpoint, resolved.as_ref(), false).await?.ok_or(NodeError::Broken)?,
-                true,
-            ),
+        // The node's name does not tell which server of a group has failed.
+        let named = |error: NodeError| match endpoint.address() {
+            Some(address) if self.finder.is_group() && !error.is_lasting() => {
+                fault::at("primary", address.server(), error)
+            }
+            _ => error,
         };
+        let (mut session, was_refused) =
+            match self.greet(&endpoint, resolved.as_ref(), true).await.map_err(named)? {
+                Some(session) => (session, false),
+                None => (
+                    self.greet(&endpoint, resolved.as_ref(), false)
+                        .await?
+                        .ok_or(NodeError::Broken)?,
+                    true,
+                ),
+            };
         session.term = self.term(&session).await?;
         if let Some(term) = &session.term {
             session.found.run = term.run(session.found.run);

@@ -58,6 +58,9 @@ const RECHECK: Duration = Duration::from_millis(200);
 /// The least grace after testimony. Waiters need it to subscribe and put their places back, or others would pass them (R4).
 const SETTLE: Duration = Duration::from_secs(1);
 
+/// How long a replica that is away may still be promoted. `scripts/term.lua` assumes the same.
+pub(super) const REPLICA_MEMORY: Duration = Duration::from_secs(3600);
+
 /// The cause given for ending a connection to a server that is no longer the primary.
 pub(super) const DEPOSED: &str = "another server is the primary";
 
@@ -141,6 +144,10 @@ pub(crate) struct Term {
     heard: Time,
     marker: Marker,
     replication: Replication,
+    /// How far the stream of writes had got when the marker named this term.
+    joined: u64,
+    /// When each replica was last seen. One that another has replaced may still be promoted.
+    seen: BTreeMap<(String, u16), Time>,
 }
 
 impl Term {
@@ -156,8 +163,17 @@ impl Term {
         let (now, overlap) =
             (context.clock.now(), context.settings.timing.by_a_slow_clock(BELIEF + lag));
         let (context, run_id) = (context.clone(), run_id.to_owned());
-        let mut term = Self { context, run_id, heard: now, marker: Marker::default(), replication };
+        let mut term = Self {
+            context,
+            run_id,
+            heard: now,
+            marker: Marker::default(),
+            replication,
+            joined: 0,
+            seen: BTreeMap::new(),
+        };
         term.mark(primary, Mark::Join { overlap, uptime: now.since(run.latest_start) }).await?;
+        term.joined = term.replication.offset;
         Ok(term)
     }
 
@@ -217,10 +233,12 @@ impl Term {
             .await;
             heard.into_iter().flatten().filter(has_followed).count() >= self.marker.replicas
         };
-        // If the slot's new shard has failed over since the marker was last written, it may have served a term in between.
+        // A slot's old shard would testify to any server that has its marker. So this term's marker must have replaced it on
+        // the replicas. And this server must not have been promoted after a term that began without testimony.
         let has_handed_over = its.is_primary
             && its.id == previous.id
             && has_moved_slot
+            && (!own.has_backlog || own.acknowledged(1) >= Some(self.joined))
             && (own.former_id.is_none() || previous.gap <= IDLE_DOUBT);
         // Keys expire by the clock, so here they end early. The grace must outlast the leases that allow for less drift.
         (has_stepped_down || has_handed_over)
@@ -299,9 +317,13 @@ impl Term {
 
     /// Runs the marker's script. Fails if the server is no longer in this term.
     async fn mark(&mut self, primary: &impl Primary, mark: Mark) -> Result<(), NodeError> {
-        let key = marker_key(&self.context.settings.key_prefix);
-        let (reply, replication) =
-            primary.mark(Invocation::term(&key, mark, &self.run_id, &self.replication)).await?;
+        let (key, heard) = (marker_key(&self.context.settings.key_prefix), self.heard);
+        self.seen
+            .extend(self.replication.replicas.iter().map(|it| ((it.host.clone(), it.port), heard)));
+        self.seen.retain(|_, seen| heard.since(*seen) < REPLICA_MEMORY);
+        let (reply, replication) = primary
+            .mark(Invocation::term(&key, mark, &self.run_id, &self.replication, self.seen.len()))
+            .await?;
         let is_same = replication.is_primary && replication.id == self.replication.id;
         self.marker = wire::marker(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
         (self.heard, self.replication) = (self.context.clock.now(), replication);

@@ -156,7 +156,13 @@ impl Invocation {
     }
 
     /// See `scripts/term.lua`.
-    pub(crate) fn term(key: &str, mark: Mark, run_id: &str, replication: &Replication) -> Self {
+    pub(crate) fn term(
+        key: &str,
+        mark: Mark,
+        run_id: &str,
+        replication: &Replication,
+        replicas: usize,
+    ) -> Self {
         let (action, span, uptime) = match mark {
             Mark::Join { overlap, uptime } => ("join", overlap, uptime),
             Mark::Beat => ("beat", Duration::ZERO, Duration::ZERO),
@@ -166,7 +172,7 @@ impl Invocation {
         call.cmd
             .arg(&[action, run_id, &replication.id])
             .arg(u8::from(replication.former_id.is_some()));
-        call.cmd.arg(replication.replicas.len()).arg(&[as_millis(span), as_millis(uptime)]);
+        call.cmd.arg(replicas).arg(&[as_millis(span), as_millis(uptime)]);
         call
     }
 

@@ -9,13 +9,13 @@
 --                   vouch  a beat that brings the start forward, because the predecessor has lost nothing
 --         run, id   the server's run id and replication id
 --         promoted  1 if the server has been a replica
---         replicas  how many are attached
+--         replicas  how many the client has seen within an hour
 --         span      in ms; join: the overlap; vouch: how much of the grace may count as served
 --         uptime    in ms, at least
 -- answer  {clock in ms, {'term', begins, since, replicas, previous run, previous id, ms from its last beat to the join}}
 --           begins    the term's first moment; 0 if it has no predecessor
 --           since     the moment from which the restart grace runs
---           replicas  the most that were attached within an hour
+--           replicas  the highest such number within an hour
 --         {clock in ms, {'over'}} if the marker is not this term's
 --         {clock in ms, {'error', message}} if the server refuses the write
 --

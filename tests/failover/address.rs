@@ -94,6 +94,28 @@ async fn s10_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replace
     assert_all_work(&ledger, &[holder, rival]).await;
 }
 
+/// The old primary has as many replicas as ever, and they all acknowledge its writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn s10_a_new_replica_does_not_stand_in_for_one_that_was_promoted() {
+    let ((mut pair, address), other) = (Pair::start().await, server());
+    let (ledger, holder) = (Ledger::default(), connect(builder(&address.url())).await);
+    pair.link.cut();
+    pair.primary.command(&["CLIENT", "KILL", "TYPE", "replica"]);
+    let held = hold(&ledger, &holder, TTL).await;
+    other.command(&["REPLICAOF", "127.0.0.1", &port(&pair.primary).to_string()]);
+    let follows = || info(&other, "master_link_status") == "up";
+    until("the new replica has followed for some beats", || {
+        follows() && other.commandstats().get("set").is_some_and(|&calls| calls >= 10)
+    })
+    .await;
+    pair.promote(&[&address]);
+
+    let rival = connect(builder(&address.url())).await;
+    challenge(&ledger, &rival).await;
+    drop(held);
+    assert_all_work(&ledger, &[holder, rival]).await;
+}
+
 /// The holder stops renewing on the old primary, which then grants the lock to the waiter.
 #[tokio::test(flavor = "multi_thread")]
 async fn s10_a_waiter_whose_address_moves_late_is_no_rival_of_a_holder_that_has_moved() {

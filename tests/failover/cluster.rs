@@ -237,6 +237,24 @@ async fn s1_s2_f1_a_slot_move_that_outlasts_leases_and_places_keeps_the_order() 
     progress(&ledger).await;
 }
 
+/// If this primary granted locks and crashed, the slot's old shard would testify again, to the replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn s10_a_slot_move_gives_no_testimony_while_the_new_term_is_not_replicated() {
+    let cluster = Cluster::start(3).await;
+    let marker = marker(&cluster).await;
+    let (shard, other) = cluster.shard_of(&marker);
+    other.stop_replicating().await;
+    move_slot(&marker, &shard.primary, &other.primary, Duration::ZERO).await;
+
+    // Each hearing of the old shard reads its clock three times.
+    let hearings = || shard.primary.commandstats().get("time").map_or(0, |calls| calls / 3);
+    let (before, client) =
+        (hearings(), connect(builder(&other.primary.url()).address_lag(HOUR)).await);
+    until("several hearings", || hearings() >= before + 8 || pause_left(&client) < Some(HOUR / 2))
+        .await;
+    assert!(pause_left(&client) > Some(HOUR / 2), "{}", client.health());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn s8_a_release_during_a_slot_move_is_not_applied_by_half() {
     let cluster = Cluster::start(2).await;

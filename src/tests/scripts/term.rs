@@ -56,7 +56,8 @@ impl Group {
 
     /// `None` if the term is over.
     fn mark(&mut self, mark: Mark, run_id: &str, replication: &Replication) -> Option<Marker> {
-        let invocation = Invocation::term(KEY, mark, run_id, replication);
+        let invocation =
+            Invocation::term(KEY, mark, run_id, replication, replication.replicas.len());
         let (now, answers) = self.real.call(&invocation);
         let (reply, _) = lua::run(&invocation, &mut self.fake, now * 1000, |_| 0);
         assert_eq!(wire::envelope(reply.clone()), Some((now, answers)));
@@ -202,7 +203,7 @@ fn a_full_server_keeps_its_marker_and_a_replica_refuses_it() {
 
     group.real.server.command(&["CONFIG", "SET", "maxmemory", "0"]);
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    let (now, answers) = group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1)));
+    let (now, answers) = group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1), 1));
     let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(answers).collect());
     assert_eq!(wire::marker(reply), Err(NodeError::deposed()));
 }
