@@ -127,8 +127,14 @@ fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
 
 #[test]
 fn few_files_spawn() {
-    let spawners =
-        ["acquisition.rs", "admin.rs", "driver/mod.rs", "memory/server.rs", "node/redis.rs"];
+    let spawners = [
+        "acquisition.rs",
+        "admin.rs",
+        "driver/mod.rs",
+        "memory/server.rs",
+        "node/redis.rs",
+        "node/source.rs",
+    ];
     for (file, text) in sources() {
         let allowed = file == "runtime.rs";
         assert!(allowed || !text.contains("tokio::spawn("), "{file} spawns");

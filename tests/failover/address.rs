@@ -103,11 +103,9 @@ async fn s10_a_new_replica_does_not_stand_in_for_one_that_was_promoted() {
     pair.primary.command(&["CLIENT", "KILL", "TYPE", "replica"]);
     let held = hold(&ledger, &holder, TTL).await;
     other.command(&["REPLICAOF", "127.0.0.1", &port(&pair.primary).to_string()]);
-    let follows = || info(&other, "master_link_status") == "up";
-    until("the new replica has followed for some beats", || {
-        follows() && other.commandstats().get("set").is_some_and(|&calls| calls >= 10)
-    })
-    .await;
+    // Look-ups happen now and then anyway, so without this check the test would mostly pass by luck.
+    let expected = || pair.primary.text(&["GET", MARKER]).split(' ').nth(7).map(str::to_owned);
+    until("the marker expects both replicas", || expected().as_deref() == Some("2")).await;
     pair.promote(&[&address]);
 
     let rival = connect(builder(&address.url())).await;
