@@ -218,19 +218,11 @@ impl Term {
             !its.is_primary && its.id == own.id && its.former_id.as_ref() == Some(&previous.id)
         };
         let has_stepped_down = has_followed(&its) && {
-            let replicas: BTreeMap<_, _> = own
-                .replicas
-                .iter()
-                .chain(&its.replicas)
-                .map(|it| ((&it.host, it.port), it))
-                .collect();
-            let heard = join_all(
-                replicas
-                    .into_values()
-                    .map(|replica| primary.replication_of(replica))
-                    .collect::<Vec<_>>(),
-            )
-            .await;
+            // A replica that is changing over may be listed by both.
+            let listed = own.replicas.iter().chain(&its.replicas);
+            let replicas: BTreeMap<_, _> = listed.map(|it| ((&it.host, it.port), it)).collect();
+            let asks: Vec<_> = replicas.values().map(|it| primary.replication_of(it)).collect();
+            let heard = join_all(asks).await;
             heard.into_iter().flatten().filter(has_followed).count() >= self.marker.replicas
         };
         // A slot's old shard would testify to any server that has its marker. So this term's marker must have replaced it on
