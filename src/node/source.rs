@@ -14,7 +14,7 @@ use futures::{
     future::{BoxFuture, Shared},
     stream::FuturesUnordered,
 };
-use redis::{Cmd, RedisResult, Value, aio::ConnectionManager, cmd};
+use redis::{Cmd, Value, aio::ConnectionManager, cmd};
 use tokio::time::timeout;
 
 use super::{
@@ -27,7 +27,10 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    proto::{quorum::Quorum, resource::has_tag},
+    proto::{
+        quorum::Quorum,
+        resource::{self, has_tag},
+    },
     runtime::spawn,
     settings::Settings,
 };
@@ -229,13 +232,13 @@ impl Finder {
     /// Sends `question` over a connection that is kept for the next look-up. `right` names the permission that it needs.
     async fn ask(&self, address: &Address, question: Cmd, right: &str) -> Result<Value, NodeError> {
         let connection = self.connection(address).await?;
-        let reply: Option<RedisResult<Value>> =
-            timeout(self.context.settings.timing.node_timeout, connection.request(&question))
+        let reply =
+            match timeout(self.context.settings.timing.node_timeout, connection.request(&question))
                 .await
-                .ok();
-        let reply = reply
-            .ok_or(NodeError::TimedOut)
-            .and_then(|it| it.map_err(|error| fault::missing(&error, right)));
+            {
+                Ok(reply) => reply.map_err(|error| fault::missing(&error, right)),
+                Err(_) => Err(NodeError::TimedOut),
+            };
         reply.inspect_err(|_| drop(lock(&self.connections).remove(address.server())))
     }
 
@@ -278,8 +281,7 @@ impl Slot {
 
 /// The hash slot of a key that has a hash tag (redis.io, "Redis cluster specification").
 fn hash_slot(key: &str) -> usize {
-    let tag =
-        key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
+    let tag = resource::tag(key).unwrap_or(key);
     usize::from(crc16::State::<crc16::XMODEM>::calculate(tag.as_bytes())) % HASH_SLOTS
 }
 

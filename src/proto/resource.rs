@@ -105,7 +105,7 @@ pub(crate) fn marker_key(prefix: &str) -> String {
 }
 
 /// A key's Redis Cluster hash tag: the text between the first `{` and the next `}`, unless it is empty.
-fn tag(key: &str) -> Option<&str> {
+pub(crate) fn tag(key: &str) -> Option<&str> {
     let (_, rest) = key.split_once('{')?;
     let (tag, _) = rest.split_once('}')?;
     (!tag.is_empty()).then_some(tag)
