@@ -517,14 +517,6 @@ pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
     warn!(target: TARGET, node, policy, maxmemory, help, "node may evict locks");
 }
 
-/// The clock of a node that connected is `ahead` microseconds ahead of that of `other`, or behind if negative.
-pub(crate) fn clocks_apart(node: &str, other: &str, ahead: i64, limit: Duration) {
-    let help = "a node that loses its data may repeat fencing tokens: synchronize the clocks with NTP, or use a \
-                longer restart_grace on all clients";
-    let (ahead_ms, limit_ms) = (ahead / 1000, millis(limit));
-    warn!(target: TARGET, node, other, ahead_ms, limit_ms, help, "clocks of nodes are far apart");
-}
-
 /// A node's address alternates between servers.
 pub(crate) fn several_servers(node: &str) {
     let help = "a node's address must always reach the same server: a host name or load balancer in front of \

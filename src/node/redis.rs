@@ -11,7 +11,7 @@ use std::{
     future::pending,
     pin::pin,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -412,7 +412,9 @@ impl Supervisor {
         let server = self.recognize(&session);
         let news = is_news(self.short);
         let _connected = Connected::new(self.name.clone(), self.epoch, server, away, news);
-        self.look_over(&session);
+        if let Some(eviction) = &session.found.eviction {
+            telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
+        }
         self.reported.clear();
         self.publish(Ok(session.clone()));
 
@@ -484,21 +486,6 @@ impl Supervisor {
             self.left.push_front(former.run_id.clone());
         }
         if former.was_beside(session.found.run.earliest_start) { "another" } else { "restarted" }
-    }
-
-    /// Warns about risks that only matter after another fault: key eviction and clock skew.
-    fn look_over(&self, session: &Arc<Session>) {
-        let found = &session.found;
-        if let Some(eviction) = &found.eviction {
-            telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
-        }
-        let timing = &self.context.settings.timing;
-        let ahead = self.roster.compare(self.context.index, session, self.context.clock.now());
-        if let (Some((other, ahead)), Some(limit)) = (ahead, timing.most_apart())
-            && u128::from(ahead.unsigned_abs()) > limit.as_micros()
-        {
-            telemetry::clocks_apart(&self.name, &other, ahead, limit);
-        }
     }
 
     /// Sends heartbeats until the session ends, and returns the cause.
@@ -642,7 +629,6 @@ pub(crate) struct Roster(Mutex<BTreeMap<NodeIndex, Claim>>);
 struct Claim {
     name: String,
     run_id: Option<String>,
-    session: Weak<Session>,
 }
 
 impl Roster {
@@ -657,28 +643,8 @@ impl Roster {
             return Err(other.name.clone());
         }
         let (name, run_id) = (name.to_owned(), run_id.map(str::to_owned));
-        claims.insert(index, Claim { name, run_id, session: Weak::new() });
+        claims.insert(index, Claim { name, run_id });
         Ok(())
-    }
-
-    /// Records the session of node `index`, and finds the connected node whose clock differs most from its own. Returns
-    /// that node's name, and by how many microseconds the clock of `index` is ahead.
-    fn compare(
-        &self,
-        index: NodeIndex,
-        session: &Arc<Session>,
-        now: Time,
-    ) -> Option<(String, i64)> {
-        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        claims.get_mut(&index)?.session = Arc::downgrade(session);
-        let clock = |session: &Session| session.node_clock.get().at(now, 0.0) as i64;
-        let ahead = |other: &Claim| {
-            Some((
-                other.name.clone(),
-                clock(session).saturating_sub(clock(&*other.session.upgrade()?)),
-            ))
-        };
-        claims.values().filter_map(ahead).max_by_key(|(_, ahead)| ahead.unsigned_abs())
     }
 }
 

@@ -169,11 +169,6 @@ impl Timing {
         duration.saturating_add(self.drift(duration))
     }
 
-    /// How far the nodes' clocks may differ for fencing tokens to keep rising after a data loss (R8).
-    pub(crate) fn most_apart(&self) -> Option<Duration> {
-        Some(self.restart_grace / 2).filter(|half| !half.is_zero())
-    }
-
     /// The shortest span whose drift allowance is `allowance`.
     pub(crate) fn span_with_drift(&self, allowance: Duration) -> Duration {
         scaled(

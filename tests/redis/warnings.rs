@@ -12,17 +12,12 @@ use test_support::Server;
 use crate::{
     clients::{PATIENCE, builder, servers, until, urls},
     events::Listener,
-    harness::{
-        awaited, causes,
-        fake::{Act, Call, Fake, Manner, now_millis},
-        told, unhurried,
-    },
+    harness::{awaited, causes, told, unhurried},
     recorder::{Ledger, Recorded},
 };
 
 const TTL: Duration = Duration::from_secs(30);
 const EVICTS: &str = "node may evict locks";
-const APART: &str = "clocks of nodes are far apart";
 
 fn on(servers: &[Server]) -> Builder {
     unhurried().nodes(urls(servers))
@@ -94,75 +89,6 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
     back(3).await;
     assert_eq!(listener.only(EVICTS).get("policy"), "allkeys-lfu");
     redlock.shutdown(PATIENCE).await.expect("nothing is held");
-}
-
-/// A server whose clock is so many milliseconds ahead.
-async fn ahead(by: u64) -> Fake {
-    let manner: Manner = Arc::new(move |call: &Call| {
-        if call.words[0] != "TIME" {
-            return None;
-        }
-        let now = now_millis() + by;
-        let (seconds, micros) = (now / 1000, format!("{:06}", now % 1000 * 1000));
-        let answer = format!("*2\r\n$10\r\n{seconds}\r\n$6\r\n{micros}\r\n");
-        Some(vec![Act::Send(answer.into_bytes())])
-    });
-    Fake::start(manner).await
-}
-
-fn of(nodes: &[Fake]) -> Builder {
-    FifoRedlock::builder().nodes(nodes.iter().map(Fake::url))
-}
-
-/// What a client of nodes says of their clocks: node, other, by how much the former is ahead, and the limit.
-async fn said(builder: Builder) -> Vec<(String, String, i64, u64)> {
-    let (listener, _guard) = Listener::listen();
-    let redlock = builder.connect().await.unwrap();
-    // `connect` waits for a quorum.
-    let all = async {
-        while told(&listener, "connected").len() < 3 {
-            sleep(Duration::from_millis(2)).await;
-        }
-    };
-    timeout(PATIENCE, all).await.unwrap();
-    redlock.shutdown(PATIENCE).await.expect("nothing is held");
-    let warned = told(&listener, APART);
-    assert!(warned.iter().all(|told| told.level == "WARN"));
-    let fields = warned.iter().map(|told| {
-        let name = |field| told.get(field).to_owned();
-        let ahead = told.get("ahead_ms").parse().unwrap();
-        (name("node"), name("other"), ahead, told.number("limit_ms"))
-    });
-    fields.collect()
-}
-
-#[tokio::test]
-async fn a_clock_far_from_the_others_is_warned_of_with_both_nodes_named() {
-    let nodes = [ahead(0).await, ahead(20_000).await, ahead(1_000).await];
-    let name = |place: usize| format!("{}/0", nodes[place].url());
-    let said = said(of(&nodes)).await;
-    // Whoever connects later is compared with those before it.
-    assert!((1..=2).contains(&said.len()), "{said:?}");
-    for (node, other, ahead, limit) in said {
-        let forward = node == name(1);
-        assert!(forward || other == name(1), "{node} {other}");
-        assert!(node != other && (forward || node != name(1)));
-        let ahead = if forward { ahead } else { -ahead };
-        assert!((18_500..20_500).contains(&ahead), "{ahead}");
-        assert_eq!(limit, 15_000);
-    }
-}
-
-#[tokio::test]
-async fn clocks_may_differ_as_far_as_the_grace_covers() {
-    let nodes = [ahead(0).await, ahead(12_000).await, ahead(0).await];
-    assert_eq!(said(of(&nodes)).await, []);
-    // Nothing is ever lost without a grace.
-    assert_eq!(said(of(&nodes).restart_grace(Duration::ZERO)).await, []);
-    let short = of(&nodes).restart_grace(Duration::from_secs(20));
-    let warned = said(short).await;
-    assert!(!warned.is_empty());
-    assert!(warned.iter().all(|said| said.3 == 10_000), "{warned:?}");
 }
 
 #[tokio::test]
