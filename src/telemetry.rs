@@ -497,13 +497,6 @@ pub(crate) fn polled(node: &str, is_supplied: bool) {
     warn!(target: TARGET, node, help, "node is polled");
 }
 
-/// A server that serves as a node no longer lets the user run every command.
-pub(crate) fn withdrawn(node: &str, problem: &NodeError) {
-    let help = "locking continues where possible, but handoffs may be slower, and the node will stop voting after \
-                a reconnect: restore the permission";
-    warn!(target: TARGET, node, %problem, help, "permission revoked");
-}
-
 /// The server at a node's address cannot be used as a node.
 pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
     let help = "this node cannot vote until its configuration is fixed";

@@ -119,7 +119,7 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
 
 /// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts see no subscriber
 /// on the client's channel.
-pub(super) async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
+async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.settings.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
     let run = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);

@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    convert::Infallible,
     fmt,
     future::pending,
     pin::pin,
@@ -419,12 +418,7 @@ impl Supervisor {
         self.publish(Ok(session.clone()));
 
         let primary = self.reached(&session);
-        let checks = Checks {
-            name: &self.name,
-            context: &self.context,
-            session: &session,
-            primary: &primary,
-        };
+        let checks = Checks { name: &self.name, context: &self.context, primary: &primary };
         let term = async {
             match session.term.clone().zip(session.liveness.belief.get()) {
                 Some((term, belief)) => term.keep(&primary, belief).await,
@@ -560,23 +554,19 @@ const FAILURES: u32 = 3;
 /// The cause given for ending a session although its server is still running.
 const MOVED: &str = "its address leads to another server";
 
-/// Checks for changes that an open connection does not show: the address leads to another server, new connections are
-/// refused, or the user has lost a permission.
+/// Checks for changes that an open connection does not show: the address leads to another server, or new connections
+/// are refused.
 struct Checks<'a> {
     name: &'a str,
     primary: &'a Reached<'a>,
     context: &'a Context,
-    session: &'a Session,
 }
 
 impl Checks<'_> {
     /// Returns why the session has to end, if the address leads to another server.
     async fn run(&self) -> &'static str {
-        tokio::select! {
-            biased;
-            () = self.moved() => telemetry::moved(self.name),
-            never = self.watch_rights() => match never {},
-        }
+        self.moved().await;
+        telemetry::moved(self.name);
         MOVED
     }
 
@@ -597,20 +587,6 @@ impl Checks<'_> {
                         telemetry::no_new_connections(self.name, &cause);
                     }
                 }
-            }
-        }
-    }
-
-    /// Checks that the user may still run every command.
-    async fn watch_rights(&self) -> Infallible {
-        let mut withdrawn = false;
-        loop {
-            self.pause().await;
-            if let Some(found) = self.session.probe(self.context).await
-                && !std::mem::replace(&mut withdrawn, found.is_err())
-                && let Err(problem) = found
-            {
-                telemetry::withdrawn(self.name, &problem);
             }
         }
     }

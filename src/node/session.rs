@@ -153,16 +153,6 @@ impl Session {
         refusal.or_else(|| self.liveness.belief.get()?.is_stale().then(unconfirmed))
     }
 
-    /// Checks again that the user may run every command. Returns `None` if the check is inconclusive.
-    pub(super) async fn probe(&self, context: &Context) -> Option<Result<(), NodeError>> {
-        let probe = handshake::probe(&self.connection, context);
-        match timeout(self.node_timeout, probe).await {
-            Ok(Ok(_)) => Some(Ok(())),
-            Ok(Err(problem @ NodeError::WrongServer(_))) => Some(Err(problem)),
-            _ => None,
-        }
-    }
-
     fn failed(&self, error: &RedisError) -> NodeError {
         if error.code().is_some() {
             self.liveness.heard(self.clock.now());

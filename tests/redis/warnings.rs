@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use test_support::Server;
 
 use crate::{
-    clients::{PATIENCE, builder, servers, until, urls},
+    clients::{PATIENCE, servers, urls},
     events::Listener,
     harness::{awaited, causes, told, unhurried},
     recorder::{Ledger, Recorded},
@@ -44,23 +44,6 @@ async fn no_quorum_names_every_node_that_is_down() {
         let tried = redlock.try_lock("r", TTL).await;
         assert_eq!(causes(&tried).len(), 3, "{tried:?}");
     }
-}
-
-#[tokio::test]
-async fn a_right_that_is_withdrawn_from_a_living_client_is_warned_of() {
-    let server = Server::start();
-    let user = |rules: &[&str]| server.command(&[&["ACL", "SETUSER", "lock"], rules].concat());
-    user(&["on", "nopass", "~*", "&*", "+@all"]);
-    let (listener, _guard) = Listener::listen();
-    let builder = builder(std::slice::from_ref(&server));
-    // Rights are tried more often the shorter it is.
-    let builder = builder.fifo_ephemeral_ttl(Duration::from_millis(100));
-    let redlock = builder.credentials(|| ("lock".into(), "".into())).connect().await.unwrap();
-    user(&["-publish"]);
-    until("warned", || !told(&listener, "permission revoked").is_empty()).await;
-    let warned = listener.only("permission revoked");
-    assert!(warned.get("problem").contains("publish"), "{warned:?}");
-    redlock.lock("r", PATIENCE).await.expect("it goes on").release().await.unwrap();
 }
 
 #[tokio::test]
