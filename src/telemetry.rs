@@ -524,13 +524,6 @@ pub(crate) fn moved(node: &str) {
     warn!(target: TARGET, node, help, "address leads to another server");
 }
 
-/// A node is still connected, but new connections to it fail.
-pub(crate) fn no_new_connections(node: &str, cause: &NodeError) {
-    let help = "the node can vote only until its current connection closes: check its address, password and \
-                certificates";
-    warn!(target: TARGET, node, %cause, help, "new connections fail");
-}
-
 /// There is no connection to a node: the first failure of an outage, or a later one.
 pub(crate) fn not_reachable(node: &str, cause: &NodeError, news: bool) {
     if news {

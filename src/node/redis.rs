@@ -71,6 +71,15 @@ const USEFUL_AFTER: Duration = Duration::from_millis(100);
 /// How long a failover goes unreported while the client waits for testimony, which would end it.
 const PLANNED: Duration = Duration::from_millis(1500);
 
+/// The unit of the pause between trial connections is `fifo_ephemeral_ttl`, but at most this.
+const MOST_UNIT: Duration = Duration::from_secs(5);
+
+/// A trial is made after this many units, and at most twice as many.
+const UNITS: u32 = 12;
+
+/// The cause given for ending a session although its server is still running.
+const MOVED: &str = "its address leads to another server";
+
 /// One Redis server. Dropping it ends its supervisor; the connection closes after its last call.
 pub(crate) struct RedisNode {
     name: Arc<str>,
@@ -418,7 +427,6 @@ impl Supervisor {
         self.publish(Ok(session.clone()));
 
         let primary = self.reached(&session);
-        let checks = Checks { name: &self.name, context: &self.context, primary: &primary };
         let term = async {
             match session.term.clone().zip(session.liveness.belief.get()) {
                 Some((term, belief)) => term.keep(&primary, belief).await,
@@ -429,7 +437,7 @@ impl Supervisor {
             biased;
             cause = self.watch(&session) => cause,
             () = term => DEPOSED,
-            cause = checks.run(), if !session.is_supplied() => cause,
+            () = self.moved(&primary), if !session.is_supplied() => MOVED,
         };
         session.liveness.lose(cause);
         self.publish(Err(NodeError::Down(cause.to_owned())));
@@ -503,6 +511,18 @@ impl Supervisor {
         }
     }
 
+    /// Completes when a new connection reaches a different usable server. New clients use that server, so staying with
+    /// the old one would give the node two votes (S1).
+    async fn moved(&self, primary: &Reached<'_>) {
+        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(MOST_UNIT) * UNITS;
+        loop {
+            sleep(least + Rng.up_to(least)).await;
+            if primary.is_current().await == Ok(false) {
+                return telemetry::moved(&self.name);
+            }
+        }
+    }
+
     async fn fail(&mut self, error: NodeError) {
         let error = match error {
             NodeError::WrongServer(_) | NodeError::Down(_) => error,
@@ -539,61 +559,6 @@ impl Supervisor {
         let pause = FIRST_RETRY + Rng.up_to(self.pause.saturating_sub(FIRST_RETRY));
         self.pause = (self.pause * 2).min(LONGEST_RETRY);
         sleep(pause).await;
-    }
-}
-
-/// The unit of the pause between checks is `fifo_ephemeral_ttl`, but at most this.
-const MOST_UNIT: Duration = Duration::from_secs(5);
-
-/// A check is made after this many units, and at most twice as many.
-const UNITS: u32 = 12;
-
-/// After this many failed trials in a row, the failure counts as persistent.
-const FAILURES: u32 = 3;
-
-/// The cause given for ending a session although its server is still running.
-const MOVED: &str = "its address leads to another server";
-
-/// Checks for changes that an open connection does not show: the address leads to another server, or new connections
-/// are refused.
-struct Checks<'a> {
-    name: &'a str,
-    primary: &'a Reached<'a>,
-    context: &'a Context,
-}
-
-impl Checks<'_> {
-    /// Returns why the session has to end, if the address leads to another server.
-    async fn run(&self) -> &'static str {
-        self.moved().await;
-        telemetry::moved(self.name);
-        MOVED
-    }
-
-    /// Completes when a new connection reaches a different usable server. New clients use that server, so staying with
-    /// the old one would give the node two votes (S1).
-    async fn moved(&self) {
-        let (mut failures, mut warned) = (0, false);
-        loop {
-            self.pause().await;
-            match self.primary.is_current().await {
-                Ok(false) => return,
-                Ok(true) => (failures, warned) = (0, false),
-                Err(cause) => {
-                    failures = FAILURES.min(failures + 1);
-                    // One slow answer proves nothing.
-                    let lasts = cause != NodeError::TimedOut || failures == FAILURES;
-                    if lasts && !std::mem::replace(&mut warned, true) {
-                        telemetry::no_new_connections(self.name, &cause);
-                    }
-                }
-            }
-        }
-    }
-
-    async fn pause(&self) {
-        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(MOST_UNIT) * UNITS;
-        sleep(least + Rng.up_to(least)).await;
     }
 }
 

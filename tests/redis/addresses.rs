@@ -59,7 +59,7 @@ async fn s1_a_client_follows_an_address_that_moves_while_the_old_server_lives() 
 }
 
 #[tokio::test]
-async fn l6_a_client_keeps_its_connection_and_warns_if_new_ones_are_refused() {
+async fn l6_a_client_keeps_its_connection_if_new_ones_are_refused() {
     let (listener, _guard) = Listener::listen();
     let server = Server::start();
     server.command(&["ACL", "SETUSER", "ann", "on", ">old", "~*", "&*", "+@all"]);
@@ -67,8 +67,8 @@ async fn l6_a_client_keeps_its_connection_and_warns_if_new_ones_are_refused() {
     let redlock = watchful().nodes([url]).connect().await.unwrap();
     let held = redlock.lock("r", PATIENCE).await.unwrap();
     server.command(&["ACL", "SETUSER", "ann", ">new", "<old"]);
-    let warned = awaited(&listener, "new connections fail").await;
-    assert!(warned.get("cause").contains("password"), "{warned:?}");
+    let refusals = || format!("{:?}", server.command(&["ACL", "LOG"]));
+    until("a trial connection was refused", || refusals().contains("ann")).await;
     held.release().await.unwrap();
     assert!(told(&listener, "node lost").is_empty());
 }
