@@ -430,19 +430,12 @@ pub(crate) fn node_known(node: &str) {
 pub(crate) struct Connected(Arc<str>);
 
 impl Connected {
-    /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is set. `server` compares
-    /// the server with the previous one: `same`, `restarted`, `another` or `unknown`.
-    pub(crate) fn new(
-        node: Arc<str>,
-        epoch: u64,
-        server: &str,
-        after: Option<Duration>,
-        news: bool,
-    ) -> Self {
+    /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is set.
+    pub(crate) fn new(node: Arc<str>, epoch: u64, after: Option<Duration>, news: bool) -> Self {
         meter::change(meter::NODES_UP, 1.0, Some(("node", &*node)));
         match after.map(millis) {
             Some(away_ms) if news => {
-                info!(target: TARGET, node = &*node, epoch, server, away_ms, "node is back")
+                info!(target: TARGET, node = &*node, epoch, away_ms, "node is back")
             }
             _ => debug!(target: TARGET, node = &*node, epoch, "connected"),
         }
@@ -508,13 +501,6 @@ pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
     let help = "if a lock key is evicted, its vote is lost: set maxmemory-policy to noeviction, or use dedicated \
                 servers for locks";
     warn!(target: TARGET, node, policy, maxmemory, help, "node may evict locks");
-}
-
-/// A node's address alternates between servers.
-pub(crate) fn several_servers(node: &str) {
-    let help = "a node's address must always reach the same server: a host name or load balancer in front of \
-                several servers lets two clients hold the same lock";
-    warn!(target: TARGET, node, help, "several servers behind one address");
 }
 
 /// A node's address no longer leads to the connected server.

@@ -5,7 +5,7 @@
 //! forever and lets its commands run late.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     fmt,
     future::pending,
     pin::pin,
@@ -53,9 +53,6 @@ const LONGEST_RETRY: Duration = Duration::from_millis(250);
 
 /// How many causes of one outage are reported at most.
 const MOST_CAUSES: usize = 8;
-
-/// How many earlier runs of a server are remembered.
-const MOST_LEFT: usize = 8;
 
 /// The pause after a failure that needs a configuration change.
 const WRONG_SERVER_RETRY: Duration = Duration::from_secs(1);
@@ -125,7 +122,6 @@ impl RedisNode {
             short: 0,
             former: None,
             replicated_until: Time::ORIGIN,
-            left: VecDeque::new(),
             reported: Vec::new(),
             is_polled: false,
             is_opaque: false,
@@ -214,8 +210,6 @@ struct Supervisor {
     /// Until when the node counts as replicated, whatever its server says. A primary that has restarted shows no trace of
     /// its replicas, although one of them may have been promoted.
     replicated_until: Time,
-    /// The ids of earlier runs, latest first.
-    left: VecDeque<String>,
     /// The causes that were reported in this outage.
     reported: Vec<NodeError>,
     /// Set once the warnings have been logged that this node must be polled, and that it hides its replication.
@@ -417,9 +411,8 @@ impl Supervisor {
         let away = self.down_since.take().map(|down| since.since(down));
         // Log a flapping connection less and less often.
         let is_news = |short: u32| short < 4 || short.is_power_of_two();
-        let server = self.recognize(&session);
         let news = is_news(self.short);
-        let _connected = Connected::new(self.name.clone(), self.epoch, server, away, news);
+        let _connected = Connected::new(self.name.clone(), self.epoch, away, news);
         if let Some(eviction) = &session.found.eviction {
             telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
         }
@@ -466,28 +459,6 @@ impl Supervisor {
             let half = FIRST_RETRY.saturating_mul(1 << self.short.min(10)).min(LONGEST_BACKOFF) / 2;
             sleep(half + Rng.up_to(half)).await;
         }
-    }
-
-    /// Classifies the server relative to the previous one. If an earlier run id reappears, that server never stopped,
-    /// so the address leads to several servers.
-    fn recognize(&mut self, session: &Session) -> &'static str {
-        let (Some(run_id), Some(former)) = (&session.found.run_id, &self.former) else {
-            return "unknown";
-        };
-        if *run_id == former.run_id {
-            return "same";
-        }
-        if session.term.is_some() {
-            return "another";
-        }
-        if self.left.contains(run_id) {
-            telemetry::several_servers(&self.name);
-        }
-        if !self.left.contains(&former.run_id) {
-            self.left.truncate(MOST_LEFT - 1);
-            self.left.push_front(former.run_id.clone());
-        }
-        if former.was_beside(session.found.run.earliest_start) { "another" } else { "restarted" }
     }
 
     /// Sends heartbeats until the session ends, and returns the cause.

@@ -53,7 +53,7 @@ async fn s1_a_client_follows_an_address_that_moves_while_the_old_server_lives() 
     let late = unhurried().nodes([alias.url()]).connect().await.unwrap();
     let _held = late.lock("r", PATIENCE).await.unwrap();
     awaited(&listener, "address leads to another server").await;
-    assert_eq!(awaited(&listener, "node is back").await.get("server"), "another");
+    awaited(&listener, "node is back").await;
     until("it has left the old server", || listening(&servers[0]) == 0).await;
     assert!(!matches!(early.try_lock("r", PATIENCE).await, Ok(Some(_))), "S1");
 }
@@ -71,22 +71,6 @@ async fn l6_a_client_keeps_its_connection_if_new_ones_are_refused() {
     until("a trial connection was refused", || refusals().contains("ann")).await;
     held.release().await.unwrap();
     assert!(told(&listener, "node lost").is_empty());
-}
-
-#[tokio::test]
-async fn a_server_that_comes_back_after_another_gives_a_balancer_away() {
-    let (listener, _guard) = Listener::listen();
-    let servers = servers(2);
-    let alias = Alias::of(&servers[0]);
-    let _redlock = unhurried().nodes([alias.url()]).connect().await.unwrap();
-    let warning = "several servers behind one address";
-    for (times, from, to) in [(1, 0, 1), (2, 1, 0)] {
-        assert!(told(&listener, warning).is_empty());
-        alias.lead_to(&servers[to]);
-        servers[from].command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
-        until("it is back", || told(&listener, "node is back").len() == times).await;
-    }
-    listener.only(warning);
 }
 
 /// A proxy that sends these calls to another server than the one that loaded the scripts.
