@@ -20,7 +20,6 @@ use crate::{
     runtime::{Clock, Rng},
     settings::{Secret, Settings},
     slots::Client,
-    telemetry,
 };
 
 /// Builds a [`FifoRedlock`] from nodes and settings.
@@ -384,10 +383,8 @@ impl Builder {
             Some(cluster) => cluster.nodes().len(),
             None => nodes,
         };
-        match nodes {
-            0 => return Err(BuildError::invalid("nodes", "is empty")),
-            2 => telemetry::two_nodes(),
-            _ => {}
+        if nodes == 0 {
+            return Err(BuildError::invalid("nodes", "is empty"));
         }
         Ok(())
     }

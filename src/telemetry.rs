@@ -473,12 +473,6 @@ pub(crate) fn replication_unknown(node: &str) {
     warn!(target: TARGET, node, help, "failovers are not covered");
 }
 
-/// A client has two nodes.
-pub(crate) fn two_nodes() {
-    let help = "a quorum needs both nodes, so locks stop when either fails: use one node or three";
-    warn!(target: TARGET, help, "two nodes are less available than one");
-}
-
 /// A node cannot push: its server does not let the client listen, or the user has supplied its connection.
 pub(crate) fn polled(node: &str, is_supplied: bool) {
     let help = if is_supplied {
