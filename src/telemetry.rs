@@ -9,8 +9,8 @@ pub(crate) mod meter;
 
 use std::{
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -63,34 +63,20 @@ pub(crate) fn stopped(cause: &str) {
 
 /// Lets one warning a minute through, and counts the others.
 #[derive(Debug, Default)]
-struct Limit {
-    /// When the next warning may pass, in milliseconds of the client's clock.
-    next: AtomicU64,
-    suppressed: AtomicU64,
-}
+struct Limit(Mutex<(Time, u64)>);
 
 impl Limit {
     const PAUSE: Duration = Duration::from_secs(60);
 
     /// How many warnings were held back since the last one that passed; `None` if this one does not pass.
     fn pass(&self, now: Time) -> Option<u64> {
-        let since = |time: Time| millis(time.since(Time::default()));
-        let next = self.next.load(Ordering::Relaxed);
-        let passes = next <= since(now)
-            && self
-                .next
-                .compare_exchange(
-                    next,
-                    since(now.plus(Self::PAUSE)),
-                    Ordering::Relaxed,
-                    Ordering::Relaxed,
-                )
-                .is_ok();
-        if passes {
-            return Some(self.suppressed.swap(0, Ordering::Relaxed));
+        let (next, suppressed) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if now < *next {
+            *suppressed += 1;
+            return None;
         }
-        self.suppressed.fetch_add(1, Ordering::Relaxed);
-        None
+        *next = now.plus(Self::PAUSE);
+        Some(std::mem::take(suppressed))
     }
 
     /// Like [`pass`](Self::pass), but does nothing unless `happens` is true.
