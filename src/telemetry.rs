@@ -40,7 +40,6 @@ pub(crate) struct Limits {
     late: Limit,
     unpolled: Limit,
     cut_off: Limit,
-    not_a_lock: Limit,
     refused: Limit,
     /// Set once the warning about the restart grace has been logged, until the next lock is acquired.
     grace: AtomicBool,
@@ -236,14 +235,6 @@ pub(crate) fn emit<'a>(
                 let (node, left_ms) = (name(node), millis(left));
                 warn!(target: TARGET, node, left_ms, help, "node started recently, its vote does not count yet");
             }
-        }
-        EventKind::NotALock { node } => {
-            let Some(suppressed) = limits.not_a_lock.pass(now) else {
-                return;
-            };
-            let help = "another application uses a key of this lock: use another name, or set key_prefix on all clients";
-            let node = name(node);
-            tell!(warn, subject, node, suppressed, help, "key is not a lock");
         }
         EventKind::CutOff { timeout, place } => {
             let Some(suppressed) = limits.cut_off.pass(now) else {

@@ -45,8 +45,6 @@ pub(crate) enum EventKind {
     Unpolled { granted: Duration },
     /// There is no quorum because these nodes restarted. Each entry is a node's index and its remaining grace.
     InGrace { nodes: Vec<(usize, Duration)> },
-    /// Another program has written to a key of this lock on this node.
-    NotALock { node: usize },
     /// The request stands aside, because no quorum has answered it in time for a whole `place`.
     CutOff { timeout: Duration, place: Duration },
 }

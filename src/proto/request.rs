@@ -420,12 +420,7 @@ impl Request {
         self.advance(cx);
         match reply {
             Ok(reply) => self.on_answer(node, reply, cx),
-            Err(error) => {
-                if error == NodeError::NotALock {
-                    self.events.push(EventKind::NotALock { node });
-                }
-                self.votes[node].on_error(error);
-            }
+            Err(error) => self.votes[node].on_error(error),
         }
         self.advance(cx);
     }

@@ -8,11 +8,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     clients::{PATIENCE, builder, client, servers, until},
-    events::Listener,
     harness::{
         causes,
         links::{Way, carrier, links, over},
-        told,
     },
 };
 
@@ -20,7 +18,6 @@ const TTL: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() {
-    let (listener, _guard) = Listener::listen();
     let servers = servers(3);
     let redlock = builder(&servers)
         .node_timeout(PATIENCE)
@@ -58,8 +55,6 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
             );
         }
     }
-    let warned = told(&listener, "key is not a lock");
-    assert_eq!(warned[0].get("lock"), "r0");
 }
 
 /// Lua rounds this counter up to 2^63, which the server may send as a negative number.
@@ -75,7 +70,6 @@ async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
 #[tokio::test]
 async fn a_name_that_somebody_else_uses_is_told_at_once() {
     let servers = servers(3);
-    let (listener, _guard) = Listener::listen();
     let redlock = client(&servers).await;
     let ttl = Duration::from_secs(9);
     let all = |words: &[&str]| servers.iter().for_each(|server| drop(server.command(words)));
@@ -91,7 +85,6 @@ async fn a_name_that_somebody_else_uses_is_told_at_once() {
         let seen = redlock.admin().inspect(name).await;
         assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");
     }
-    assert_eq!(listener.only("key is not a lock").get("lock"), "theirs");
     // One node is a minority, whatever is there.
     servers[0].command(&["SET", "mixed", "theirs"]);
     redlock.lock("mixed", ttl).await.unwrap().release().await.unwrap();
