@@ -37,7 +37,6 @@ const AWAY: &str = "locking continues while a majority of the nodes is up; other
 /// Rate limits for warnings that many requests may trigger at once.
 #[derive(Debug, Default)]
 pub(crate) struct Limits {
-    late: Limit,
     unpolled: Limit,
     cut_off: Limit,
     refused: Limit,
@@ -76,11 +75,6 @@ impl Limit {
         }
         *next = now.plus(Self::PAUSE);
         Some(std::mem::take(suppressed))
-    }
-
-    /// Like [`pass`](Self::pass), but does nothing unless `happens` is true.
-    fn pass_if(&self, happens: bool, now: Time) -> Option<u64> {
-        happens.then(|| self.pass(now)).flatten()
     }
 }
 
@@ -144,7 +138,7 @@ fn refused(error: &Error, limits: &Limits, now: Time) {
     }
     let (lock, error) = (error.name(), error.kind());
     let unanswered = matches!(error, ErrorKind::NoQuorum { .. });
-    if let Some(suppressed) = limits.unanswered.pass_if(unanswered, now) {
+    if unanswered && let Some(suppressed) = limits.unanswered.pass(now) {
         let help = "no lock is granted until a majority of the nodes answers and may vote; `error` has the cause for each node";
         warn!(target: TARGET, lock, %error, suppressed, help, "no quorum");
     } else {
@@ -211,14 +205,12 @@ pub(crate) fn emit<'a>(
             let fencing_token = token;
             tell!(warn, subject, fencing_token, help, "lease was lost before its release");
         }
-        EventKind::Renewed { token, margin, usual, ttl } => renewed(
-            subject,
-            token,
-            margin,
-            usual,
-            ttl,
-            limits.late.pass_if(margin < usual / 2, now),
-        ),
+        EventKind::Renewed { token, margin, ttl } => {
+            meter::count(meter::RENEWALS, None);
+            meter::observe(meter::MARGIN, margin.as_secs_f64() / ttl.as_secs_f64(), None);
+            let margin_ms = millis(margin);
+            tell!(debug, subject, fencing_token = token, margin_ms, "lease renewed");
+        }
         EventKind::Split => {
             meter::count(meter::SPLIT_VOTES, None);
             tell!(debug, subject, "votes are split, giving mine back");
@@ -296,38 +288,6 @@ fn lost(
         help,
         "lease lost"
     );
-}
-
-/// Reports a renewal. If it deserves a warning, `late` holds the number of suppressed warnings.
-fn renewed(
-    subject: &Subject,
-    token: u64,
-    margin: Duration,
-    usual: Duration,
-    ttl: Duration,
-    late: Option<u64>,
-) {
-    meter::count(meter::RENEWALS, None);
-    let ratio = margin.as_secs_f64() / ttl.as_secs_f64();
-    meter::observe(meter::MARGIN, ratio, None);
-    let margin_ms = millis(margin);
-    let fencing_token = token;
-    tell!(debug, subject, fencing_token, margin_ms, "lease renewed");
-    if let Some(suppressed) = late {
-        let help = "nodes are slow or unresponsive, or this process stalled: another delay could cause the lease to be \
-                    lost";
-        let usual_ms = millis(usual);
-        tell!(
-            warn,
-            subject,
-            fencing_token,
-            margin_ms,
-            usual_ms,
-            suppressed,
-            help,
-            "lease renewed late"
-        );
-    }
 }
 
 fn unpolled(subject: &Subject, granted: Duration, warned: Option<u64>) {

@@ -37,8 +37,8 @@ pub(crate) enum EventKind {
     },
     /// A release found that a quorum did not have the lease any more.
     LostUnnoticed { token: u64 },
-    /// A renewal reached a quorum with `margin` left on the lease. `usual` is the margin when the first try succeeds.
-    Renewed { token: u64, margin: Duration, usual: Duration, ttl: Duration },
+    /// A renewal reached a quorum with `margin` left on the lease.
+    Renewed { token: u64, margin: Duration, ttl: Duration },
     /// The request gave its votes back so that the earliest waiter can collect them.
     Split,
     /// The grant was passed on because the caller's future was not polled.

@@ -139,9 +139,8 @@ struct Lease {
     max_hold_end: Option<Time>,
     /// Set when somebody has deleted a vote: the round that a quorum must confirm before any repair (R7).
     doubt: Option<u32>,
-    /// The end of the validity after the last renewal, and how much should be left of it at the next.
+    /// The end of the validity after the last renewal.
     renewed_until: Time,
-    usual_margin: Duration,
 }
 
 /// How the nodes have answered some question.
@@ -486,16 +485,10 @@ impl Request {
         else {
             return;
         };
-        let usual = lease.usual_margin;
         if lease.renews && after >= lease.renewed_until.plus(cx.timing.refresh(lease.ttl) / 2) {
             let (token, ttl) = (lease.token, cx.timing.span(lease.ttl));
-            self.events.push(EventKind::Renewed {
-                token,
-                margin: before.since(cx.now),
-                usual,
-                ttl,
-            });
-            lease.note_renewed(after, cx);
+            self.events.push(EventKind::Renewed { token, margin: before.since(cx.now), ttl });
+            lease.renewed_until = after;
         }
     }
 
@@ -708,7 +701,7 @@ impl Request {
     pub(crate) fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
         let token = self.fresh_grant(cx)?;
         let (now, ttl) = (cx.now, self.ttl);
-        let mut lease = Box::new(Lease {
+        let lease = Box::new(Lease {
             token,
             since: now,
             ttl,
@@ -717,10 +710,8 @@ impl Request {
             keep_until: now.plus(ttl),
             max_hold_end: None,
             doubt: None,
-            renewed_until: now,
-            usual_margin: Duration::ZERO,
+            renewed_until: self.trusted_until(now)?,
         });
-        lease.note_renewed(self.trusted_until(now)?, cx);
         self.phase = Phase::Held(lease);
         if let Some(hold) = hold {
             self.hold(hold, now);
@@ -859,8 +850,6 @@ impl Request {
     pub(crate) fn extend(&mut self, ttl: Duration, now: Time) -> u32 {
         if let Phase::Held(lease) = &mut self.phase {
             lease.ttl = ttl.max(self.ttl);
-            // The next renewal is not late just because the last one asked for more.
-            lease.usual_margin = Duration::ZERO;
             lease.keep_until = lease.keep_until.max(now.plus(ttl));
         }
         self.ask_all()
@@ -868,8 +857,7 @@ impl Request {
 
     pub(crate) fn set_auto_extend(&mut self, auto_extend: bool) {
         if let Phase::Held(lease) = &mut self.phase {
-            // The next renewal is not late just because there were none for a while.
-            (lease.renews, lease.usual_margin) = (auto_extend, Duration::ZERO);
+            lease.renews = auto_extend;
         }
     }
 
@@ -1150,12 +1138,6 @@ impl Lease {
         let wanted = self.keep_until.since(cx.now).max(renewal);
         let most = self.max_hold_end.map(|limit| cx.timing.ttl_for(limit.since(cx.now)));
         whole_millis_up(most.map_or(wanted, |most| wanted.min(most)))
-    }
-
-    fn note_renewed(&mut self, until: Time, cx: Cx<'_>) {
-        self.renewed_until = until;
-        self.usual_margin =
-            cx.timing.validity(self.ttl).saturating_sub(cx.timing.refresh(self.ttl));
     }
 }
 

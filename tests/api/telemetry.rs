@@ -110,30 +110,6 @@ async fn every_renewal_is_logged_once_on_any_number_of_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_of_the_ttl_is_no_late_renewal() {
-    let (short, long) = (Duration::from_secs(3), Duration::from_secs(30));
-    for nodes in [1, 3, 5] {
-        let redlock = client(&MemoryCluster::new(nodes)).await;
-        let (listener, _listening) = Listener::listen();
-        let _permit = redlock.semaphore("s", 1).acquire(long).await.unwrap();
-        let first = redlock.lock("a", short).await.unwrap();
-        let (next, ()) = tokio::join!(redlock.lock("a", short).into_future(), async {
-            sleep(short).await;
-            drop(first);
-        });
-        let guards = [next.unwrap(), redlock.lock("b", short).await.unwrap()];
-        for ttl in [long, short, long] {
-            for guard in &guards {
-                guard.extend(ttl).await.unwrap();
-            }
-            sleep(2 * long).await;
-        }
-        let told = listener.told();
-        assert!(told.iter().all(|told| told.name() != "lease renewed late"), "{nodes} nodes");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
@@ -202,38 +178,6 @@ async fn a_lease_whose_keys_were_deleted_is_told_as_such() {
         "memory node 0: no longer has the lease; memory node 1: no longer has the lease"
     );
     assert!(lost.get("help").contains("evicted"), "{lost:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_late_renewal_is_warned_of_once_a_minute() {
-    let cluster = MemoryCluster::new(3);
-    let redlock = client(&cluster).await;
-    let (listener, _guard) = Listener::listen();
-    let guard = redlock.lock("a", TTL).await.unwrap();
-    let hang = async || {
-        // Just after a renewal, so that there is time for it.
-        while guard.remaining() < TTL * 19 / 20 {
-            sleep(Duration::from_millis(50)).await;
-        }
-        cluster.nodes().for_each(|node| node.pause());
-        sleep(Duration::from_secs(7)).await;
-        cluster.nodes().for_each(|node| node.resume());
-        sleep(Duration::from_secs(1)).await;
-        assert!(guard.is_held());
-    };
-    for _ in 0..3 {
-        hang().await;
-    }
-    let late = listener.only("lease renewed late");
-    assert_eq!(late.level, "WARN");
-    assert!(late.number("margin_ms") < late.number("usual_ms") / 2, "{late:?}");
-    assert_eq!(late.number("suppressed"), 0);
-    sleep(Duration::from_secs(60)).await;
-    hang().await;
-    let told = listener.told();
-    let late = told.iter().filter(|told| told.name() == "lease renewed late");
-    let suppressed: Vec<_> = late.map(|told| told.number("suppressed")).collect();
-    assert_eq!(suppressed, [0, 2]);
 }
 
 #[tokio::test(start_paused = true)]
