@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt,
     sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
@@ -110,12 +109,6 @@ impl Client {
         // Ending a request runs subscribers, so it must not happen under the mutex.
         drop(stage);
         self.tables().for_each(|table| table.admit(admits));
-    }
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("slots", &self.slots).finish_non_exhaustive()
     }
 }
 

@@ -27,7 +27,7 @@ const MOST_PERMITS: u32 = 1000;
 const MAX_LABEL: usize = 256;
 
 /// What to lock, and with which options.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Options {
     pub(crate) client: Arc<Client>,
     /// Sorted, without duplicates. Only `lock_all` can have none or several.

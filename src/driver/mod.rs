@@ -54,7 +54,6 @@ const PER_TURN: usize = 256;
 type Key = u64;
 
 /// What all handles, tickets and guards of one slot share. The driver runs at least as long as this lives.
-#[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) table: Arc<Table>,
     pub(crate) id: ClientId,
@@ -199,7 +198,6 @@ fn on_answered(table: &Table, (batch, outcome): Answered, calls: &Calls) {
 }
 
 /// The sole owner of a request. Dropping it ends the request, and the driver releases its votes and places (C1, C3).
-#[derive(Debug)]
 pub(crate) struct Entry {
     driver: Arc<Driver>,
     resource: Arc<Resource>,
@@ -263,7 +261,7 @@ impl Drop for Entry {
 }
 
 /// A weak handle on a request, which keeps neither it nor its client alive.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Watch {
     table: Weak<Table>,
     clock: Clock,

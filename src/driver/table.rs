@@ -43,7 +43,6 @@ const BATCH: usize = 128;
 const CROWD: usize = 4;
 
 /// All requests of a client, and the nodes that they go to.
-#[derive(Debug)]
 pub(crate) struct Table {
     pub(crate) nodes: Vec<Arc<dyn Node>>,
     pub(crate) settings: Arc<Settings>,

@@ -138,7 +138,6 @@ impl State {
 }
 
 /// One client's connection to a memory node.
-#[derive(Debug)]
 pub(super) struct MemoryLink {
     server: Arc<Server>,
     context: Context,

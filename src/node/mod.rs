@@ -18,7 +18,6 @@ pub(crate) mod tls;
 pub(crate) mod wire;
 
 use std::{
-    fmt,
     pin::pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -54,7 +53,7 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 pub(crate) type Call = BoxFuture<'static, Result<Vec<Value>, NodeError>>;
 
 /// One server, or the primary of one replicated group.
-pub(crate) trait Node: fmt::Debug + Send + Sync {
+pub(crate) trait Node: Send + Sync {
     /// The node's address, without credentials.
     fn name(&self) -> &str;
 

@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     future::pending,
     pin::pin,
     sync::{
@@ -166,12 +165,6 @@ impl Node for RedisNode {
                 _ => Err(NodeError::Broken),
             }
         })
-    }
-}
-
-impl fmt::Debug for RedisNode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("RedisNode").field(&self.name).finish()
     }
 }
 

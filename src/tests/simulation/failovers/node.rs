@@ -4,7 +4,6 @@
 
 use std::{
     convert::Infallible,
-    fmt,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -101,12 +100,6 @@ impl Node for GroupNode {
                 _ => Err(NodeError::Broken),
             }
         })
-    }
-}
-
-impl fmt::Debug for GroupNode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("GroupNode")
     }
 }
 
