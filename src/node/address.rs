@@ -114,6 +114,12 @@ impl Address {
         if !url.scheme().contains("unix") && url.host_str().is_none_or(str::is_empty) {
             return Err("it has no host");
         }
+        // The start of such a password would pass for the port, and so appear in the node's name.
+        if url.has_host()
+            && [url.query(), url.fragment()].into_iter().flatten().any(|it| it.contains('@'))
+        {
+            return Err("percent-encode the special characters in its password (`#` is %23)");
+        }
         if url.host_str().is_some_and(|host| host.contains(',')) {
             return Err("several hosts need redis+sentinel://, redis+cluster://, or a URL each");
         }
@@ -320,6 +326,7 @@ mod tests {
             "redis://:hunter2@a?protocol=hunter2",
             "redis://:hunter2@0.0.0.0",
             "redis://:hunter2@a:hunter2",
+            "redis://ann:123#hunter2@a",
             "redis://:hunter2@a,redis://:hunter2@b",
         ];
         for url in urls {
