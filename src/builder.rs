@@ -362,6 +362,26 @@ impl Builder {
         Ok(self.start())
     }
 
+    /// For `redlock-fifo doctor`: the name that a client would give its connections, and a probe of each node in each slot.
+    #[cfg(feature = "cli")]
+    #[doc(hidden)]
+    pub async fn probe(self) -> Result<(String, Vec<crate::node::probe::Probe>), BuildError> {
+        self.validate()?;
+        let mut probes = Vec::new();
+        for slot in 0..self.settings.slots {
+            let Opened { context, .. } = Opened::new(&self.settings, slot, Clock::Boot, "doctor");
+            probes.extend(self.sources.iter().cloned().enumerate().map(|(index, source)| {
+                crate::node::probe::probe(source, Context { index, ..context.clone() })
+            }));
+        }
+        Ok((self.label(), futures::future::join_all(probes).await))
+    }
+
+    fn label(&self) -> String {
+        let names = self.sources.iter().enumerate().map(|(index, source)| source.name(index));
+        label(&self.settings, names.collect())
+    }
+
     /// Makes `connect` fail.
     pub(crate) fn refuse(mut self, setting: &'static str, reason: &str) -> Self {
         self.refused.get_or_insert(BuildError::invalid(setting, reason));
@@ -409,9 +429,7 @@ impl Builder {
             cluster.nodes().for_each(|node| opened.add(|context| node.link(context)));
             return opened;
         }
-        let names = self.sources.iter().enumerate().map(|(index, source)| source.name(index));
-        let mut opened =
-            Opened::new(&self.settings, slot, Clock::Boot, &label(&self.settings, names.collect()));
+        let mut opened = Opened::new(&self.settings, slot, Clock::Boot, &self.label());
         let (roster, now) = (Arc::default(), Clock::Boot.now());
         for source in self.sources.iter().cloned() {
             opened.add(|context| {

@@ -335,7 +335,7 @@ fn meaning(code: &str) -> &'static str {
         "OOM" => " (out of memory)",
         "MISCONF" => " (it cannot write to its disk)",
         "NOREPLICAS" => " (too few replicas)",
-        "NOPERM" => " (the user may not access the keys)",
+        "NOPERM" => " (the user lacks permission)",
         "READONLY" | "MOVED" => " (it is not the primary)",
         "ASK" | "TRYAGAIN" => " (the locks' hash slot is being moved)",
         _ => "",

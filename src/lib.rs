@@ -112,6 +112,9 @@ pub use error::{BuildError, Error, ErrorKind, LeaseLost, NodeError, StillHeld, W
 pub use guard::{Lease, LockGuard, Lost};
 pub use health::{Health, NodeHealth};
 pub use lock::LockRequest;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub use node::probe;
 pub use semaphore::Semaphore;
 pub use ticket::{Positions, Ticket};
 

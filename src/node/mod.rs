@@ -9,6 +9,8 @@ mod dial;
 mod fault;
 mod handshake;
 mod primary;
+#[cfg(feature = "cli")]
+pub mod probe;
 pub(crate) mod redis;
 mod session;
 mod source;

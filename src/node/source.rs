@@ -130,16 +130,17 @@ impl Finder {
 
     /// Whether the server is one of a group, whatever it says of its replicas.
     pub(super) fn is_group(&self) -> bool {
-        self.slot.get().is_some() || matches!(self.source, Source::Sentinel { .. })
+        self.slot.get().is_some() || self.has_sentinels()
+    }
+
+    pub(super) fn has_sentinels(&self) -> bool {
+        matches!(self.source, Source::Sentinel { .. })
     }
 
     /// For how long a look-up may still lead to a primary after another has led to its successor. Two majorities of the
     /// sentinels always overlap. Those of a cluster's primaries need not, because a failover changes the set.
     pub(super) fn lag(&self) -> Duration {
-        match self.source {
-            Source::Sentinel { .. } => Duration::ZERO,
-            _ => self.context.settings.address_lag,
-        }
+        if self.has_sentinels() { Duration::ZERO } else { self.context.settings.address_lag }
     }
 
     /// The primaries of the cluster, if the node is in one.
@@ -166,6 +167,16 @@ impl Finder {
             address: Box::new(address),
             tag: self.slot.get().map(|slot| slot.tag.clone()),
         })
+    }
+
+    /// Asks every sentinel, and returns the errors. A look-up ends with its majority, and so may miss them.
+    #[cfg(feature = "cli")]
+    pub(super) async fn failing_sentinels(&self) -> Vec<NodeError> {
+        let Source::Sentinel { sentinels, service, login } = &self.source else {
+            return Vec::new();
+        };
+        let asks = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
+        futures::future::join_all(asks).await.into_iter().filter_map(Result::err).collect()
     }
 
     /// The primary of `service`, according to one sentinel.

@@ -45,7 +45,7 @@ const BEAT: Duration = Duration::from_millis(500);
 const DOUBT: Duration = Duration::from_secs(2);
 
 /// How long a confirmation lasts.
-const BELIEF: Duration = Duration::from_secs(3);
+pub(super) const BELIEF: Duration = Duration::from_secs(3);
 
 /// After this long without a call, the client beats only with each heartbeat, and doubts later. Its next call then waits
 /// for a look-up.

@@ -24,7 +24,7 @@ const LEASE: Duration = Duration::from_secs(1);
 
 /// Why a server refuses.
 #[derive(Clone, Copy, Debug)]
-enum Cause {
+pub(crate) enum Cause {
     /// It cannot save its snapshot, with `stop-writes-on-bgsave-error`.
     Misconf,
     /// It has too few replicas, with `min-replicas-to-write`.
@@ -46,7 +46,7 @@ impl Cause {
     }
 
     /// Makes a server refuse.
-    async fn befall(self, server: &Server) {
+    pub(crate) async fn befall(self, server: &Server) {
         match self {
             Self::Misconf => {
                 // No file takes the place of a directory.

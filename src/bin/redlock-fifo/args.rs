@@ -1,6 +1,8 @@
 //! The command line.
 
-use std::{env, ffi::OsString, time::Duration};
+#[cfg(unix)]
+use std::ffi::OsString;
+use std::{env, time::Duration};
 
 use clap::{Parser, Subcommand};
 use redlock_fifo::{Builder, FifoRedlock};
@@ -8,19 +10,22 @@ use redlock_fifo::{Builder, FifoRedlock};
 use crate::failure::Failure;
 
 /// How long the tool tries to reach the nodes. A person is waiting, so this is shorter than the library's default.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
   export REDIS_URLS=redis://a,redis://b,redis://c
+  redlock-fifo doctor
+  redlock-fifo run nightly --timeout 5m -- ./backup.sh
   redlock-fifo list
   redlock-fifo show invoice:42
   redlock-fifo revoke invoice:42
-  redlock-fifo run nightly --timeout 60 -- ./backup.sh
 
-Exit codes: 0 success; 1 nothing found or lock not acquired; 2 usage error; 69 too few nodes answered. See also `run --help`.";
+A DURATION is a number of seconds, or has units, as in 500ms, 5m and 1h30m.
 
-/// Inspect and revoke redlock-fifo locks, or run a command under a lock.
+Exit codes: 0 success; 1 see each command's help; 2 usage error; 69 too few nodes answered.";
+
+/// Run a command under a lock, inspect and revoke locks, and check a deployment.
 #[derive(Parser)]
 #[command(name = "redlock-fifo", version, after_help = EXAMPLES, max_term_width = 100)]
 pub(crate) struct Args {
@@ -28,6 +33,10 @@ pub(crate) struct Args {
     pub(crate) nodes: Nodes,
     #[command(subcommand)]
     pub(crate) command: Command,
+    /// Internal: `run` starts its second process with its own process id here
+    #[cfg(unix)]
+    #[arg(long, hide = true)]
+    pub(crate) wrapper: Option<i32>,
 }
 
 /// Where the locks are.
@@ -52,13 +61,22 @@ pub(crate) struct Nodes {
         default_value = "",
         hide_default_value = true
     )]
-    key_prefix: String,
-    /// The number of `slots` that the lock's clients use
+    pub(crate) key_prefix: String,
+    /// The `slots` setting of the lock's clients, which spreads the locks over a cluster
     #[arg(long, value_name = "N", global = true, default_value = "1")]
     slots: usize,
-    /// The `address_lag` that the lock's clients use. The first client to reach a new primary sets the pause for all
-    #[arg(long, value_name = "S", global = true, value_parser = seconds, default_value = "5")]
+    /// The `restart_grace` that the lock's clients use
+    #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "30s")]
+    pub(crate) restart_grace: Duration,
+    /// Set this if the lock's clients use `cold_start_grace`
+    #[arg(long, global = true)]
+    cold_start_grace: bool,
+    /// The `address_lag` that the lock's clients use
+    #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "5s")]
     address_lag: Duration,
+    /// How long a node has to answer
+    #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "500ms")]
+    pub(crate) node_timeout: Duration,
     /// The username for the password in REDISCLI_AUTH. That password applies to all nodes, but is ignored if any URL
     /// contains a password. Sentinels get only the `sentinel_password` of their URL
     #[arg(long, value_name = "NAME", global = true, default_value = "", hide_default_value = true)]
@@ -79,6 +97,8 @@ pub(crate) struct Nodes {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
+    #[cfg(unix)]
+    Run(Run),
     /// List all locks that have a holder or waiters
     ///
     /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters. If the output is
@@ -93,18 +113,15 @@ pub(crate) enum Command {
     ///
     /// Nodes that failed or disagree with the majority are marked with `!`. The exit code is 1 if the lock has no holder or waiters.
     Show {
-        /// The name of the lock
+        /// The name of the lock or semaphore
         name: String,
         /// Print a JSON object
         #[arg(long)]
         json: bool,
     },
-    Revoke(Revoke),
-    #[cfg(unix)]
-    Run(Run),
     /// Watch holders and waiters
     ///
-    /// Refreshes every second until interrupted. Prints once if the output is not a terminal.
+    /// Refreshes every second until you press q. Prints once if the output is not a terminal.
     Top {
         /// The locks to watch (default: all that have a holder or waiters)
         #[arg(value_name = "NAME")]
@@ -113,6 +130,13 @@ pub(crate) enum Command {
         #[arg(long)]
         once: bool,
     },
+    Revoke(Revoke),
+    Doctor(Doctor),
+    /// Print a completion script for a shell
+    #[command(after_help = "Example: source <(redlock-fifo completions bash)")]
+    Completions {
+        shell: clap_complete::Shell,
+    },
 }
 
 /// End the lease of a holder
@@ -120,11 +144,11 @@ pub(crate) enum Command {
 /// No one else gets the lock until the holder's remaining ttl has expired, so there are never two holders. The holder
 /// learns of the loss at its next renewal, within a third of its ttl.
 ///
-/// A lease that begins in the meantime is not affected. The exit code is 0 if the lease is over, 1 if that holder
-/// had no lease, and 69 if too few nodes answered to tell.
+/// A lease that begins in the meantime is not affected. The exit code is 0 if a majority of the nodes has ended the
+/// lease, 1 if that holder had no lease, and 69 if too few nodes answered to tell.
 #[derive(clap::Args)]
 pub(crate) struct Revoke {
-    /// The name of the lock
+    /// The name of the lock or semaphore
     pub(crate) name: String,
     /// Delete the key immediately; use only if you know that the holder is dead
     ///
@@ -133,63 +157,164 @@ pub(crate) struct Revoke {
     /// will reject its writes.
     #[arg(long)]
     pub(crate) now: bool,
-    /// Revoke only the lease of the holder with this id (default: the current holder)
-    #[arg(long, value_name = "ID")]
+    /// The holder to revoke: its id, the start of its id, or its client name (default: the only holder)
+    #[arg(long, value_name = "HOLDER")]
     pub(crate) holder: Option<String>,
     /// Print a JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
 
-/// Run a command under a lock, like flock(1)
+/// Check a deployment, and say what to do about each problem
 ///
-/// Waits in line and reports its position. If the lease is lost, the command's process group is killed before anyone
-/// else can get the lock. Because it runs in its own group, the command cannot read from a terminal. If redlock-fifo
-/// itself is killed or stopped, the command keeps running, so have your store check the token passed in FENCING_TOKEN.
-/// HUP, INT, QUIT, TERM, CONT, USR1 and USR2 are forwarded to the command; Ctrl-Z is not.
+/// Checks that the nodes can be reached, and how quickly. Checks their versions, permissions, eviction, clocks and
+/// replication, and tells what a failover would cost. Finds a server that is listed under two names, connected clients
+/// whose nodes or settings disagree, and keys of the wrong type. It changes no key.
 ///
-/// Exits with the command's exit code, or: 128 + n if signal n ended the command or the wait; 127 if the command could
-/// not be run; 1 if the lock was not acquired in time; 70 if the lease was lost; 69 if too few nodes answered.
-#[cfg(unix)]
+/// Pass the nodes, the user and the settings that the clients use. The checks of clients and keys also need permission
+/// for CLIENT LIST, SCAN and TYPE; a note says so if that is missing.
+///
+/// The exit code is 0 if there is no error and no warning, and 1 otherwise.
 #[derive(clap::Args)]
-#[command(after_help = "Example: redlock-fifo run nightly --no-wait -- ./backup.sh --all")]
-pub(crate) struct Run {
-    /// The name of the lock
-    pub(crate) name: String,
-    /// Share the lock with other readers
+pub(crate) struct Doctor {
+    /// Names of locks or semaphores whose keys should be checked even if they are not in use
+    #[arg(value_name = "NAME")]
+    pub(crate) names: Vec<String>,
+    /// Print a JSON object
     #[arg(long)]
-    pub(crate) shared: bool,
-    /// Give up after this many seconds (default: wait forever)
-    #[arg(long, value_name = "S", value_parser = seconds)]
-    pub(crate) timeout: Option<Duration>,
-    /// Fail immediately if the lock has a holder or waiters
-    #[arg(long, conflicts_with = "timeout")]
-    pub(crate) no_wait: bool,
-    /// How long the lock stays taken if redlock-fifo is killed
-    #[arg(long, value_name = "S", value_parser = seconds, default_value = "10")]
-    pub(crate) ttl: Duration,
-    /// The command and its arguments
-    #[arg(last = true, required = true, value_name = "CMD")]
-    pub(crate) command: Vec<OsString>,
+    pub(crate) json: bool,
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| "not a number of seconds")?;
-    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
+#[cfg(unix)]
+const RUN: &str = "\
+Examples:
+  redlock-fifo run deploy --timeout 5m --label \"$USER\" -- ./deploy.sh
+  redlock-fifo run vendor --permits 3 -c 'curl https://vendor.example | ./import'
+
+A cron job that one of several hosts runs, while the others stay silent:
+  redlock-fifo run nightly --no-wait --min-hold 1m --quiet -E 0 -- ./backup.sh
+
+Signals:
+  HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. Ctrl-Z stops the command, and the lock stays held.
+
+When the command is ended:
+  If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once.
+
+What is not covered:
+  A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
+
+Exit codes:
+  The command's, or 128 + n if signal n ended the command or the wait. Otherwise:
+  1    the lock was busy (see -E)
+  2    usage error
+  69   too few nodes answered
+  70   the lease was lost, or could not be renewed
+  124  --max-hold was reached
+  126  the command could not be run
+  127  the command was not found";
+
+/// Run a command under a lock, like flock(1)
+///
+/// Waits in line, runs the command, and holds the lock until the command and every process that it started have ended.
+/// The command keeps the terminal and all open files. Its fencing token is in FENCING_TOKEN.
+#[cfg(unix)]
+#[derive(clap::Args)]
+#[command(after_long_help = RUN)]
+pub(crate) struct Run {
+    /// The name of the lock. Several names are locked all together
+    #[arg(required = true, value_name = "NAME")]
+    pub(crate) names: Vec<String>,
+    /// Share the lock with other readers
+    #[arg(long, short)]
+    pub(crate) shared: bool,
+    /// Use the semaphore NAME, which has this many permits. It is unrelated to the lock of that name
+    #[arg(long, value_name = "N", conflicts_with = "shared")]
+    pub(crate) permits: Option<u32>,
+    /// How many of the permits to take
+    #[arg(long, value_name = "N", requires = "permits", default_value = "1")]
+    pub(crate) take: u32,
+    /// Give up after waiting this long for the servers and the lock (default: wait forever)
+    #[arg(long, short = 'w', alias = "wait", value_name = "DURATION", value_parser = duration)]
+    pub(crate) timeout: Option<Duration>,
+    /// Give up at once if the lock is busy
+    #[arg(long, short, aliases = ["nonblock", "nb"], conflicts_with = "timeout")]
+    pub(crate) no_wait: bool,
+    /// The exit code if the lock was busy
+    #[arg(long, short = 'E', value_name = "CODE", default_value = "1")]
+    pub(crate) conflict_exit_code: u8,
+    /// Print only errors; a busy lock is not one
+    #[arg(long, short)]
+    pub(crate) quiet: bool,
+    /// If the command ends sooner, stay and keep the lock until this long after its start
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0", hide_default_value = true)]
+    pub(crate) min_hold: Duration,
+    /// End the command after this long: TERM, and KILL a quarter of the ttl later
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(crate) max_hold: Option<Duration>,
+    /// A text that `list`, `show` and `top` display with this request
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) label: Option<String>,
+    /// How long the lock stays taken if this machine fails; at most --restart-grace
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10s")]
+    pub(crate) ttl: Duration,
+    /// Run this text with $SHELL -c instead of COMMAND
+    #[arg(long = "command", short = 'c', value_name = "TEXT", conflicts_with = "words")]
+    script: Option<OsString>,
+    /// The command and its arguments
+    #[arg(last = true, value_name = "COMMAND")]
+    words: Vec<OsString>,
+}
+
+#[cfg(unix)]
+impl Run {
+    /// Refuses the contradictions that the parser cannot see.
+    pub(crate) fn validate(&self) -> Result<(), Failure> {
+        if self.script.is_none() && self.words.is_empty() {
+            return Err(Failure::usage(
+                "no command: put `--` before it, as in `run NAME -- echo hi`",
+            ));
+        }
+        if self.permits.is_some() && self.names.len() > 1 {
+            return Err(Failure::usage("--permits needs exactly one name"));
+        }
+        if self.max_hold.is_some_and(|most| most.is_zero() || most < self.min_hold) {
+            return Err(Failure::usage("--max-hold must be above zero, and at least --min-hold"));
+        }
+        Ok(())
+    }
+
+    /// The program and its arguments; never empty.
+    pub(crate) fn words(&self) -> Vec<OsString> {
+        let Some(script) = &self.script else { return self.words.clone() };
+        let shell = env::var_os("SHELL").filter(|shell| !shell.is_empty());
+        vec![shell.unwrap_or("/bin/sh".into()), "-c".into(), script.clone()]
+    }
+}
+
+/// Parses a number of seconds, or a duration with units.
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    let parsed = match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
+    };
+    parsed.ok_or("expected a number of seconds, or a duration such as 500ms, 5m or 1h30m")
 }
 
 impl Nodes {
-    pub(crate) fn builder(self) -> Result<Builder, Failure> {
-        let nodes = self.nodes.unwrap_or_default();
+    pub(crate) fn builder(&self) -> Result<Builder, Failure> {
+        let nodes = self.nodes.as_deref().unwrap_or_default();
         let urls = nodes.trim_matches(|it: char| it == ',' || it.is_whitespace());
         if urls.is_empty() {
             let missing = "no nodes: set REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
             return Err(Failure::usage(missing));
         }
         let mut builder = FifoRedlock::builder()
-            .key_prefix(self.key_prefix)
+            .key_prefix(&self.key_prefix)
             .slots(self.slots)
+            .restart_grace(self.restart_grace)
+            .cold_start_grace(self.cold_start_grace)
             .address_lag(self.address_lag)
+            .node_timeout(self.node_timeout)
             .connect_timeout(CONNECT_TIMEOUT);
         #[cfg(feature = "tls")]
         {
@@ -197,12 +322,12 @@ impl Nodes {
                 let unreadable = |error| Failure::usage(format!("{}: {error}", file.display()));
                 std::fs::read(file).map_err(unreadable)
             };
-            if let Some(file) = self.cacert {
-                builder = builder.tls_ca_pem(read(&file)?);
+            if let Some(file) = &self.cacert {
+                builder = builder.tls_ca_pem(read(file)?);
             }
-            match (self.cert, self.key) {
+            match (&self.cert, &self.key) {
                 (Some(cert), Some(key)) => {
-                    let identity = (read(&cert)?, read(&key)?);
+                    let identity = (read(cert)?, read(key)?);
                     builder = builder.tls_client_pem(move || identity.clone());
                 }
                 (None, None) => {}
@@ -212,7 +337,7 @@ impl Nodes {
         // As redis-cli has it.
         let password = env::var("REDISCLI_AUTH").unwrap_or_default();
         if !password.is_empty() && !urls.split("://").any(has_password) {
-            let user = self.user;
+            let user = self.user.clone();
             builder = builder.credentials(move || (user.clone(), password.clone()));
         }
         Ok(builder.nodes([urls]))

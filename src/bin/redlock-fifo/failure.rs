@@ -4,10 +4,12 @@ use std::io;
 
 use redlock_fifo::{BuildError, Error, ErrorKind};
 
-/// The exit code for a lock that is unused, or was not acquired in time.
+/// The exit code for a lock that is unused, a lease that was not revoked, or a deployment with a problem.
 pub(crate) const NOTHING: u8 = 1;
 const USAGE: u8 = 2;
 pub(crate) const UNAVAILABLE: u8 = 69;
+#[cfg(unix)]
+pub(crate) const LOST: u8 = 70;
 
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -16,8 +18,16 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
+    pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
+        Self { code, message: Some(message.into()) }
+    }
+
+    pub(crate) fn silent(code: u8) -> Self {
+        Self { code, message: None }
+    }
+
     pub(crate) fn usage(message: impl Into<String>) -> Self {
-        Self { code: USAGE, message: Some(message.into()) }
+        Self::new(USAGE, message)
     }
 
     pub(crate) fn code(&self) -> u8 {
@@ -35,7 +45,7 @@ impl From<BuildError> for Failure {
             BuildError::Unreachable { .. } | BuildError::WrongServer { .. } => UNAVAILABLE,
             _ => USAGE,
         };
-        Self { code, message: Some(error.to_string()) }
+        Self::new(code, error.to_string())
     }
 }
 
@@ -43,7 +53,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let code =
             if matches!(error.kind(), ErrorKind::InvalidArgument(_)) { USAGE } else { UNAVAILABLE };
-        Self { code, message: Some(error.to_string()) }
+        Self::new(code, error.to_string())
     }
 }
 
@@ -51,8 +61,8 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         // The reader closed the pipe, as `head` does. That is not a failure.
         if error.kind() == io::ErrorKind::BrokenPipe {
-            return Self { code: 0, message: None };
+            return Self::silent(0);
         }
-        Self { code: UNAVAILABLE, message: Some(error.to_string()) }
+        Self::new(UNAVAILABLE, error.to_string())
     }
 }

@@ -35,6 +35,8 @@ struct Request {
     label: Option<String>,
     mode: &'static str,
     permits: Option<u32>,
+    total_permits: Option<u32>,
+    revoked: bool,
     asked_unix_ms: Option<u64>,
     ttl_ms: u64,
 }
@@ -51,7 +53,7 @@ struct Node {
 #[derive(Serialize)]
 pub(crate) struct Revoked<'a> {
     pub(crate) name: &'a str,
-    pub(crate) holder_id: &'a str,
+    pub(crate) holder_id: Option<&'a str>,
     pub(crate) revoked: bool,
 }
 
@@ -82,14 +84,16 @@ fn requests(requests: &[admin::Request]) -> Vec<Request> {
         let (mode, permits) = match request.mode() {
             Mode::Exclusive => ("exclusive", None),
             Mode::Shared => ("shared", None),
-            Mode::Permits { count, .. } => ("permits", Some(count)),
+            Mode::Permits { count, total } => ("permits", Some((count, total))),
         };
         Request {
             id: request.id().into(),
             client: request.client_name().map(Into::into),
             label: request.label().map(Into::into),
             mode,
-            permits,
+            permits: permits.map(|(count, _)| count),
+            total_permits: permits.map(|(_, total)| total),
+            revoked: request.is_revoked(),
             asked_unix_ms: unix_ms(request.requested_at()),
             ttl_ms: millis(request.remaining()),
         }

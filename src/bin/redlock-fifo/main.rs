@@ -1,6 +1,9 @@
-//! The operator tool. It shows holders and waiters, revokes leases, and runs commands under a lock.
+//! The operator tool. It runs commands under a lock, shows holders and waiters, revokes leases, and checks deployments.
+
+#![allow(clippy::disallowed_methods, reason = "only the library takes the time from one place")]
 
 mod args;
+mod doctor;
 mod failure;
 mod json;
 mod list;
@@ -8,20 +11,22 @@ mod revoke;
 #[cfg(unix)]
 mod run;
 mod show;
+#[cfg(unix)]
+mod signals;
 mod text;
 mod top;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 
 use args::{Args, Command};
 use failure::Failure;
 
-#[tokio::main]
+// The worker renews leases while the main thread is blocked on a terminal or a pipe.
+#[tokio::main(worker_threads = 1)]
 async fn main() -> ExitCode {
-    let Args { nodes, command } = Args::parse();
-    let code = match carry_out(command, nodes).await {
+    let code = match carry_out(Args::parse()).await {
         Ok(code) => code,
         Err(failure) => {
             if let Some(message) = failure.message() {
@@ -34,18 +39,27 @@ async fn main() -> ExitCode {
 }
 
 /// Returns the exit code.
-async fn carry_out(command: Command, nodes: args::Nodes) -> Result<u8, Failure> {
-    let builder = nodes.builder()?;
-    match command {
-        Command::List { json } => list::list(&builder.connect().await?.admin(), json).await,
-        Command::Show { name, json } => {
-            show::show(&builder.connect().await?.admin(), &name, json).await
-        }
-        Command::Revoke(args) => revoke::revoke(&builder.connect().await?.admin(), args).await,
-        Command::Top { names, once } => {
-            top::top(&builder.connect().await?.admin(), names, once).await
-        }
+async fn carry_out(args: Args) -> Result<u8, Failure> {
+    let nodes = &args.nodes;
+    let admin = async || Ok::<_, Failure>(nodes.builder()?.connect().await?.admin());
+    match args.command {
         #[cfg(unix)]
-        Command::Run(args) => run::run(builder, args).await,
+        Command::Run(run) => match args.wrapper {
+            None => run::wrapper::wrap().await,
+            Some(wrapper) => run::holder::hold(wrapper, nodes, &run).await,
+        },
+        Command::List { json } => list::list(&admin().await?, json).await,
+        Command::Show { name, json } => show::show(&admin().await?, &name, json).await,
+        Command::Top { names, once } => top::top(&admin().await?, names, once).await,
+        Command::Revoke(revoke) => revoke::revoke(&admin().await?, revoke).await,
+        Command::Doctor(doctor) => doctor::doctor(nodes, doctor).await,
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Args::command(), "redlock-fifo", &mut script);
+            // For bash, clap_complete 4.6 spells a name with a hyphen in two ways, and then completes no options.
+            let script = String::from_utf8_lossy(&script);
+            text::print(&script.replace("redlock__subcmd__fifo", "redlock__fifo"))?;
+            Ok(0)
+        }
     }
 }

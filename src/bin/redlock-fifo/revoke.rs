@@ -1,53 +1,64 @@
 //! `revoke`: ends a lease from outside.
 
-use redlock_fifo::admin::{Admin, Handoff, Mode};
+use redlock_fifo::admin::{Admin, Handoff, Request};
 
 use crate::{
     args,
     failure::{Failure, NOTHING},
     json::{self, Revoked},
-    text::{complain, describe, plain, print},
+    text::{describe, plain, print},
 };
 
 const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the lock when the ttl expires.";
 const NOW: &str = "The first waiter gets the lock at its next poll. If the old holder is alive, it keeps working until its next renewal fails.";
 
 pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Failure> {
-    let name = &args.name;
-    let seen = admin.inspect(name).await?;
-    let holder = match (&args.holder, seen.holders()) {
-        // `show` escapes control characters, such as the tab before a label.
-        (Some(id), holders) => holders.iter().find(|it| it.id() == id || plain(it.id()) == *id),
-        (None, [holder]) if holder.mode() == Mode::Exclusive => Some(holder),
-        (None, holders) => {
-            let why = match holders {
-                [] => "no one holds the lock on a majority of the nodes",
-                _ => "the lock is shared; name one of its holders with --holder",
-            };
-            complain(format!("{why}\n{}", describe(name, &seen, true).trim_end()));
-            return Ok(NOTHING);
-        }
-    };
-    let id = holder.map(|holder| holder.id().to_owned()).or(args.holder).unwrap_or_default();
-    if holder.is_some_and(|holder| holder.is_revoked()) && !args.now {
-        let name = plain(name);
-        complain(format!(
-            "{name}: already revoked; use --now to free the lock before its ttl expires"
-        ));
-        return Ok(NOTHING);
-    }
+    let (name, seen) = (&args.name, admin.inspect(&args.name).await?);
     let (handoff, then) =
         if args.now { (Handoff::Now, NOW) } else { (Handoff::AfterTtl, AFTER_TTL) };
-    let revoked = admin.revoke(name, &id, handoff).await?;
+    let target = target(&args, seen.holders());
+    let revoked = match target {
+        Ok(id) => admin.revoke(name, id, handoff).await?,
+        Err(_) => false,
+    };
     if args.json {
-        print(&json::text(&Revoked { name, holder_id: &id, revoked }))?;
-    } else if revoked {
-        print(&format!("{}: revoked the lease of {}\n{then}\n", plain(name), plain(&id)))?;
+        print(&json::text(&Revoked { name, holder_id: target.ok(), revoked }))?;
     }
-    if revoked {
-        return Ok(0);
+    let why = match target {
+        Ok(_) if revoked && args.json => return Ok(0),
+        Ok(id) if revoked => {
+            print(&format!("{}: revoked the lease of {}\n{then}\n", plain(name), plain(id)))?;
+            return Ok(0);
+        }
+        Ok(id) => format!("{} does not hold the lock", plain(id)),
+        Err(why) => why.to_owned(),
+    };
+    let state = describe(name, &admin.inspect(name).await?, true);
+    Err(Failure::new(NOTHING, format!("{}: {why}\n{}", plain(name), state.trim_end())))
+}
+
+/// The id to revoke, or why there is none.
+fn target<'a>(args: &'a args::Revoke, holders: &'a [Request]) -> Result<&'a str, &'static str> {
+    let is_meant = |holder: &&Request| {
+        // `show` escapes control characters, such as the tab before a label.
+        let matches = |text: &str| {
+            plain(holder.id()).starts_with(&plain(text)) || holder.client_name() == Some(text)
+        };
+        args.holder.as_deref().is_none_or(matches)
+    };
+    let holder = match holders.iter().filter(is_meant).collect::<Vec<_>>()[..] {
+        [holder] => holder,
+        // An id may stand for all readers, or for a holder that is not listed.
+        [] => {
+            return args
+                .holder
+                .as_deref()
+                .ok_or("no one holds the lock on a majority of the nodes");
+        }
+        _ => return Err("there are several holders; name one with --holder"),
+    };
+    if holder.is_revoked() && !args.now {
+        return Err("already revoked; use --now to free the lock before its ttl expires");
     }
-    complain(format!("{}: {} does not hold the lock", plain(name), plain(&id)));
-    complain(describe(name, &admin.inspect(name).await?, true).trim_end());
-    Ok(NOTHING)
+    Ok(holder.id())
 }

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeSet,
     io::{self, Write as _, stderr, stdout},
-    time::SystemTime,
 };
 
 use redlock_fifo::admin::{Inspection, Mode, Request};
@@ -32,23 +31,60 @@ pub(crate) fn plain(text: &str) -> String {
     plain
 }
 
-/// Sums the holders up: the one holder by name, or the number of readers or permits.
+/// How many holders a summary names.
+const NAMED: usize = 3;
+
+/// Sums the holders up on one line: what they hold, and the first few by name.
 pub(crate) fn who(holders: &[Request]) -> String {
-    let live: Vec<_> = holders.iter().filter(|holder| !holder.is_revoked()).collect();
-    match (live.first().map(|first| first.mode()), &live[..]) {
-        (None, _) if holders.is_empty() => "nobody".into(),
-        (None, _) => "nobody (revoked)".into(),
-        (Some(Mode::Exclusive), [holder]) => named(holder),
-        (Some(Mode::Shared), [_]) => "1 reader".into(),
-        (Some(Mode::Shared), _) => format!("{} readers", live.len()),
-        (Some(_), _) => format!("{} with permits", live.len()),
+    let mut names: Vec<_> = holders.iter().take(NAMED).map(named).collect();
+    names.extend((holders.len() > NAMED).then(|| "…".to_owned()));
+    match (kinds(holders), names.join(", ")) {
+        (_, names) if names.is_empty() => "nobody".into(),
+        (kinds, names) if kinds.is_empty() => names,
+        (kinds, names) => format!("{kinds}: {names}"),
     }
+}
+
+/// Counts the readers and the permits; empty if there are none. A lock and a semaphore may have the same name.
+fn kinds(holders: &[Request]) -> String {
+    let (mut readers, mut used, mut limit) = (0, 0, 0);
+    for holder in holders {
+        match holder.mode() {
+            Mode::Exclusive => {}
+            Mode::Shared => readers += 1,
+            Mode::Permits { count, total } => (used, limit) = (used + u64::from(count), total),
+        }
+    }
+    let readers = (readers > 0).then(|| counted(readers, "reader"));
+    let permits = (used > 0).then(|| format!("{used} of {}", counted(limit.into(), "permit")));
+    readers.into_iter().chain(permits).collect::<Vec<_>>().join(" and ")
+}
+
+/// The number with its noun, as in "1 reader" and "2 readers".
+pub(crate) fn counted(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// A request's client name and label, or its id if another Redlock client wrote it.
 fn named(request: &Request) -> String {
+    if request.is_revoked() {
+        return "nobody (revoked)".into();
+    }
     let label = request.label().map_or_else(String::new, |label| format!(" [{label}]"));
     plain(&format!("{}{label}", request.client_name().unwrap_or(request.id())))
+}
+
+/// Names a request, and tells what it is for and how old it is.
+fn detailed(request: &Request) -> String {
+    let mode = match request.mode() {
+        Mode::Exclusive => String::new(),
+        Mode::Shared => " (shared)".into(),
+        Mode::Permits { count, .. } => format!(" ({})", counted(count.into(), "permit")),
+    };
+    // The time is the client's. Other Redlock clients record none.
+    let age = request.requested_at().map(|since| since.elapsed().unwrap_or_default());
+    let age = age.map_or_else(String::new, |age| format!(", asked {} s ago", age.as_secs()));
+    format!("{}{mode}{age}", named(request))
 }
 
 /// Whether the lock has a holder or a waiter on any node.
@@ -61,26 +97,20 @@ pub(crate) fn is_used(seen: &Inspection) -> bool {
 /// above them. `ids` adds the holder ids.
 pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
     let mut lines = vec![format!("{}, {} waiting", plain(name), seen.queue_length())];
-    let id = |request: &Request| ids.then(|| format!("     {}", plain(request.id())));
-    let lease = |holder: &Request| {
-        format!("{}, {:.1?} left", asked(holder.requested_at()), holder.remaining())
-    };
-    match seen.holders() {
-        [holder] if holder.mode() == Mode::Exclusive => {
-            lines.push(format!("  held by {}{}", who(seen.holders()), lease(holder)));
-            lines.extend(id(holder));
-        }
-        holders => {
-            lines.push(format!("  held by {}", who(holders)));
-            for holder in holders {
-                lines.push(format!("  - {}{}", who_exactly(holder), lease(holder)));
-                lines.extend(id(holder));
-            }
-        }
+    let id = |request: &Request| ids.then(|| format!("     id {}", plain(request.id())));
+    let kinds = kinds(seen.holders());
+    let before = if kinds.is_empty() { "held by" } else { "-" };
+    if seen.holders().is_empty() {
+        lines.push("  held by nobody".into());
+    } else if !kinds.is_empty() {
+        lines.push(format!("  held by {kinds}"));
+    }
+    for holder in seen.holders() {
+        lines.push(format!("  {before} {}, ttl {:.1?}", detailed(holder), holder.remaining()));
+        lines.extend(id(holder));
     }
     for (place, waiter) in (1..).zip(seen.waiters()) {
-        let kind = if waiter.mode() == Mode::Shared { " (shared)" } else { "" };
-        lines.push(format!("  {place}. {}{kind}{}", named(waiter), asked(waiter.requested_at())));
+        lines.push(format!("  {place}. {}", detailed(waiter)));
         lines.extend(id(waiter));
     }
     for (node, view) in seen.nodes() {
@@ -96,10 +126,6 @@ pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
     lines.join("\n") + "\n"
 }
 
-fn who_exactly(holder: &Request) -> String {
-    if holder.is_revoked() { "nobody (revoked)".into() } else { named(holder) }
-}
-
 /// Whether two views have the same holders, and the same waiters in the same order.
 fn is_same(one: &Inspection, other: &Inspection) -> bool {
     fn ids(view: &Inspection) -> (BTreeSet<&str>, Vec<&str>) {
@@ -109,11 +135,4 @@ fn is_same(one: &Inspection, other: &Inspection) -> bool {
         )
     }
     ids(one) == ids(other)
-}
-
-/// Formats the age of a request from its client's timestamp. Empty for other Redlock clients, which record none.
-#[allow(clippy::disallowed_methods, reason = "only the library takes the time from one place")]
-fn asked(since: Option<SystemTime>) -> String {
-    let age = since.map(|since| SystemTime::now().duration_since(since).unwrap_or_default());
-    age.map_or_else(String::new, |age| format!(", asked {} s ago", age.as_secs()))
 }

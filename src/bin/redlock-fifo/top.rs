@@ -1,13 +1,22 @@
 //! `top`: a live view of holders and waiters.
 
 use std::{
-    io::{IsTerminal, stdout},
+    future::pending,
+    io::{IsTerminal, Read, stdin, stdout},
+    thread,
     time::Duration,
 };
 
 use redlock_fifo::admin::Admin;
-use tokio::time::sleep;
+#[cfg(unix)]
+use rustix::{
+    process::Signal,
+    termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr},
+};
+use tokio::{sync::oneshot, time::sleep};
 
+#[cfg(unix)]
+use crate::signals;
 use crate::{
     failure::{Failure, UNAVAILABLE},
     list,
@@ -24,16 +33,84 @@ pub(crate) async fn top(admin: &Admin, names: Vec<String>, once: bool) -> Result
         print(&text)?;
         return Ok(code);
     }
-    loop {
-        let (text, _) = look(admin, &names).await;
-        // Highlight the lock names.
-        let bold = |line: &str| match line.starts_with(' ') {
-            true => format!("{line}\n"),
-            false => format!("{BOLD}{line}{PLAIN}\n"),
-        };
-        let lines = text.lines().take(rows().saturating_sub(1));
-        print(&format!("{CLEAR}{}", lines.map(bold).collect::<String>()))?;
-        sleep(Duration::from_secs(1)).await;
+    let terminal = Terminal::new();
+    let refresh = async {
+        loop {
+            let (text, _) = look(admin, &names).await;
+            // Highlight the lock names.
+            let bold = |line: &str| match line.starts_with(' ') {
+                true => format!("{line}\n"),
+                false => format!("{BOLD}{line}{PLAIN}\n"),
+            };
+            let lines: String = text.lines().take(rows().saturating_sub(2)).map(bold).collect();
+            // A shell resets the terminal when it stops or continues a job.
+            terminal.read_keys();
+            print(&format!("{CLEAR}{lines}(q quits)\n"))?;
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        code = quit() => code,
+        failure = refresh => failure,
+    }
+}
+
+/// Waits for the key `q` or for a signal, and returns the exit code.
+async fn quit() -> Result<u8, Failure> {
+    let (press, pressed) = oneshot::channel();
+    thread::Builder::new().spawn(move || {
+        if stdin().lock().bytes().map_while(Result::ok).any(|key| key.eq_ignore_ascii_case(&b'q')) {
+            let _ = press.send(());
+        }
+    })?;
+    // Dying of a signal would leave the terminal without its echo.
+    let signal = async {
+        #[cfg(unix)]
+        if let Some(signal) =
+            signals::catch([Signal::INT, Signal::QUIT, Signal::TERM])?.recv().await
+        {
+            return Ok(signals::exit_code(signal.as_raw()));
+        }
+        pending().await
+    };
+    tokio::select! {
+        biased;
+        code = signal => code,
+        Ok(()) = pressed => Ok(0),
+    }
+}
+
+/// The terminal on stdin. Its settings are restored when this is dropped.
+struct Terminal {
+    #[cfg(unix)]
+    original: Option<Termios>,
+}
+
+impl Terminal {
+    fn new() -> Self {
+        Self {
+            #[cfg(unix)]
+            original: tcgetattr(stdin()).ok(),
+        }
+    }
+
+    /// Makes keys arrive at once and without an echo. On systems other than Unix, they need Enter.
+    fn read_keys(&self) {
+        #[cfg(unix)]
+        if let Some(mut settings) = self.original.clone() {
+            settings.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+            let _ = tcsetattr(stdin(), OptionalActions::Now, &settings);
+        }
+    }
+}
+
+#[cfg(unix)]
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        if let Some(original) = &self.original {
+            let _ = tcsetattr(stdin(), OptionalActions::Now, original);
+        }
     }
 }
 

@@ -18,8 +18,29 @@ fn restrict(server: &Server) {
     server.command(&["ACL", "SETUSER", "default", "-evalsha"]);
 }
 
-fn host(server: &Server) -> String {
+pub(super) fn host(server: &Server) -> String {
     server.url().replace("redis://", "")
+}
+
+/// A cluster of one server.
+pub(super) async fn cluster() -> Server {
+    let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
+    let slots: Vec<_> = (0..16_384).map(|slot| slot.to_string()).collect();
+    let add = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
+    server.command(&add.collect::<Vec<_>>());
+    until("it is up", || server.text(&["CLUSTER", "INFO"]).contains("cluster_state:ok")).await;
+    server
+}
+
+/// Two sentinels that watch `primary` under the name `locks`.
+pub(super) fn sentinels(primary: &Server) -> [Server; 2] {
+    let address = host(primary);
+    let (ip, port) = address.split_once(':').expect("a port");
+    [(); 2].map(|()| {
+        let sentinel = Server::start_tcp(&["--sentinel"]);
+        sentinel.command(&["SENTINEL", "MONITOR", "locks", ip, port, "2"]);
+        sentinel
+    })
 }
 
 /// Holds a lock in each of three slots, and has the program find them at `url`.
@@ -54,11 +75,7 @@ async fn the_locks_of_all_slots_are_found_on_a_lone_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_locks_of_all_slots_are_found_in_a_cluster() {
-    let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
-    let slots: Vec<_> = (0..16_384).map(|slot| slot.to_string()).collect();
-    let add = ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str));
-    server.command(&add.collect::<Vec<_>>());
-    until("it is up", || server.text(&["CLUSTER", "INFO"]).contains("cluster_state:ok")).await;
+    let server = cluster().await;
     restrict(&server);
     finds_the_locks(&format!("redis+cluster://127.0.0.1:1,{}", host(&server))).await;
 }
@@ -67,11 +84,8 @@ async fn the_locks_of_all_slots_are_found_in_a_cluster() {
 async fn the_password_from_the_environment_is_for_the_primary_and_not_for_its_sentinels() {
     let server = Server::start_tcp(&[]);
     restrict(&server);
-    let (primary, sentinels) =
-        (host(&server), [(); 2].map(|()| Server::start_tcp(&["--sentinel"])));
-    let (ip, port) = primary.split_once(':').expect("a port");
+    let sentinels = sentinels(&server);
     for sentinel in &sentinels {
-        sentinel.command(&["SENTINEL", "MONITOR", "locks", ip, port, "2"]);
         sentinel.command(&["ACL", "SETUSER", "default", "resetpass", ">other"]);
     }
     let hosts = sentinels.each_ref().map(host).join(",");

@@ -1,14 +1,31 @@
 //! `list`, `show`, `revoke` and `top`, on real servers.
 
-use std::{path::PathBuf, process::Command, time::Duration};
+use std::{
+    fs::File,
+    io::{BufRead, BufReader, Write},
+    path::PathBuf,
+    process::{Command, Stdio},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
 
-use redlock_fifo::{FifoRedlock, LeaseLost};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost};
+use rustix::{
+    fs::{Mode, OFlags, open},
+    process::{Pid, Signal, kill_process},
+    pty::{self, OpenptFlags},
+    termios::{LocalModes, tcgetattr},
+};
 use serde_json::{Value, json};
 
 use test_support::Server;
 
 use super::{command, outcome, start};
-use crate::clients::{builder, client, now, servers, urls};
+use crate::{
+    clients::{PATIENCE, builder, client, now, servers, until, urls},
+    refusals::Cause,
+};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -23,6 +40,17 @@ pub(super) fn ask(servers: &[Server], args: &[&str]) -> (String, Option<i32>) {
 pub(super) fn read(servers: &[Server], args: &[&str]) -> (Value, Option<i32>) {
     let (told, code) = ask(servers, &[args, &["--json"]].concat());
     (serde_json::from_str(&told).expect("JSON"), code)
+}
+
+/// The lines that it prints, without indentation and times.
+pub(super) fn outline(servers: &[Server], args: &[&str]) -> Vec<String> {
+    let (told, code) = ask(servers, args);
+    assert_eq!(code, Some(0), "{told}");
+    told.lines()
+        .map(|line| {
+            line.split(", asked").next().expect("a part").trim().trim_start_matches("id ").into()
+        })
+        .collect()
 }
 
 /// A client with a name that is easy to read.
@@ -88,9 +116,9 @@ async fn one_lock_is_shown_with_its_line() {
     let lines: Vec<&str> = told.lines().collect();
     assert_eq!((lines.len(), lines[0]), (5, "nightly, 1 waiting"));
     assert!(lines[1].starts_with("  held by web-1 [job 7], asked "), "{told}");
-    assert_eq!(lines[2].trim(), holder.replace('\t', "\\t"));
+    assert_eq!(lines[2].trim(), format!("id {}", holder.replace('\t', "\\t")));
     assert!(lines[3].starts_with("  1. web-1, asked "), "{told}");
-    assert_eq!(lines[4].trim(), waiter);
+    assert_eq!(lines[4].trim(), format!("id {waiter}"));
 
     servers[2].kill();
     let (told, code) = read(&servers, &["show", "nightly"]);
@@ -136,6 +164,7 @@ async fn a_lock_is_revoked_only_once_but_can_then_be_freed() {
     let (told, complaint, code) = outcome(start(&servers, &["revoke", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
     assert!(complaint.contains("already revoked"), "{complaint}");
+    assert_eq!(read(&servers, &["show", "nightly"]).0["holders"][0]["revoked"], json!(true));
     assert_eq!(ask(&servers, &["revoke", "nightly", "--now"]).1, Some(0));
     assert!(web.admin().inspect("nightly").await.expect("a quorum").holders().is_empty());
 }
@@ -175,9 +204,21 @@ async fn an_id_can_be_copied_from_show_to_revoke() {
     let servers = servers(1);
     let guard = client(&servers).await.lock("nightly", TTL).label("job 7").await.expect("free");
     let (shown, _) = ask(&servers, &["show", "nightly"]);
-    let id = shown.lines().nth(2).expect("an id").trim();
+    let id = shown.lines().nth(2).expect("an id").trim().trim_start_matches("id ");
     assert_eq!(ask(&servers, &["revoke", "nightly", "--holder", id]).1, Some(0));
     assert_eq!(guard.lost().await, LeaseLost::Revoked);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_holder_can_be_revoked_by_its_client_name_if_that_is_unique() {
+    let servers = servers(1);
+    let named = |name| FifoRedlock::builder().nodes([servers[0].url()]).client_name(name).connect();
+    let (one, two) = (named("web-1").await.unwrap(), named("web-2").await.unwrap());
+    let read = |redlock: &FifoRedlock| redlock.lock("config", Duration::from_secs(3)).shared();
+    let guards = [read(&one).await.unwrap(), read(&two).await.unwrap(), read(&two).await.unwrap()];
+    assert_eq!(outcome(start(&servers, &["revoke", "config", "--holder", "web-2"])).2, Some(1));
+    assert_eq!(outcome(start(&servers, &["revoke", "config", "--holder", "web-1"])).2, Some(0));
+    assert_eq!(guards[0].lost().await, LeaseLost::Revoked);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,7 +294,7 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
     };
     assert!(age(holder, &format!("  held by {name}, asked ")) < 60);
     assert!(age(waiter, &format!("  1. {name}, asked ")) < 60);
-    assert!(holder.ends_with("s left"), "{holder}");
+    assert!(holder.contains(", ttl "), "{holder}");
     assert_eq!(nobody, "  held by nobody");
 
     let differing = || -> Vec<String> {
@@ -273,17 +314,96 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_semaphore_is_listed_and_breaks_no_command() {
-    let servers = servers(3);
+async fn a_semaphore_is_shown_with_its_permits_and_labels() {
+    let servers = servers(1);
     let vendor = named(&servers, "web-1").await.semaphore("vendor", 3);
-    let permit = vendor.acquire_many(3, TTL).await.expect("free");
-    let _waits = vendor.acquire(TTL).enqueue().await.expect("room");
-    assert!(ask(&servers, &["list"]).0.starts_with("vendor\t"));
-    let holder = &read(&servers, &["show", "vendor"]).0["holders"][0];
-    assert_eq!((&holder["mode"], &holder["permits"]), (&json!("permits"), &json!(3)));
-    for args in [&["show", "vendor"][..], &["show", "vendor", "--json"], &["top", "--once"]] {
-        let (told, code) = ask(&servers, args);
-        assert!(told.contains("vendor") && matches!(code, Some(0 | 1)), "{args:?}: {told}");
+    let permit = vendor.acquire_many(2, TTL).label("import").await.expect("free");
+    let _waits = vendor.acquire_many(3, TTL).label("export").enqueue().await.expect("room");
+    let (told, _) = ask(&servers, &["list"]);
+    let row = "vendor\t2 of 3 permits: web-1 [import]\t";
+    assert!(told.starts_with(row) && told.ends_with("s\t1\n"), "{told}");
+
+    let (holder, waiter) = ("- web-1 [import] (2 permits)", "1. web-1 [export] (3 permits)");
+    let expected = ["vendor, 1 waiting", "held by 2 of 3 permits", holder, waiter];
+    assert_eq!(outline(&servers, &["top"]), expected);
+    let shown = outline(&servers, &["show", "vendor"]);
+    assert_eq!([0, 1, 2, 4].map(|line| &shown[line]), expected);
+
+    let fields = |request: &Value| {
+        json!(["mode", "permits", "total_permits", "label", "revoked"].map(|field| &request[field]))
+    };
+    let (listed, told) = (read(&servers, &["list"]).0, read(&servers, &["show", "vendor"]).0);
+    for lock in [&listed[0], &told] {
+        assert_eq!(fields(&lock["holders"][0]), json!(["permits", 2, 3, "import", false]));
     }
-    assert!(permit.is_held());
+    assert_eq!(fields(&told["waiters"][0]), json!(["permits", 3, 3, "export", false]));
+
+    assert_eq!(ask(&servers, &["revoke", "vendor", "--holder", &shown[3]]).1, Some(0));
+    assert_eq!(permit.verify().await.unwrap_err().kind(), &ErrorKind::Lost(LeaseLost::Revoked));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoke_reports_no_success_from_a_minority() {
+    let servers = servers(3);
+    let _guard = client(&servers).await.lock("nightly", TTL).await.expect("free");
+    let held = |server: &Server| server.number(&["EXISTS", "nightly"]) == 1;
+    until("all nodes have voted", || servers.iter().all(held)).await;
+    let fails = |args: &[&str]| {
+        let (told, complaint, code) =
+            outcome(start(&servers, &[&["revoke", "nightly"], args].concat()));
+        assert_eq!((told.as_str(), code), ("", Some(69)), "{complaint}");
+    };
+    // These nodes still show the holder, so the tool gets as far as revoking.
+    for server in &servers[1..] {
+        Cause::Misconf.befall(server).await;
+    }
+    fails(&["--json"]);
+    assert!(servers[0].text(&["GET", "nightly"]).starts_with("taken away"));
+    servers[1..].iter().for_each(Server::kill);
+    fails(&["--now"]);
+}
+
+#[test]
+fn top_ends_on_q_or_a_signal_and_restores_the_terminal() {
+    let servers = servers(1);
+    for signal in [None, Some(Signal::TERM)] {
+        let mut user = File::from(pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap());
+        pty::grantpt(&user).and_then(|()| pty::unlockpt(&user)).expect("a terminal");
+        let path = pty::ptsname(&user, []).expect("a name");
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let terminal = open(path, flags, Mode::empty()).expect("a terminal");
+        let modes = || tcgetattr(&terminal).expect("settings").local_modes;
+        let (before, end) = (modes(), || terminal.try_clone().expect("a copy"));
+        let top = command(&servers, &["top"]).stdin(end()).stdout(end()).spawn().expect("it runs");
+
+        let (screen, (sender, lines)) = (user.try_clone().expect("a copy"), mpsc::channel());
+        let mut printed = BufReader::new(screen).lines().map_while(Result::ok);
+        thread::spawn(move || printed.try_for_each(|line| sender.send(line)));
+        let line = || lines.recv_timeout(PATIENCE).expect("a line");
+        assert!(line().contains("no locks"));
+        assert_eq!(line(), "(q quits)");
+        assert_eq!(before - modes(), LocalModes::ICANON | LocalModes::ECHO);
+
+        match signal {
+            Some(signal) => kill_process(Pid::from_child(&top), signal).expect("it lives"),
+            None => user.write_all(b"q").expect("a key"),
+        }
+        assert_eq!(outcome(top).2, Some(signal.map_or(0, |signal| 128 + signal.as_raw())));
+        assert_eq!(modes(), before);
+    }
+}
+
+#[test]
+fn bash_completes_the_options_of_a_command() {
+    let (script, _) = ask(&[], &["completions", "bash"]);
+    let complete = "COMP_WORDS=(redlock-fifo doctor --js) COMP_CWORD=2
+        _redlock__fifo redlock-fifo --js doctor; echo $COMPREPLY";
+    let mut bash =
+        Command::new("bash").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("bash");
+    bash.stdin
+        .take()
+        .expect("piped")
+        .write_all((script + complete).as_bytes())
+        .expect("bash reads");
+    assert_eq!(outcome(bash).0, "--json\n");
 }

@@ -1,8 +1,10 @@
 //! The program for operators, run on real servers.
 
+mod doctor;
 mod groups;
 mod locks;
 mod readers;
+#[cfg(target_os = "linux")]
 mod run;
 
 use std::{

@@ -1,0 +1,112 @@
+//! Comparing the clients. Each names its connections after its key prefix, its nodes and the settings that must agree.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use redis::{RedisResult, aio::MultiplexedConnection, cmd};
+
+use super::{report::Report, server::Examined};
+use crate::text::counted;
+
+/// What a connection's name says of its client.
+#[derive(Clone, Default)]
+pub(super) struct Setup {
+    /// The digests of the key prefix and of the list of nodes.
+    prefix: String,
+    nodes: String,
+    pub(super) restart_grace: Duration,
+    cold_start_grace: bool,
+    pub(super) address_lag: Duration,
+    pub(super) slots: usize,
+}
+
+pub(super) struct Client {
+    address: String,
+    /// Whether the client uses the database that the tool's URL names.
+    has_same_db: bool,
+    setup: Setup,
+}
+
+impl Setup {
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let fields: Vec<_> = name.split(':').collect();
+        let ["redlock-fifo", prefix, nodes, grace, cold, lag, slots, ..] = fields[..] else {
+            return None;
+        };
+        Some(Self {
+            prefix: prefix.to_owned(),
+            nodes: nodes.to_owned(),
+            restart_grace: Duration::from_millis(grace.parse().ok()?),
+            cold_start_grace: cold == "1",
+            address_lag: Duration::from_millis(lag.parse().ok()?),
+            slots: slots.parse().ok()?,
+        })
+    }
+
+    fn settings(&self) -> [(&'static str, String); 4] {
+        [
+            ("restart_grace", format!("{:?}", self.restart_grace)),
+            ("cold_start_grace", self.cold_start_grace.to_string()),
+            ("address_lag", format!("{:?}", self.address_lag)),
+            ("slots", self.slots.to_string()),
+        ]
+    }
+}
+
+/// The crate's clients. The tool's URL names the database `db`.
+pub(super) async fn connected(
+    connection: &mut MultiplexedConnection,
+    db: i64,
+) -> RedisResult<Vec<Client>> {
+    let list: String = cmd("CLIENT").arg("LIST").query_async(connection).await?;
+    let client = |line: &str| {
+        let field = |key| line.split(' ').find_map(|field| field.strip_prefix(key));
+        let (address, setup) = (field("addr=")?.to_owned(), Setup::parse(field("name=")?)?);
+        Some(Client { address, has_same_db: field("db=")? == db.to_string(), setup })
+    };
+    Ok(list.lines().filter_map(client).collect())
+}
+
+/// Compares the clients that have the same key prefix as the tool's `own` setup. Returns the setup that they use.
+pub(super) fn compare(servers: &[Examined], own: Setup, report: &mut Report) -> Setup {
+    let all = servers.iter().flat_map(|server| &server.clients);
+    let (clients, elsewhere): (Vec<_>, Vec<_>) = all
+        .filter(|client| client.setup.prefix == own.prefix)
+        .partition(|client| client.has_same_db);
+    if !elsewhere.is_empty() {
+        let problem = format!("another database is used by {}", named(&elsewhere));
+        report.note("clients", problem, "Locks in different databases do not exclude each other.");
+    }
+    let Some(first) = clients.first() else {
+        let advice = "Run doctor while the clients are running, with their --key-prefix.";
+        report.note("clients", "no client was found to compare", advice);
+        return own;
+    };
+    let others: Vec<_> = clients.iter().copied().filter(|it| it.setup.nodes != own.nodes).collect();
+    if !others.is_empty() {
+        let problem = format!("the list of nodes is different for {}", named(&others));
+        let advice = "Give all clients the same URLs, spelled alike. Clients whose majorities do not overlap can hold a lock together.";
+        report.warning("clients", problem, advice);
+    }
+    for (index, (setting, own)) in own.settings().into_iter().enumerate() {
+        let mut users = BTreeMap::<_, Vec<_>>::new();
+        for client in &clients {
+            users.entry(client.setup.settings()[index].1.clone()).or_default().push(*client);
+        }
+        let values = users.iter().map(|(value, users)| format!("{value} for {}", named(users)));
+        let problem = format!("{setting} is {}", values.collect::<Vec<_>>().join(", but "));
+        if users.len() > 1 {
+            let advice =
+                "Give all clients the same value; otherwise two of them may hold a lock together.";
+            report.error("clients", problem, advice);
+        } else if !users.contains_key(&own) {
+            let advice = "Pass the same value to this tool, above all to `run`.";
+            report.note("clients", format!("{problem}, but {own} here"), advice);
+        }
+    }
+    first.setup.clone()
+}
+
+fn named(clients: &[&Client]) -> String {
+    let example = clients.first().map_or("", |client| &client.address);
+    format!("{} (from {example})", counted(clients.len() as u64, "connection"))
+}

@@ -1,0 +1,132 @@
+//! `doctor`: checks a deployment, and says what to do about each problem.
+//!
+//! The library finds and greets each server as a client would. [`server`] then examines one server, [`keys`] its keys, and
+//! [`clients`] compares the clients of all servers.
+
+mod clients;
+mod keys;
+mod report;
+mod server;
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use redlock_fifo::{NodeError, WrongServer, probe::Probe};
+
+use self::{clients::Setup, report::Report, server::Examined};
+use crate::{
+    args::{Doctor, Nodes},
+    failure::{Failure, NOTHING},
+    json,
+    text::print,
+};
+
+/// Time synchronization keeps clocks far closer than this, so a larger difference means that it is not working.
+const CLOCKS_APART: Duration = Duration::from_secs(1);
+
+pub(crate) async fn doctor(nodes: &Nodes, args: Doctor) -> Result<u8, Failure> {
+    if let Some(name) = args.names.iter().find(|it| keys::of(nodes, it).is_empty()) {
+        return Err(Failure::usage(format!("{name:?} is not a valid name")));
+    }
+    let (label, probes) = nodes.builder()?.probe().await?;
+    let (mut report, own) = (Report::default(), Setup::parse(&label).unwrap_or_default());
+    if let count @ (2 | 4 | 6) = probes.len() / own.slots.max(1) {
+        let problem = format!("{count} nodes survive no more failures than {} would", count - 1);
+        report.warning("nodes", problem, "Use an odd number of independent servers.");
+    }
+    let mut servers = Vec::new();
+    let examined = join_all(probes.into_iter().map(|probe| examine(probe, nodes, &args))).await;
+    for (node, found, server) in examined {
+        report.merge(&node, found);
+        servers.extend(server);
+    }
+    let setup = clients::compare(&servers, own, &mut report);
+    twins(&servers, &mut report);
+    clocks(&servers, &setup, &mut report);
+    for server in &servers {
+        server.describe(&setup, &mut report);
+    }
+    // A closed pipe must not turn a problem into the exit code 0.
+    let _ = print(&if args.json { json::text(&report) } else { report.to_string() });
+    Ok(if report.is_ok() { 0 } else { NOTHING })
+}
+
+async fn examine(probe: Probe, nodes: &Nodes, args: &Doctor) -> (String, Report, Option<Examined>) {
+    let (Probe { node, server, sentinels }, mut report) = (probe, Report::default());
+    for error in sentinels {
+        let advice = "Bring the sentinel back; clients need a majority of those in their URL.";
+        report.warning("sentinel", error, advice);
+    }
+    let examined = match server {
+        Ok(server) => server::examine(&node, server, nodes, &args.names, &mut report).await,
+        Err(error) => Err(error),
+    };
+    let examined = examined.inspect_err(|error| unusable(error, &mut report)).ok();
+    (node, report, examined)
+}
+
+/// Reports why clients cannot use a node.
+fn unusable(error: &NodeError, report: &mut Report) {
+    let (check, advice) = match error {
+        NodeError::WrongServer(WrongServer::NeedsAuthentication) => {
+            ("rights", "Put the password in REDISCLI_AUTH, and the username in --user.")
+        }
+        NodeError::WrongServer(WrongServer::MissingRights(_)) => (
+            "rights",
+            "Allow it with ACL SETUSER <user> +<command>. The manual's settings page lists all commands.",
+        ),
+        NodeError::WrongServer(WrongServer::Tls(_)) => {
+            ("tls", "Check the host name and the certificates; see --cacert, --cert and --key.")
+        }
+        NodeError::WrongServer(_) => {
+            ("server", "Use a Redis 6.2+ or Valkey server with Lua, and a URL that fits it.")
+        }
+        NodeError::Refused(code) if code == "OOM" => ("writes", "Free memory, or raise maxmemory."),
+        NodeError::Refused(code) if code == "MISCONF" => {
+            ("writes", "Repair the server's disk, or set stop-writes-on-bgsave-error no.")
+        }
+        NodeError::Refused(code) if code == "NOREPLICAS" => {
+            ("writes", "Bring the replicas back, or set min-replicas-to-write 0.")
+        }
+        NodeError::Down(cause) if cause.contains("is a replica") => {
+            ("replication", "List only the primary. A primary and its replicas are one node.")
+        }
+        _ => ("reach", "Check that the server is running, and that this URL leads to the primary."),
+    };
+    report.error(check, error, advice);
+}
+
+/// Finds two nodes that lead to one server.
+fn twins(servers: &[Examined], report: &mut Report) {
+    for (index, server) in servers.iter().enumerate() {
+        let is_twin = |it: &&Examined| it.node != server.node && it.run_id == server.run_id;
+        if let Some(first) = servers[..index].iter().find(is_twin).filter(|it| it.run_id.is_some())
+        {
+            let problem = format!("{} and {} lead to the same server", first.node, server.node);
+            let advice = "List each server once; one failure must not take two votes.";
+            report.error("nodes", problem, advice);
+        }
+    }
+}
+
+/// Compares the clocks of all primaries and replicas. Only a difference that no round trip explains counts.
+fn clocks(servers: &[Examined], setup: &Setup, report: &mut Report) {
+    let clocks = || servers.iter().flat_map(|server| &server.clocks);
+    let (Some(ahead), Some(behind)) =
+        (clocks().max_by_key(|it| it.least_lead), clocks().min_by_key(|it| it.most_lead))
+    else {
+        return;
+    };
+    let apart =
+        Duration::from_millis((ahead.least_lead - behind.most_lead).try_into().unwrap_or(0));
+    let problem =
+        format!("the clock of {} is {apart:.1?} ahead of that of {}", ahead.server, behind.server);
+    if !setup.restart_grace.is_zero() && apart > setup.restart_grace / 2 {
+        let advice = "Synchronize the clocks. Beyond half of restart_grace, fencing tokens may go backwards.";
+        report.error("clocks", problem, advice);
+    } else if apart > CLOCKS_APART {
+        let advice =
+            "Synchronize the clocks gradually; a clock that jumps ahead ends leases early.";
+        report.warning("clocks", problem, advice);
+    }
+}

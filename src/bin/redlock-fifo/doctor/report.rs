@@ -1,0 +1,153 @@
+//! What `doctor` has found, as text and as JSON. The JSON fields are documented on the `operating` page.
+
+use std::fmt::{self, Display};
+
+use serde::{Serialize, Serializer, ser::SerializeStruct};
+
+use crate::text::{counted, plain};
+
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) servers: Vec<Facts>,
+    findings: Vec<Finding>,
+}
+
+/// A server that clients can use.
+#[derive(Serialize)]
+pub(super) struct Facts {
+    pub(super) node: String,
+    pub(super) address: String,
+    pub(super) version: String,
+    pub(super) round_trip_ms: f64,
+    pub(super) replicas: u64,
+    /// How long new locks pause once a replica has taken over from a crashed primary; `None` without replicas.
+    pub(super) failover_pause_ms: Option<u128>,
+}
+
+#[derive(Serialize, PartialEq)]
+struct Finding {
+    level: Level,
+    check: &'static str,
+    node: Option<String>,
+    problem: String,
+    advice: &'static str,
+}
+
+#[derive(Serialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(rename_all = "lowercase")]
+enum Level {
+    /// Locks are unsafe, or a node cannot grant them.
+    Error,
+    /// Locks are slower or less robust than they could be.
+    Warning,
+    /// Nothing is known to be wrong.
+    Note,
+}
+
+impl Report {
+    pub(super) fn error(
+        &mut self,
+        check: &'static str,
+        problem: impl Display,
+        advice: &'static str,
+    ) {
+        self.add(Level::Error, check, problem, advice);
+    }
+
+    pub(super) fn warning(
+        &mut self,
+        check: &'static str,
+        problem: impl Display,
+        advice: &'static str,
+    ) {
+        self.add(Level::Warning, check, problem, advice);
+    }
+
+    pub(super) fn note(
+        &mut self,
+        check: &'static str,
+        problem: impl Display,
+        advice: &'static str,
+    ) {
+        self.add(Level::Note, check, problem, advice);
+    }
+
+    fn add(
+        &mut self,
+        level: Level,
+        check: &'static str,
+        problem: impl Display,
+        advice: &'static str,
+    ) {
+        self.insert(Finding { level, check, node: None, problem: problem.to_string(), advice });
+    }
+
+    /// Adds the findings of a report about `node`.
+    pub(super) fn merge(&mut self, node: &str, other: Self) {
+        for finding in other.findings {
+            self.insert(Finding { node: Some(node.to_owned()), ..finding });
+        }
+    }
+
+    /// Keeps the worst first. Slots that share a server make the same findings, which are listed once.
+    fn insert(&mut self, finding: Finding) {
+        if !self.findings.contains(&finding) {
+            let place = self.findings.partition_point(|it| it.level <= finding.level);
+            self.findings.insert(place, finding);
+        }
+    }
+
+    pub(super) fn is_ok(&self) -> bool {
+        self.count(Level::Error) + self.count(Level::Warning) == 0
+    }
+
+    fn count(&self, level: Level) -> u64 {
+        self.findings.iter().filter(|finding| finding.level == level).count() as u64
+    }
+}
+
+impl Serialize for Report {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut report = serializer.serialize_struct("Report", 3)?;
+        report.serialize_field("ok", &self.is_ok())?;
+        report.serialize_field("servers", &self.servers)?;
+        report.serialize_field("findings", &self.findings)?;
+        report.end()
+    }
+}
+
+impl Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Facts { node, address, version, round_trip_ms, replicas, failover_pause_ms } in
+            &self.servers
+        {
+            let (version, replicas) = (plain(version), counted(*replicas, "replica"));
+            writeln!(
+                f,
+                "{node}\n  {version} at {address}, round trip {round_trip_ms:.2} ms, {replicas}"
+            )?;
+            if let Some(pause) = failover_pause_ms.map(|millis| millis.div_ceil(1000)) {
+                writeln!(
+                    f,
+                    "  after a crash, new locks pause for the failover plus {pause} s (see restart_grace)"
+                )?;
+            }
+        }
+        for Finding { level, node, problem, advice, .. } in &self.findings {
+            let level = match level {
+                Level::Error => "error",
+                Level::Warning => "warning",
+                Level::Note => "note",
+            };
+            let node = node.as_ref().map_or_else(String::new, |node| format!("{node}: "));
+            writeln!(f, "\n{level}: {node}{}\n  {advice}", plain(problem))?;
+        }
+        let (errors, warnings) = (self.count(Level::Error), self.count(Level::Warning));
+        match self.is_ok() {
+            true => writeln!(f, "\nno problems found"),
+            false => {
+                writeln!(f, "\n{}, {}", counted(errors, "error"), counted(warnings, "warning"))
+            }
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! The checks of one primary and its replicas.
+//!
+//! A server's error text may echo a password, so only its code is reported.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use redis::{InfoDict, RedisError, RedisResult, aio::MultiplexedConnection, cmd};
+use redlock_fifo::{NodeError, probe::Server};
+
+use super::{
+    clients::{self, Client, Setup},
+    keys,
+    report::{Facts, Report},
+    unusable,
+};
+use crate::args::{CONNECT_TIMEOUT, Nodes};
+
+/// How often a clock is read. The quickest round trip counts, because this machine may be busy.
+const READINGS: usize = 5;
+
+/// What must be compared with other servers, or depends on the clients' settings.
+pub(super) struct Examined {
+    pub(super) node: String,
+    pub(super) run_id: Option<String>,
+    /// The primary's clock, and those of the replicas that can be reached.
+    pub(super) clocks: Vec<Clock>,
+    pub(super) clients: Vec<Client>,
+    server: Server,
+    version: String,
+    round_trip: Duration,
+}
+
+/// By how many milliseconds a server's clock is ahead of this machine's.
+pub(super) struct Clock {
+    pub(super) server: String,
+    pub(super) least_lead: i128,
+    pub(super) most_lead: i128,
+}
+
+pub(super) async fn examine(
+    node: &str,
+    server: Server,
+    nodes: &Nodes,
+    names: &[String],
+    report: &mut Report,
+) -> Result<Examined, NodeError> {
+    let mut connection = with_timeout(server.connection.clone());
+    let (clock, round_trip) = read_clock(&mut connection, &server.address).await.map_err(cause)?;
+    let about = info(&mut connection, "server").await.map_err(cause)?;
+    let version = match about.get::<String>("valkey_version") {
+        Some(version) => format!("Valkey {version}"),
+        None => format!("Redis {}", about.get::<String>("redis_version").unwrap_or_default()),
+    };
+    if round_trip > nodes.node_timeout / 5 {
+        let advice = "Move the clients closer, or raise node_timeout to five round trips or more.";
+        report.warning("round_trip", format!("a round trip takes {round_trip:.0?}"), advice);
+    }
+    server.refusal.iter().for_each(|refusal| unusable(refusal, report));
+    pushes(&server, &mut connection, report).await;
+    eviction("the server", &mut connection, report).await;
+    let mut clocks = replication(&server, report).await;
+    clocks.push(clock);
+    let clients = clients::connected(&mut connection, server.db).await.unwrap_or_else(|error| {
+        let problem = format!("the clients were not compared: {}", cause(error));
+        report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
+        Vec::new()
+    });
+    let mut keys = keys::Checker { connection, server: &server, nodes, report };
+    if let Err(error) = keys.check(names).await {
+        let problem = format!("not all keys were checked: {}", cause(error));
+        report.note("keys", problem, "Run doctor as a user who may run SCAN and TYPE.");
+    }
+    let (node, run_id) = (node.to_owned(), about.get("run_id"));
+    Ok(Examined { node, run_id, clocks, clients, server, version, round_trip })
+}
+
+/// Checks the optional permissions, which make handoffs quick.
+async fn pushes(server: &Server, connection: &mut MultiplexedConnection, report: &mut Report) {
+    let publish = cmd("PUBLISH").arg(&["redlock-fifo:doctor", ""]).exec_async(connection).await;
+    if server.is_polled || publish.is_err() {
+        let advice = "Allow HELLO 3, SUBSCRIBE, and the channels &redlock-fifo:*.";
+        report.warning("rights", "waiters cannot be notified, so handoffs are slow", advice);
+    } else if cmd("PUBSUB").arg("NUMSUB").exec_async(connection).await.is_err() {
+        let problem = "the server cannot tell that a waiter has died, which delays the line";
+        report.warning("rights", problem, "Allow PUBSUB NUMSUB.");
+    }
+}
+
+/// Every key of a lock has a ttl, so any policy but one may evict it.
+async fn eviction(server: &str, connection: &mut MultiplexedConnection, report: &mut Report) {
+    if let Ok(memory) = info(connection, "memory").await
+        && memory.get::<u64>("maxmemory") > Some(0)
+        && let Some(policy) =
+            memory.get::<String>("maxmemory_policy").filter(|it| it != "noeviction")
+    {
+        let problem = format!("{server} evicts keys ({policy}), which can cause a second holder");
+        report.error("eviction", problem, "Set maxmemory-policy noeviction.");
+    }
+}
+
+/// Checks the server's replication and its replicas, and returns their clocks.
+async fn replication(server: &Server, report: &mut Report) -> Vec<Clock> {
+    if server.hides_replication {
+        let problem = "INFO lacks the replication ids, so a failover can cause a second holder";
+        let advice =
+            "If the server has replicas, check fencing tokens, or use independent servers.";
+        report.warning("replication", problem, advice);
+    } else if server.terms.is_some() && server.replicas.is_empty() && server.tag.is_empty() {
+        let problem = "the server is in a replicated group, but has no replica";
+        let advice =
+            "Attach a replica. A server that should stand alone needs a restart without its data.";
+        report.warning("replication", problem, advice);
+    }
+    let mut clocks = Vec::new();
+    for (address, replica) in server.replicas.clone() {
+        if let Some(mut replica) = replica.map(with_timeout)
+            && let Ok((clock, _)) = read_clock(&mut replica, &address).await
+        {
+            clocks.push(clock);
+            eviction(&format!("the replica {address}"), &mut replica, report).await;
+        } else {
+            let problem = format!("the replica {address} cannot be reached from here");
+            let advice = "This is usual for managed services. Planned failovers then pause locks like a crash.";
+            report.note("replication", problem, advice);
+        }
+    }
+    clocks
+}
+
+impl Examined {
+    /// Lists the server, with what a failover costs clients that have this `setup`.
+    pub(super) fn describe(&self, setup: &Setup, report: &mut Report) {
+        let Server { address, replicas, terms, has_lag, .. } = &self.server;
+        let lag = if *has_lag { setup.address_lag } else { Duration::ZERO };
+        let overlap = terms.as_ref().filter(|_| !replicas.is_empty()).map(|(_, overlap)| *overlap);
+        if overlap.is_some() && setup.restart_grace.is_zero() {
+            let problem = format!(
+                "restart_grace is zero, so a failover of {} can cause a second holder",
+                self.node
+            );
+            let advice =
+                "Set restart_grace in all clients, unless a duplicate is cheaper than a pause.";
+            report.warning("replication", problem, advice);
+        }
+        if !report.servers.iter().any(|it| it.node == self.node && it.address == *address) {
+            report.servers.push(Facts {
+                node: self.node.clone(),
+                address: address.clone(),
+                version: self.version.clone(),
+                round_trip_ms: self.round_trip.as_micros() as f64 / 1000.0,
+                replicas: replicas.len() as u64,
+                failover_pause_ms: overlap.map(|it| (it + lag + setup.restart_grace).as_millis()),
+            });
+        }
+    }
+}
+
+async fn info(connection: &mut MultiplexedConnection, section: &str) -> RedisResult<InfoDict> {
+    cmd("INFO").arg(section).query_async(connection).await
+}
+
+fn with_timeout(mut connection: MultiplexedConnection) -> MultiplexedConnection {
+    connection.set_response_timeout(CONNECT_TIMEOUT);
+    connection
+}
+
+/// Returns the clock of `server`, and the quickest round trip.
+async fn read_clock(
+    connection: &mut MultiplexedConnection,
+    server: &str,
+) -> RedisResult<(Clock, Duration)> {
+    let (mut round_trip, mut least_lead) = (Duration::MAX, 0);
+    for _ in 0..READINGS {
+        let sent = Instant::now();
+        let (seconds, micros): (u64, u64) = cmd("TIME").query_async(connection).await?;
+        let own = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i128;
+        if sent.elapsed() < round_trip {
+            least_lead = i128::from(seconds) * 1000 + i128::from(micros / 1000) - own;
+            round_trip = sent.elapsed();
+        }
+    }
+    let most_lead = least_lead + round_trip.as_millis() as i128 + 1;
+    Ok((Clock { server: server.to_owned(), least_lead, most_lead }, round_trip))
+}
+
+fn cause(error: RedisError) -> NodeError {
+    match error.code() {
+        Some(code) => {
+            NodeError::Refused(code.chars().take_while(char::is_ascii_uppercase).collect())
+        }
+        None if error.is_timeout() => NodeError::TimedOut,
+        None if error.is_io_error() => NodeError::Broken,
+        None => NodeError::Garbled,
+    }
+}

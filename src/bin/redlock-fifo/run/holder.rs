@@ -1,0 +1,236 @@
+//! The process that holds the lock. It runs the command, and releases the lock when the command's last process has ended.
+//!
+//! While the command runs, this process never waits for stderr: a full pipe would keep it from ending the command.
+
+use std::{
+    convert::Infallible,
+    future::pending,
+    io, panic,
+    process::{self, Child, Command},
+    thread,
+    time::{Duration, Instant},
+};
+
+use futures::FutureExt;
+use redlock_fifo::{ErrorKind, FifoRedlock, LockGuard, LockRequest};
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, getpid, getppid, setsid},
+};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    TICK,
+    deadline::Deadline,
+    family::{self, Family},
+    prepare,
+};
+use crate::{
+    args::{CONNECT_TIMEOUT, Nodes, Run},
+    failure::{Failure, LOST},
+    signals::{Signals, exit_code},
+    text::{complain, plain, who},
+};
+
+const NOT_EXECUTABLE: u8 = 126;
+const NOT_FOUND: u8 = 127;
+
+/// How long a wait lasts before the holder says what it waits for.
+const NOTICE_AFTER: Duration = Duration::from_secs(1);
+
+pub(crate) async fn hold(wrapper: i32, nodes: &Nodes, args: &Run) -> Result<u8, Failure> {
+    // The wrapper would take the exit code of a panic for the command's, and leave the command running.
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        process::abort();
+    }));
+    args.validate()?;
+    let (signals, redlock) = (prepare()?, nodes.builder()?.connect_lazy()?);
+    let span = match nodes.restart_grace {
+        Duration::ZERO => args.ttl,
+        grace => args.ttl.min(grace),
+    };
+    let mut holder = Holder { wrapper: Pid::from_raw(wrapper), signals, redlock, args, span };
+    let outcome = holder.run().await;
+    // What cannot be released now expires.
+    let _ = holder.redlock.shutdown(CONNECT_TIMEOUT).await;
+    outcome
+}
+
+struct Holder<'a> {
+    wrapper: Option<Pid>,
+    signals: Signals,
+    redlock: FifoRedlock,
+    args: &'a Run,
+    /// How long the lease lasts after a renewal.
+    span: Duration,
+}
+
+impl Holder<'_> {
+    async fn run(&mut self) -> Result<u8, Failure> {
+        let guard = self.acquire().await?;
+        let since = Instant::now();
+        let family = Family::of(self.spawn(&guard)?);
+        // This fails only for the leader of a process group, and a child never starts as one.
+        let _ = setsid();
+        let (code, was_signalled) = self.supervise(family, &guard).await?;
+        if !was_signalled {
+            let rest = self.args.min_hold.saturating_sub(since.elapsed());
+            let _ = timeout(rest, guard.while_held(self.interruption())).await;
+        }
+        if let Err(error) = guard.release().await {
+            complain(error.to_string());
+        }
+        Ok(code)
+    }
+
+    async fn acquire(&mut self) -> Result<LockGuard, Failure> {
+        let (request, redlock) = (self.request(), self.redlock.clone());
+        let report =
+            report_wait(redlock, self.args.names.clone()).then(|()| pending::<Infallible>());
+        let is_quiet = self.args.quiet;
+        let outcome = tokio::select! {
+            biased;
+            signal = self.interruption() => return Err(Failure::silent(exit_code(signal.as_raw()))),
+            outcome = request => outcome,
+            never = report, if !is_quiet => match never {},
+        };
+        match outcome {
+            Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
+                let (code, name) = (self.args.conflict_exit_code, error.name().unwrap_or_default());
+                if is_quiet {
+                    return Err(Failure::silent(code));
+                }
+                let holders = holders(&self.redlock, name).await.map(|who| format!(" by {who}"));
+                Err(Failure::new(
+                    code,
+                    format!("{} is locked{}", plain(name), holders.unwrap_or_default()),
+                ))
+            }
+            outcome => Ok(outcome?),
+        }
+    }
+
+    fn request(&self) -> LockRequest {
+        let Run { names, ttl, .. } = self.args;
+        let request = match self.args.permits {
+            Some(permits) => {
+                let semaphore = self.redlock.semaphore(&names[0], permits);
+                semaphore.acquire_many(self.args.take, *ttl)
+            }
+            None if self.args.shared => self.redlock.lock_all(names, *ttl).shared(),
+            None => self.redlock.lock_all(names, *ttl),
+        };
+        let request = match self.args.timeout.or(self.args.no_wait.then_some(Duration::ZERO)) {
+            Some(limit) => request.wait_timeout(limit),
+            None => request.wait_forever(),
+        };
+        self.args.label.iter().fold(request, LockRequest::label)
+    }
+
+    /// Waits for a signal, or for the wrapper's death, while no command runs.
+    async fn interruption(&mut self) -> Signal {
+        while !self.is_orphaned() {
+            match self.next_signal().await {
+                Some(Signal::CHILD) | None => {}
+                Some(signal) => return signal,
+            }
+        }
+        Signal::KILL
+    }
+
+    fn is_orphaned(&self) -> bool {
+        getppid() != self.wrapper
+    }
+
+    /// Waits for a signal, but only for one tick.
+    async fn next_signal(&mut self) -> Option<Signal> {
+        let caught = timeout(TICK.min(self.span / 50), self.signals.recv()).await;
+        caught.ok().flatten()
+    }
+
+    fn spawn(&self, guard: &LockGuard) -> Result<Child, Failure> {
+        let token = guard.fencing_token().to_string();
+        let spawn =
+            |program, args| Command::new(program).args(args).env("FENCING_TOKEN", &token).spawn();
+        let words = self.args.words();
+        let spawned = match spawn(words[0].clone(), words[1..].to_vec()) {
+            // Shells run a file that has no `#!` line as a script.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => spawn(
+                "/bin/sh".into(),
+                [&["-c".into(), r#""$0" "$@""#.into()], &words[..]].concat(),
+            ),
+            spawned => spawned,
+        };
+        spawned.map_err(|error| {
+            let code =
+                if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
+            Failure::new(code, format!("{}: {error}", plain(&words[0].to_string_lossy())))
+        })
+    }
+
+    /// Returns when all of the command's processes have ended: with its exit code, and whether it was told to stop.
+    async fn supervise(
+        &mut self,
+        mut family: Family,
+        guard: &LockGuard,
+    ) -> Result<(u8, bool), Failure> {
+        let mut deadline = Deadline::new(guard, self.redlock.admin(), self.args, self.span);
+        let (mut was_signalled, mut interrupted, mut notice_at) =
+            (false, None::<Instant>, Some(Instant::now() + NOTICE_AFTER));
+        while family.reap(|_, _| {}) {
+            deadline.enforce(&family, self.is_orphaned()).await;
+            let now = Instant::now();
+            if family.code().is_none() {
+                notice_at = Some(now + NOTICE_AFTER);
+            } else if interrupted.take().is_some_and(|at| now <= at + NOTICE_AFTER) {
+                // Background jobs ignore Ctrl-C, but the user expects the prompt back.
+                family::signal(getpid(), Signal::TERM, |it| it.ignores_interrupts);
+            } else if notice_at.take_if(|at| *at <= now).is_some() && !self.args.quiet {
+                let left: Vec<_> =
+                    family::descendants(getpid()).iter().map(|it| it.pid.to_string()).collect();
+                notify(format!(
+                    "the command has ended; waiting for the processes that it left: {}",
+                    left.join(" ")
+                ));
+            }
+
+            // The wrapper sends the other signals to the command itself.
+            match self.next_signal().await {
+                None | Some(Signal::CHILD) => {}
+                Some(signal @ (Signal::USR1 | Signal::USR2)) => family.signal_child(signal),
+                Some(Signal::INT | Signal::QUIT) => {
+                    (was_signalled, interrupted) = (true, Some(Instant::now()))
+                }
+                Some(_) => was_signalled = true,
+            }
+        }
+        deadline.verdict()?;
+        Ok((family.code().unwrap_or(LOST), was_signalled))
+    }
+}
+
+/// Says what is in the way, if the wait lasts.
+async fn report_wait(redlock: FifoRedlock, names: Vec<String>) {
+    sleep(NOTICE_AFTER).await;
+    let health = redlock.health();
+    if !health.is_ready() {
+        return notify(format!("waiting for the servers, which are {health}"));
+    }
+    for name in names {
+        if let Some(who) = holders(&redlock, &name).await {
+            notify(format!("waiting for {}, which is held by {who}", plain(&name)));
+        }
+    }
+}
+
+async fn holders(redlock: &FifoRedlock, name: &str) -> Option<String> {
+    let seen = redlock.admin().inspect(name).await.ok()?;
+    (!seen.holders().is_empty()).then(|| who(seen.holders()))
+}
+
+/// Prints a notice from another thread, because stderr may be a full pipe.
+fn notify(notice: String) {
+    let _ = thread::Builder::new().spawn(move || complain(notice));
+}

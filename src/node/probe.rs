@@ -1,0 +1,126 @@
+//! What `redlock-fifo doctor` needs of the library: a node's server, found and greeted as a client would.
+//!
+//! A probe joins no term and writes nothing. This is not part of the crate's API.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use redis::aio::MultiplexedConnection;
+use tokio::time::timeout;
+
+use super::{
+    Context, Source,
+    connection::Connection,
+    dial::Endpoint,
+    fault,
+    handshake::shake,
+    source::Finder,
+    term::{BELIEF, Replica},
+};
+use crate::{
+    error::NodeError,
+    proto::resource::{Resource, marker_key},
+};
+
+/// One node, in one of the client's slots.
+#[derive(Debug)]
+pub struct Probe {
+    /// The node's name.
+    pub node: String,
+    /// The node's primary, or why a client could not use it.
+    pub server: Result<Server, NodeError>,
+    /// Why some of the node's sentinels name no primary.
+    pub sentinels: Vec<NodeError>,
+}
+
+/// A server that has passed the handshake.
+#[derive(Debug)]
+pub struct Server {
+    /// A connection to the server.
+    pub connection: MultiplexedConnection,
+    /// The server's host and port, or its socket.
+    pub address: String,
+    /// The number of the database that the URL names.
+    pub db: i64,
+    /// What each key begins with; empty outside a cluster.
+    pub tag: String,
+    /// Whether waiters would have to poll the server.
+    pub is_polled: bool,
+    /// Why the server refuses writes, if it does.
+    pub refusal: Option<NodeError>,
+    /// Whether the server keeps its replication ids from the client.
+    pub hides_replication: bool,
+    /// The address of each replica, and a connection if it can be reached.
+    pub replicas: Vec<(String, Option<MultiplexedConnection>)>,
+    /// If the server serves in terms: the key of the marker, and how long a successor waits besides its grace and
+    /// `address_lag`.
+    pub terms: Option<(String, Duration)>,
+    /// Whether `address_lag` applies to the node.
+    pub has_lag: bool,
+}
+
+/// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the name is not valid.
+pub fn keys(prefix: &str, name: &str) -> Vec<String> {
+    let both = [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
+    both.iter().flatten().flat_map(Resource::keys).map(str::to_owned).collect()
+}
+
+pub(crate) async fn probe(source: Source, context: Context) -> Probe {
+    let (node, finder) = (source.name(context.index), Finder::new(source, context.clone()));
+    let server = match server(&finder, &context).await {
+        Err(error) if error == fault::cluster_node() && finder.enter_cluster() => {
+            server(&finder, &context).await
+        }
+        server => server,
+    };
+    Probe { node, server, sentinels: finder.failing_sentinels().await }
+}
+
+async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError> {
+    let endpoint = finder.find().await?;
+    let resolved = endpoint.resolve().await?;
+    let greet = async {
+        let (connection, listens) = match endpoint.dial(context, resolved.as_ref(), 0, true).await?
+        {
+            Some(dialled) => (dialled.connection, dialled.listens),
+            None => (endpoint.open(context).await?, false),
+        };
+        Ok((shake(&connection, context, listens).await?, connection))
+    };
+    let greeted = timeout(endpoint.patience(context), greet).await;
+    let (found, connection) = greeted.unwrap_or(Err(NodeError::TimedOut))?;
+    let (Connection::Own { own, tag }, Some(address)) = (connection, endpoint.address()) else {
+        return Err(fault::unsupported("a supplied connection cannot be examined"));
+    };
+    let replicas = found.replication.iter().flat_map(|replication| &replication.replicas);
+    let replicas = join_all(replicas.map(|replica| reach(&endpoint, replica, context))).await;
+    let has_terms =
+        found.replication.as_ref().is_some_and(|it| it.is_in_use() || finder.is_group());
+    Ok(Server {
+        connection: own,
+        address: address.server().to_owned(),
+        db: address.db(),
+        tag: tag.as_deref().unwrap_or_default().to_owned(),
+        is_polled: !found.listens,
+        refusal: found.refusal,
+        hides_replication: found.replication.is_none(),
+        replicas,
+        terms: has_terms.then(|| (marker_key(&context.settings.key_prefix), BELIEF)),
+        has_lag: !finder.has_sentinels(),
+    })
+}
+
+async fn reach(
+    primary: &Endpoint,
+    replica: &Replica,
+    context: &Context,
+) -> (String, Option<MultiplexedConnection>) {
+    let open = async {
+        let address = primary.address()?.at(&replica.host, replica.port)?;
+        match primary.moved_to(address).open(context).await.ok()? {
+            Connection::Own { own, .. } => Some(own),
+            Connection::Supplied { .. } => None,
+        }
+    };
+    (format!("{}:{}", replica.host, replica.port), open.await)
+}
