@@ -265,7 +265,7 @@ impl Builder {
     /// selects the user in the URL. The callback runs for each new connection and must not block or panic: keep the
     /// password in memory, and refresh it elsewhere.
     ///
-    /// Defaults to the credentials in each node's URL. See [`tuning`](crate::docs::tuning) for how to change a password
+    /// Defaults to the credentials in each node's URL. See [`settings`](crate::docs::settings) for how to change a password
     /// without losing a lease.
     pub fn credentials(
         mut self,

@@ -63,17 +63,17 @@
 //! # Features
 //!
 //! - `cli` (off by default) builds `redlock-fifo`, a [tool for operators](docs::operating).
-//! - `metrics` (off by default) reports [metrics](docs::observability) through the `metrics` facade.
+//! - `metrics` (off by default) reports [metrics](docs::monitoring) through the `metrics` facade.
 //! - `serde` (off by default) adds `Config`, which reads the settings from a file or the environment.
 //! - `test-util` (off by default) adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C compiler.
-//! - `tls` (off by default) enables [`rediss://` URLs](docs::tuning#tls), using rustls.
+//! - `tls` (off by default) enables [`rediss://` URLs](docs::settings#tls), using rustls.
 //!
 //! # Runtimes
 //!
 //! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled, and I/O for real
 //! servers. After that runtime has ended, every call that needs the nodes fails with an error that says so ([`ErrorKind::Stopped`]). The client's
 //! futures may be polled on any Tokio runtime that has time enabled. Like `tokio::time::sleep`, they panic outside of
-//! one; see [`docs::tuning`].
+//! one; see [`docs::settings`].
 
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -136,14 +136,14 @@ pub mod docs {
     #[doc = include_str!("docs/which_redis.md")]
     pub mod which_redis {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/tuning.md")]
-    pub mod tuning {}
+    #[doc = include_str!("docs/settings.md")]
+    pub mod settings {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/operating.md")]
     pub mod operating {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/observability.md")]
-    pub mod observability {}
+    #[doc = include_str!("docs/monitoring.md")]
+    pub mod monitoring {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/testing.md")]
     pub mod testing {}
@@ -151,8 +151,8 @@ pub mod docs {
     #[doc = include_str!("docs/changing_nodes.md")]
     pub mod changing_nodes {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/migration.md")]
-    pub mod migration {}
+    #[doc = include_str!("docs/migrating.md")]
+    pub mod migrating {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/stability.md")]
     pub mod stability {}
@@ -163,14 +163,14 @@ pub mod docs {
     #[doc = include_str!("docs/protocol.md")]
     pub mod protocol {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/failures.md")]
-    pub mod failures {}
+    #[doc = include_str!("docs/faults.md")]
+    pub mod faults {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/performance.md")]
     pub mod performance {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/compare.md")]
-    pub mod compare {}
+    #[doc = include_str!("docs/comparison.md")]
+    pub mod comparison {}
 }
 
 /// The README's examples are compiled with the others.

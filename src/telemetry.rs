@@ -1,6 +1,6 @@
 //! What the crate reports: events and spans of `tracing`, and metrics ([`meter`]).
 //!
-//! All of it is listed in `docs/observability.md`, which a test compares with what is emitted. Names, levels
+//! All of it is listed in `docs/monitoring.md`, which a test compares with what is emitted. Names, levels
 //! and fields are stable: people filter and alert by them. Nothing above DEBUG is emitted while all is well,
 //! and each warning says what to do in its `help` field. Callers pass raw values, so nothing is formatted or allocated
 //! without a subscriber.

@@ -17,7 +17,7 @@ use tracing::{
 };
 
 /// The page that lists everything.
-pub(crate) const PAGE: &str = include_str!("../../src/docs/observability.md");
+pub(crate) const PAGE: &str = include_str!("../../src/docs/monitoring.md");
 
 /// One event as it was told.
 #[derive(Clone, Debug, Default)]

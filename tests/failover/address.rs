@@ -209,7 +209,7 @@ async fn l6_replicated_leases_survive_a_crash_and_a_split_brain() {
 #[tokio::test(flavor = "multi_thread")]
 async fn f1_a_planned_failover_keeps_leases_and_order_and_costs_no_grace() {
     let (mut pair, address) = Pair::start().await;
-    let manual = include_str!("../../src/docs/tuning.md");
+    let manual = include_str!("../../src/docs/settings.md");
     let user = manual.lines().find(|line| line.starts_with("ACL SETUSER lock on")).unwrap();
     for server in [&pair.primary, &pair.replica] {
         server.command(&user.split(' ').collect::<Vec<_>>());

@@ -18,7 +18,7 @@ use crate::{
 const TTL: Duration = Duration::from_secs(30);
 
 /// The page that says which rights a user needs.
-const TUNING: &str = include_str!("../../src/docs/tuning.md");
+const SETTINGS: &str = include_str!("../../src/docs/settings.md");
 
 async fn client_at(url: &str) -> FifoRedlock {
     let connected = patient().nodes([url]).connect().await;
@@ -155,7 +155,7 @@ async fn databases_of_a_server_have_locks_of_their_own() {
 
 /// The rules of the user in the documentation, one each.
 fn documented() -> Vec<&'static str> {
-    let (_, rules) = TUNING.split_once("ACL SETUSER lock ").expect("the user");
+    let (_, rules) = SETTINGS.split_once("ACL SETUSER lock ").expect("the user");
     let (rules, _) = rules.split_once("```").expect("the end of it");
     rules.split_whitespace().collect()
 }

@@ -1,5 +1,5 @@
 //! Which fault voids which promise. The validators are switched off by this table and nothing else, and the
-//! page `docs::failures` is printed from it.
+//! page `docs::faults` is printed from it.
 
 /// A fault, what it voids, and why.
 pub(super) struct Fault {

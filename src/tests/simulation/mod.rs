@@ -57,10 +57,10 @@ fn simulation_replays_a_seed_exactly() {
 
 #[test]
 fn simulation_and_the_page_of_failures_tell_the_same() {
-    let page = include_str!("../../docs/failures.md");
+    let page = include_str!("../../docs/faults.md");
     assert!(
         page.contains(&faults::table()),
-        "src/docs/failures.md should have this table:\n\n{}",
+        "src/docs/faults.md should have this table:\n\n{}",
         faults::table()
     );
 }
