@@ -72,5 +72,5 @@ function permits.save(lock)
   keep_until(lock.waiters, ends + 1000)
 end
 
--- The functions that manage the votes of `id`.
-local function kind_of(id) return weight_and_limit(id) and permits or locks end
+-- The functions that manage the votes of `id`. Looking for the slash is much cheaper than a match that fails.
+local function kind_of(id) return string.find(id, '/', 1, true) and weight_and_limit(id) and permits or locks end
