@@ -1,9 +1,8 @@
 //! What the crate reports: events and spans of `tracing`, and metrics ([`meter`]).
 //!
-//! All of it is listed in `docs/monitoring.md`, which a test compares with what is emitted. Names, levels
-//! and fields are stable: people filter and alert by them. Nothing above DEBUG is emitted while all is well,
-//! and each warning says what to do in its `help` field. Callers pass raw values, so nothing is formatted or allocated
-//! without a subscriber.
+//! `docs/monitoring.md` lists the metrics and the events above DEBUG, and tests compare it with what is emitted. Those
+//! are stable: people filter and alert by them. Nothing above DEBUG is emitted while all is well, and each warning says
+//! what to do in its `help` field. Callers pass raw values, so nothing is formatted or allocated without a subscriber.
 
 pub(crate) mod meter;
 
@@ -17,6 +16,7 @@ use std::{
 
 use tracing::{Instrument, Span, debug, debug_span, error, field::Empty, info, warn};
 
+use self::meter::{MODES, Meter};
 use crate::{
     error::{Error, ErrorKind, LeaseLost, NodeError, WrongServer},
     proto::{
@@ -45,10 +45,22 @@ pub(crate) struct Limits {
     unanswered: Limit,
 }
 
-/// Changes a gauge of this process.
-pub(crate) fn change(gauge: &'static str, by: i32) {
-    if by != 0 {
-        meter::change(gauge, f64::from(by), None);
+/// Changes to the number of waiters and of holders on a bare quorum, by [`mode`].
+pub(crate) type Gauges = [[i32; 2]; MODES.len()];
+
+/// The index of a kind of request in [`MODES`].
+pub(crate) fn mode(kind: Kind) -> usize {
+    match kind {
+        Kind::Exclusive => 0,
+        Kind::Shared => 1,
+        Kind::Permit { .. } => 2,
+    }
+}
+
+pub(crate) fn change(gauges: Gauges) {
+    for (mode, changes) in MODES.into_iter().zip(gauges) {
+        let changed = [meter::WAITERS, meter::BARE].into_iter().zip(changes).filter(|it| it.1 != 0);
+        changed.for_each(|(gauge, by)| Meter::Mode(mode).change(gauge, by));
     }
 }
 
@@ -83,6 +95,7 @@ impl Limit {
 /// A public call that may wait. It runs in its own span.
 pub(crate) struct Call {
     span: Span,
+    mode: &'static str,
     limits: Arc<Limits>,
     clock: Clock,
 }
@@ -95,15 +108,10 @@ impl Call {
         limits: Arc<Limits>,
         clock: Clock,
     ) -> Self {
-        let mode = match kind {
-            Kind::Exclusive => "exclusive",
-            Kind::Shared => "shared",
-            Kind::Permit { .. } => "permits",
-        };
-        let (lock, names) = (names.first(), names.len());
+        let (lock, names, mode) = (names.first(), names.len(), MODES[mode(kind)]);
         let span =
             debug_span!(target: TARGET, "lock", call, lock, names, mode, fencing_token = Empty);
-        Self { span, limits, clock }
+        Self { span, mode, limits, clock }
     }
 
     /// Runs the call. `token` extracts the fencing token from the result.
@@ -117,32 +125,32 @@ impl Call {
             Ok(value) => {
                 self.span.record("fencing_token", token(value));
             }
-            Err(error) => self.span.in_scope(|| refused(error, &self.limits, self.clock.now())),
+            Err(error) => self.span.in_scope(|| self.refused(error)),
         }
         outcome
     }
-}
 
-/// Reports a call that ended without a guard.
-fn refused(error: &Error, limits: &Limits, now: Time) {
-    let reason = match error.kind() {
-        ErrorKind::TimedOut { .. } => Some("timed_out"),
-        ErrorKind::QueueFull { .. } => Some("queue_full"),
-        ErrorKind::NoQuorum { .. } => Some("no_quorum"),
-        ErrorKind::ShutDown => Some("shut_down"),
-        ErrorKind::Stopped => Some("stopped"),
-        ErrorKind::Lost(_) | ErrorKind::InvalidArgument(_) => None,
-    };
-    if let Some(reason) = reason {
-        meter::count(meter::REFUSALS, Some(("reason", reason)));
-    }
-    let (lock, error) = (error.name(), error.kind());
-    let unanswered = matches!(error, ErrorKind::NoQuorum { .. });
-    if unanswered && let Some(suppressed) = limits.unanswered.pass(now) {
-        let help = "no lock is granted until a majority of the nodes answers and may vote; `error` has the cause for each node";
-        warn!(target: TARGET, lock, %error, suppressed, help, "no quorum");
-    } else {
-        debug!(target: TARGET, lock, %error, "no lock");
+    /// Reports a call that ended without a guard.
+    fn refused(&self, error: &Error) {
+        let reason = match error.kind() {
+            ErrorKind::TimedOut { .. } => Some("timed_out"),
+            ErrorKind::QueueFull { .. } => Some("queue_full"),
+            ErrorKind::NoQuorum { .. } => Some("no_quorum"),
+            ErrorKind::ShutDown => Some("shut_down"),
+            ErrorKind::Stopped => Some("stopped"),
+            ErrorKind::Lost(_) | ErrorKind::InvalidArgument(_) => None,
+        };
+        if let Some(reason) = reason {
+            Meter::Mode(self.mode).count(meter::REFUSALS, 1, Some(("reason", reason)));
+        }
+        let (lock, error) = (error.name(), error.kind());
+        let unanswered = matches!(error, ErrorKind::NoQuorum { .. });
+        if unanswered && let Some(suppressed) = self.limits.unanswered.pass(self.clock.now()) {
+            let help = "no lock is granted until a majority of the nodes answers and may vote; `error` has the cause for each node";
+            warn!(target: TARGET, lock, %error, suppressed, help, "no quorum");
+        } else {
+            debug!(target: TARGET, lock, %error, "no lock");
+        }
     }
 }
 
@@ -169,53 +177,58 @@ pub(crate) fn emit<'a>(
     limits: &Limits,
     now: Time,
 ) {
+    let mode = Meter::Mode(MODES[mode(subject.kind)]);
     match kind {
         EventKind::InLine { position } => {
-            meter::observe(meter::AHEAD, position as f64, None);
+            mode.observe(meter::AHEAD, position as f64, None);
             tell!(debug, subject, position, "in line");
         }
         EventKind::Acquired { token, wait } => {
             limits.grace.store(false, Ordering::Relaxed);
-            let end = Some(("end", "acquired"));
-            meter::observe(meter::WAIT, wait.as_secs_f64(), end);
-            meter::change(meter::HOLDERS, 1.0, None);
+            mode.observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "acquired")));
+            mode.change(meter::HOLDERS, 1);
             if subject.ticket.is_some() {
-                meter::count(meter::HANDOFFS, None);
+                mode.count(meter::HANDOFFS, 1, None);
             }
             let wait_ms = millis(wait);
             tell!(debug, subject, fencing_token = token, wait_ms, "lock acquired");
         }
         EventKind::Left { position, wait } => {
-            meter::observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "left")));
+            mode.observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "left")));
             let wait_ms = millis(wait);
             tell!(debug, subject, position, wait_ms, "left the line");
         }
         EventKind::Released { token, held } => {
-            given_up(held, "released");
+            given_up(mode, held, "released");
             let held_ms = millis(held);
             tell!(debug, subject, fencing_token = token, held_ms, "lock released");
         }
         EventKind::Lost { token, held, why, overdue, faults } => {
+            given_up(mode, held, "lost");
+            loss(mode, why);
             lost(subject, token, held, why, overdue, &described(&faults, name));
         }
         EventKind::LostUnnoticed { token } => {
-            loss(LeaseLost::QuorumLost);
+            loss(mode, LeaseLost::QuorumLost);
             let help = "another holder may have been working at the same time: keys were deleted or evicted, or \
                         servers lost their data";
             let fencing_token = token;
             tell!(warn, subject, fencing_token, help, "lease was lost before its release");
         }
         EventKind::Renewed { token, margin, ttl } => {
-            meter::count(meter::RENEWALS, None);
-            meter::observe(meter::MARGIN, margin.as_secs_f64() / ttl.as_secs_f64(), None);
+            mode.count(meter::RENEWALS, 1, None);
+            mode.observe(meter::MARGIN, margin.as_secs_f64() / ttl.as_secs_f64(), None);
             let margin_ms = millis(margin);
             tell!(debug, subject, fencing_token = token, margin_ms, "lease renewed");
         }
         EventKind::Split => {
-            meter::count(meter::SPLIT_VOTES, None);
+            mode.count(meter::SPLIT_VOTES, 1, None);
             tell!(debug, subject, "votes are split, giving mine back");
         }
-        EventKind::Unpolled { granted } => unpolled(subject, granted, limits.unpolled.pass(now)),
+        EventKind::Unpolled { granted } => {
+            mode.count(meter::UNPOLLED, 1, None);
+            unpolled(subject, granted, limits.unpolled.pass(now));
+        }
         EventKind::InGrace { nodes } => {
             // Warn only once until the next lock is acquired.
             if limits.grace.swap(true, Ordering::Relaxed) {
@@ -261,20 +274,18 @@ fn lost(
     overdue: Duration,
     faults: &str,
 ) {
-    given_up(held, "lost");
-    loss(why);
     let help = match why {
         LeaseLost::MaxHold => "the work is stuck, or max_hold is too short for it",
         LeaseLost::ShutDown => {
-            "the work is stuck, or the limit of the shutdown is too short for it"
+            "the work is stuck, or the shutdown's time limit is too short for it"
         }
         LeaseLost::Revoked => "ask the operator who revoked the lease",
         LeaseLost::QuorumLost => {
             "keys were deleted or evicted, or servers lost their data: check their logs and maxmemory-policy"
         }
         _ => {
-            "see `faults` for the nodes that did not answer; if there are none, this process stalled: look for \
-             blocking calls and pauses, or raise the ttl; without auto_extend, a lease expires after its ttl"
+            "check the nodes in `faults`; if there are none, either auto_extend is off or this process stalled: look for \
+             blocking calls and pauses, or raise the ttl"
         }
     };
     tell!(
@@ -292,22 +303,21 @@ fn lost(
 
 fn unpolled(subject: &Subject, granted: Duration, warned: Option<u64>) {
     let granted_ms = millis(granted);
-    meter::count(meter::UNPOLLED, None);
     let Some(suppressed) = warned else {
         tell!(debug, subject, granted_ms, "granted, but nobody took it");
         return;
     };
-    let help = "a lock future or ticket is kept but not polled, or the runtime is blocked: await it in a task of \
-                its own, or drop it";
+    let help = "either the runtime is blocked, or a lock future or ticket is not being polled: await it in its own \
+                task, or drop it";
     tell!(warn, subject, granted_ms, suppressed, help, "granted, but nobody took it");
 }
 
-fn given_up(held: Duration, end: &'static str) {
-    meter::observe(meter::HOLD, held.as_secs_f64(), Some(("end", end)));
-    meter::change(meter::HOLDERS, -1.0, None);
+fn given_up(mode: Meter<'_>, held: Duration, end: &'static str) {
+    mode.observe(meter::HOLD, held.as_secs_f64(), Some(("end", end)));
+    mode.change(meter::HOLDERS, -1);
 }
 
-fn loss(why: LeaseLost) {
+fn loss(mode: Meter<'_>, why: LeaseLost) {
     let cause = match why {
         LeaseLost::Expired => "expired",
         LeaseLost::QuorumLost => "quorum_lost",
@@ -316,7 +326,7 @@ fn loss(why: LeaseLost) {
         LeaseLost::ShutDown => "shut_down",
         LeaseLost::Released => return,
     };
-    meter::count(meter::LOST, Some(("cause", cause)));
+    mode.count(meter::LOST, 1, Some(("cause", cause)));
 }
 
 // ---- Nodes
@@ -336,7 +346,7 @@ pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: T
         NodeError::Failover { .. } => "failover",
         NodeError::WrongServer(_) => "wrong_server",
     };
-    meter::count_node_error(node, kind);
+    Meter::Node(node).count(meter::NODE_ERRORS, 1, Some(("error", kind)));
     // This was already reported when the node went down.
     if !matches!(error, NodeError::Down(_) | NodeError::WrongServer(_)) {
         debug!(target: TARGET, node, %error, "call failed");
@@ -346,7 +356,7 @@ pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: T
     }
 }
 
-/// A node that is up refuses commands, so that it has no vote.
+/// A connected node refuses commands, so it cannot vote.
 fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     let Some(suppressed) = limits.refused.pass(now) else {
         return;
@@ -357,10 +367,15 @@ fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
 }
 
-/// Registers a node's series, so that they appear even if the node never connects.
+/// Starts a node's series at zero, so that they appear even if the node never connects.
 pub(crate) fn node_known(node: &str) {
-    meter::change(meter::NODES_UP, 0.0, Some(("node", node)));
-    meter::register(meter::FAILOVERS, Some(("node", node)));
+    Meter::Node(node).change(meter::NODES_UP, 0);
+    Meter::Node(node).count(meter::FAILOVERS, 0, None);
+    for kind in
+        "down timed_out broken refused not_a_lock garbled late failover wrong_server".split(' ')
+    {
+        Meter::Node(node).count(meter::NODE_ERRORS, 0, Some(("error", kind)));
+    }
 }
 
 /// Counts an open connection in the metric until dropped.
@@ -369,7 +384,7 @@ pub(crate) struct Connected(Arc<str>);
 impl Connected {
     /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is set.
     pub(crate) fn new(node: Arc<str>, epoch: u64, after: Option<Duration>, news: bool) -> Self {
-        meter::change(meter::NODES_UP, 1.0, Some(("node", &*node)));
+        Meter::Node(&node).change(meter::NODES_UP, 1);
         match after.map(millis) {
             Some(away_ms) if news => {
                 info!(target: TARGET, node = &*node, epoch, away_ms, "node is back")
@@ -382,7 +397,7 @@ impl Connected {
 
 impl Drop for Connected {
     fn drop(&mut self) {
-        meter::change(meter::NODES_UP, -1.0, Some(("node", &*self.0)));
+        Meter::Node(&self.0).change(meter::NODES_UP, -1);
     }
 }
 
@@ -397,13 +412,13 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
 
 /// A node has a new primary, whose votes count after `left`.
 pub(crate) fn failover(node: &str, left: Duration) {
-    meter::count(meter::FAILOVERS, Some(("node", node)));
-    let help = "the node gives no new lock until the former primary's leases must have ended, counted from when a client \
-                first reached the new one: a shorter restart_grace shortens the pause";
+    Meter::Node(node).count(meter::FAILOVERS, 1, None);
+    let help = "the node grants no locks until the old primary's leases have expired; lower restart_grace to shorten the \
+                pause";
     warn!(target: TARGET, node, resumes_in_ms = millis(left), help, "failover");
 }
 
-/// A server does not tell whether it has replicas.
+/// A server does not report whether it has replicas.
 pub(crate) fn replication_unknown(node: &str) {
     let help = "INFO lacks the replication ids, so a failover of this node can give a lock two holders: have your store \
                 check fencing tokens, or use independent nodes";
@@ -427,7 +442,7 @@ pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
     warn!(target: TARGET, node, %problem, help, "not a node");
 }
 
-/// A server that connected drops keys when its memory is full.
+/// A server evicts keys when its memory is full.
 pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
     let help = "if a lock key is evicted, its vote is lost: set maxmemory-policy to noeviction, or use dedicated \
                 servers for locks";

@@ -1,24 +1,18 @@
-# Alert rules for Prometheus. Every metric is on the page "Metrics, logs and alerts" of the manual, with what to do when
-# its alert fires. `severity` is what you route by: `page` wakes somebody, `ticket` can wait for the morning.
+# Alert rules for Prometheus. The manual's page "Monitoring" explains the metrics. Route by `severity`: `page` should
+# wake someone, and `ticket` can wait until morning. Scrape at least every 30 seconds.
+#
+# Where a rule on an increase has a `for`, its range is shorter than the `for`. Otherwise one event would fire it.
 groups:
   - name: redlock-fifo
     rules:
-      - alert: LockLeaseLost
-        expr: sum by (job, cause) (increase(redlock_fifo_leases_lost_total[5m])) > 0
-        labels:
-          severity: ticket
-        annotations:
-          summary: "{{ $labels.job }} lost a lease while it worked: {{ $labels.cause }}"
-          description: "Find the event `lease lost` in its log. The fields `cause`, `overdue_ms` and `faults` say why."
-
       - alert: LockWithoutQuorum
-        expr: sum by (job) (increase(redlock_fifo_refusals_total{reason="no_quorum"}[5m])) > 0
+        expr: sum by (job) (increase(redlock_fifo_refusals_total{reason="no_quorum"}[1m])) > 0
         for: 2m
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.job }} gets no lock: too few nodes answer"
-          description: "Count the nodes that are down or started less than `restart_grace` ago."
+          summary: "{{ $labels.job }} cannot acquire locks because too few nodes can vote"
+          description: "The `no quorum` warning in the log gives the cause for each node."
 
       - alert: LockNodeUnreachable
         expr: sum by (job, node) (redlock_fifo_node_connections) == 0
@@ -26,35 +20,45 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "no process of {{ $labels.job }} reaches the node {{ $labels.node }}"
-          description: "With three nodes, the next failure stops all locks."
-
-      - alert: LockNodeFailedOver
-        expr: sum by (job, node) (increase(redlock_fifo_failovers_total[5m])) > 0
-        labels:
-          severity: ticket
-        annotations:
-          summary: "the node {{ $labels.node }} of {{ $labels.job }} has a new primary, and new locks may pause"
-          description: "Find the event `failover` in the log. Its field `resumes_in_ms` says when locks resume."
+          summary: "{{ $labels.job }} cannot reach the node {{ $labels.node }}"
+          description: "Restore the node. The `node not reachable` warning in the log gives the cause."
 
       - alert: LockClientStopped
         expr: sum by (job, instance) (increase(redlock_fifo_refusals_total{reason="stopped"}[5m])) > 0
         labels:
           severity: page
         annotations:
-          summary: "a lock client of {{ $labels.instance }} is dead: its runtime has ended"
-          description: "None of its leases is renewed. Restart the process; make the client on a runtime that lasts."
+          summary: "A lock client in {{ $labels.instance }} has stopped, and all its requests fail"
+          description: "Restart the process. Create the client on a runtime that lives as long as the process."
 
-      - alert: LockRenewalsLate
-        expr: >-
-          sum by (job) (rate(redlock_fifo_renewal_margin_ratio_bucket{le="0.33"}[10m]))
-          / sum by (job) (rate(redlock_fifo_renewal_margin_ratio_count[10m])) > 0.05
+      - alert: LockLeaseLost
+        expr: sum by (job, mode, cause) (increase(redlock_fifo_leases_lost_total[5m])) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }} lost a lease ({{ $labels.mode }}, {{ $labels.cause }})"
+          description: "Find the `lease lost` warning in the log, and read `cause`, `overdue_ms` and `faults`."
+
+      - alert: LockWaitersGiveUp
+        expr: sum by (job, mode) (increase(redlock_fifo_refusals_total{reason=~"timed_out|queue_full"}[5m])) > 0
         for: 10m
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.job }} renews one lease in twenty with less than a third of it left"
-          description: "The next delay costs leases. Look for slow nodes, or for calls that block the runtime."
+          summary: "Requests from {{ $labels.job }} keep timing out or finding the line full ({{ $labels.mode }})"
+          description: "A holder hangs, or the lock is overloaded. Run `redlock-fifo top` to see the holders."
+
+      # Prometheus 3 stores le="1" as le="1.0". A fraction such as 0.33 has the same spelling in versions 2 and 3.
+      - alert: LockRenewalsLate
+        expr: >-
+          sum by (job) (rate(redlock_fifo_renewal_margin_ratio_bucket{le="0.33"}[5m]))
+          / sum by (job) (rate(redlock_fifo_renewal_margin_ratio_count[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Over 5% of the renewals in {{ $labels.job }} succeed with less than a third of the lease left"
+          description: "Any further delay can cost a lease. Look for slow nodes, or for calls that block the runtime."
 
       - alert: LockOnBareQuorum
         expr: sum by (job) (redlock_fifo_bare_quorum_holders) > 0
@@ -62,23 +66,13 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.job }} has held leases for 15 minutes that one more fault of a node may end"
-          description: "`redlock-fifo show NAME` tells which node lacks the lease."
+          summary: "{{ $labels.job }} holds leases that one more node failure could end"
+          description: "Run `redlock-fifo show NAME` to see which node lacks the lease."
 
-      - alert: LockLineTooLong
-        expr: >-
-          sum by (job) (increase(redlock_fifo_refusals_total{reason=~"timed_out|queue_full"}[10m])) > 0
-        for: 10m
+      - alert: LockNodeFailedOver
+        expr: sum by (job, node) (increase(redlock_fifo_failovers_total[5m])) > 0
         labels:
           severity: ticket
         annotations:
-          summary: "callers of {{ $labels.job }} give up before it is their turn"
-          description: "There is more work than one holder at a time can do, or a holder hangs: `redlock-fifo top`."
-
-      - alert: LockGrantsUnpolled
-        expr: sum by (job) (increase(redlock_fifo_unpolled_grants_total[15m])) > 3
-        labels:
-          severity: ticket
-        annotations:
-          summary: "{{ $labels.job }} lets its turns pass, and each makes the whole line wait"
-          description: "The event `granted, but nobody took it` names the lock. Poll the future, or drop it."
+          summary: "The node {{ $labels.node }} has a new primary, so new locks in {{ $labels.job }} may pause"
+          description: "Find the `failover` warning in the log. Its `resumes_in_ms` says when locks resume."

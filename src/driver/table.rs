@@ -32,7 +32,7 @@ use crate::{
     },
     runtime::Clock,
     settings::Settings,
-    telemetry::{self, Limits, meter},
+    telemetry::{self, Limits},
 };
 
 /// How many commands one call carries: enough to make batches pay, few enough for the server to serve others in
@@ -125,7 +125,7 @@ pub(super) struct Signal {
 struct Effects {
     signals: SmallVec<[Arc<Signal>; 2]>,
     events: SmallVec<[(Subject, Vec<EventKind>); 1]>,
-    gauges: [i32; 2],
+    gauges: telemetry::Gauges,
     wakes_driver: bool,
     wakes_client: bool,
 }
@@ -481,8 +481,7 @@ impl Table {
         if effects.wakes_client {
             self.changed.notify_waiters();
         }
-        telemetry::change(meter::WAITERS, effects.gauges[0]);
-        telemetry::change(meter::BARE, effects.gauges[1]);
+        telemetry::change(effects.gauges);
         for (subject, events) in effects.events {
             for event in events {
                 telemetry::emit(&subject, event, |node| self.nodes[node].name(), &self.limits, now);
@@ -548,7 +547,8 @@ impl State {
             effects.signals.push(row.signal.clone());
         }
         let gauges = [request.is_in_line(), request.is_on_bare_quorum(cx)];
-        for ((sum, old), new) in effects.gauges.iter_mut().zip(&mut row.gauges).zip(gauges) {
+        let sums = &mut effects.gauges[telemetry::mode(request.id().kind())];
+        for ((sum, old), new) in sums.iter_mut().zip(&mut row.gauges).zip(gauges) {
             *sum += i32::from(new) - i32::from(std::mem::replace(old, new));
         }
         effects.events.extend(request.take_events());

@@ -3,13 +3,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::resource::Resource;
+use super::{id::Kind, resource::Resource};
 use crate::error::{LeaseLost, NodeError};
 
 /// The request that an event is about.
 #[derive(Clone, Debug)]
 pub(crate) struct Subject {
     pub(crate) resource: Arc<Resource>,
+    pub(crate) kind: Kind,
     pub(crate) holder_id: Arc<str>,
     /// The ticket number; `None` if the request never queued.
     pub(crate) ticket: Option<u64>,

@@ -1069,8 +1069,8 @@ impl Request {
             return None;
         }
         let (resource, holder_id) = (self.resource.clone(), self.id.text().clone());
-        let subject = Subject { resource, holder_id, ticket: self.position.and(self.number) };
-        Some((subject, std::mem::take(&mut self.events)))
+        let (kind, ticket) = (self.id.kind(), self.position.and(self.number));
+        Some((Subject { resource, kind, holder_id, ticket }, std::mem::take(&mut self.events)))
     }
 
     // ---- Counting

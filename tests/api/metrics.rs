@@ -15,6 +15,17 @@ use crate::{
 };
 
 const TTL: Duration = Duration::from_secs(9);
+const MODES: [&str; 3] = ["exclusive", "shared", "permits"];
+
+#[test]
+fn the_page_shows_the_recorder_of_the_example_and_explains_every_alert() {
+    let shown = PAGE.split("```").nth(1).unwrap().split_once("\n\n").unwrap().1;
+    assert!(include_str!("../../examples/monitoring/main.rs").contains(shown), "{shown}");
+    let rules = include_str!("../../examples/monitoring/alerts.yml").lines();
+    let alerts: Vec<_> = rules.filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
+    let rows = PAGE.lines().filter(|line| line.starts_with("| `Lock"));
+    assert_eq!(rows.map(|row| code(row)[0]).collect::<Vec<_>>(), alerts);
+}
 
 #[test]
 fn the_page_lists_every_metric_of_the_source_and_no_other() {
@@ -33,25 +44,70 @@ async fn waiting_and_holding_are_measured() {
     let mut next = redlock.lock("a", TTL).enqueue().await.unwrap();
     let gone = timeout(Duration::from_secs(1), redlock.lock("a", TTL)).await;
     assert!(gone.is_err());
-    assert_eq!((ledger.sum("waiters{}"), ledger.sum("holders{}")), (1.0, 1.0));
+    assert_eq!(
+        (ledger.sum("waiters{mode=exclusive}"), ledger.sum("holders{mode=exclusive}")),
+        (1.0, 1.0)
+    );
     sleep(Duration::from_secs(9)).await;
     held.release().await.unwrap();
     drop(next.acquire().await.unwrap());
     redlock.shutdown(PATIENCE).await.unwrap();
 
-    assert_eq!(ledger.values("wait_seconds{end=acquired}"), [0.0, 10.0]);
-    assert_eq!(ledger.values("wait_seconds{end=left}"), [1.0]);
-    assert_eq!(ledger.values("hold_seconds{end=released}"), [10.0, 0.0]);
-    assert_eq!(ledger.values("waiters_ahead{}"), [0.0, 1.0]);
-    assert_eq!(ledger.sum("handoffs_total{}"), 1.0);
-    assert_eq!((ledger.sum("waiters{}"), ledger.sum("holders{}")), (0.0, 0.0));
-    let margins = ledger.values("renewal_margin_ratio{}");
-    assert_eq!(ledger.sum("renewals_total{}"), margins.len() as f64);
+    assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=acquired}"), [0.0, 10.0]);
+    assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=left}"), [1.0]);
+    assert_eq!(ledger.values("hold_seconds{mode=exclusive,end=released}"), [10.0, 0.0]);
+    assert_eq!(ledger.values("waiters_ahead{mode=exclusive}"), [0.0, 1.0]);
+    assert_eq!(ledger.sum("handoffs_total{mode=exclusive}"), 1.0);
+    assert_eq!(
+        (ledger.sum("waiters{mode=exclusive}"), ledger.sum("holders{mode=exclusive}")),
+        (0.0, 0.0)
+    );
+    let margins = ledger.values("renewal_margin_ratio{mode=exclusive}");
+    assert_eq!(ledger.sum("renewals_total{mode=exclusive}"), margins.len() as f64);
     assert_eq!(margins.len(), 3, "every third of the ttl: {margins:?}");
     assert!(margins.iter().all(|margin| (0.64..0.7).contains(margin)), "{margins:?}");
 }
 
-/// Or an alert on a rise would not see the first.
+#[tokio::test(start_paused = true)]
+async fn each_kind_of_lock_is_measured_under_its_own_mode() {
+    for mode in MODES {
+        let ledger = Arc::new(Ledger::default());
+        let recorded = Recorded(ledger.clone());
+        let _recorder = set_default_local_recorder(&recorded);
+        let cluster = MemoryCluster::new(3);
+        let redlock = with_defaults(&cluster).await;
+        let request = || match mode {
+            "exclusive" => redlock.lock("a", TTL),
+            "shared" => redlock.lock("a", TTL).shared(),
+            _ => redlock.semaphore("a", 1).acquire(TTL),
+        };
+        let assert_one = |name: &str, other: &str| {
+            let sums = MODES.map(|it| ledger.sum(&format!("{name}{{mode={it}{other}}}")));
+            assert_eq!(sums, MODES.map(|it| f64::from(it == mode)), "{name} of {mode}");
+        };
+        // A reader does not wait for another reader.
+        let first = if mode == "shared" { redlock.lock("a", TTL) } else { request() };
+        let first = first.await.unwrap();
+        let mut next = request().max_hold(3 * TTL).enqueue().await.unwrap();
+        request().wait_timeout(Duration::from_secs(1)).await.unwrap_err();
+        assert_one("refusals_total", ",reason=timed_out");
+        assert_one("waiters", "");
+
+        first.release().await.unwrap();
+        let held = next.acquire().await.unwrap();
+        assert_one("handoffs_total", "");
+        assert_one("holders", "");
+        cluster.node(0).stop();
+        // The stopped node's vote counts until it expires.
+        sleep(2 * TTL).await;
+        assert_one("bare_quorum_holders", "");
+        held.lost().await;
+        assert_one("leases_lost_total", ",cause=max_hold");
+        assert_eq!(ledger.values(&format!("hold_seconds{{mode={mode},end=lost}}")).len(), 1);
+    }
+}
+
+/// Otherwise an alert on an increase would miss the first event.
 #[tokio::test(start_paused = true)]
 async fn what_has_not_happened_yet_is_there_as_zero() {
     let ledger = Arc::new(Ledger::default());
@@ -63,14 +119,15 @@ async fn what_has_not_happened_yet_is_there_as_zero() {
     for row in rows.filter(|row| !row.contains("`node`")) {
         let codes = code(row);
         let name = codes[0].strip_prefix("redlock_fifo_").unwrap();
-        let all = match &codes[1..] {
-            [] => vec![format!("{name}{{}}")],
-            [label, values @ ..] => {
-                values.iter().map(|value| format!("{name}{{{label}={value}}}")).collect()
-            }
+        let others = match &codes[1..] {
+            [] => vec![String::new()],
+            [label, values @ ..] => values.iter().map(|it| format!(",{label}={it}")).collect(),
         };
-        for series in all {
-            assert_eq!(ledger.values(&series), [0.0], "{series}");
+        for mode in MODES {
+            for other in &others {
+                let series = format!("{name}{{mode={mode}{other}}}");
+                assert_eq!(ledger.values(&series), [0.0], "{series}");
+            }
         }
     }
     assert_eq!(ledger.described(), listed().into_keys().map(str::to_owned).collect());
@@ -128,26 +185,29 @@ async fn what_goes_wrong_is_counted() {
     cluster.node(0).stop();
     cluster.node(1).pause();
     assert_eq!(expired.lost().await, LeaseLost::Expired);
-    assert_eq!(ledger.sum("leases_lost_total{cause=expired}"), 1.0);
-    assert_eq!(ledger.values("hold_seconds{end=lost}").len(), 1);
+    assert_eq!(ledger.sum("leases_lost_total{mode=exclusive,cause=expired}"), 1.0);
+    assert_eq!(ledger.values("hold_seconds{mode=exclusive,end=lost}").len(), 1);
     redlock.lock("a", TTL).await.unwrap_err();
-    assert_eq!(ledger.sum("refusals_total{reason=no_quorum}"), 1.0);
+    assert_eq!(ledger.sum("refusals_total{mode=exclusive,reason=no_quorum}"), 1.0);
     assert!(ledger.sum("node_errors_total{node=memory node 1,error=timed_out}") > 1.0);
     cluster.node(1).resume();
 
     let hangs = redlock.lock("b", TTL).max_hold(Duration::from_secs(1));
     assert_eq!(hangs.await.unwrap().lost().await, LeaseLost::MaxHold);
-    assert_eq!(ledger.sum("leases_lost_total{cause=max_hold}"), 1.0);
+    assert_eq!(ledger.sum("leases_lost_total{mode=exclusive,cause=max_hold}"), 1.0);
 
     let held = redlock.lock("c", TTL).await.unwrap();
     let forgotten = redlock.lock("c", TTL).enqueue().await.unwrap();
     drop(held);
     sleep(Duration::from_secs(6)).await;
-    assert_eq!(ledger.sum("unpolled_grants_total{}"), 1.0);
-    assert_eq!(ledger.sum("waiters{}"), 1.0, "it keeps its number");
+    assert_eq!(ledger.sum("unpolled_grants_total{mode=exclusive}"), 1.0);
+    assert_eq!(ledger.sum("waiters{mode=exclusive}"), 1.0, "it keeps its number");
     drop((expired, forgotten));
     redlock.shutdown(PATIENCE).await.unwrap();
-    assert_eq!((ledger.sum("waiters{}"), ledger.sum("holders{}")), (0.0, 0.0));
+    assert_eq!(
+        (ledger.sum("waiters{mode=exclusive}"), ledger.sum("holders{mode=exclusive}")),
+        (0.0, 0.0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,6 +231,6 @@ async fn split_votes_are_counted() {
     let second = tokio::spawn(two.lock("a", TTL));
     let served = async |lock: tokio::task::JoinHandle<_>| drop(lock.await.unwrap());
     tokio::join!(served(first), served(second));
-    assert!(ledger.sum("split_votes_total{}") >= 1.0);
-    assert_eq!(ledger.values("wait_seconds{end=acquired}").len(), 2);
+    assert!(ledger.sum("split_votes_total{mode=exclusive}") >= 1.0);
+    assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=acquired}").len(), 2);
 }

@@ -15,11 +15,11 @@ use crate::{
 const TTL: Duration = Duration::from_secs(9);
 
 #[test]
-fn the_page_lists_every_event_of_the_source_and_no_other() {
+fn the_page_lists_every_event_above_debug_and_no_other() {
     let source = include_str!("../../src/telemetry.rs");
     let source = source.split("#[cfg(test)]").next().unwrap();
     let mut told = BTreeSet::new();
-    for call in ["tell!(", "debug!(", "info!(", "warn!(", "error!("] {
+    for call in ["tell!(", "info!(", "warn!(", "error!("] {
         for (at, _) in source.match_indices(call) {
             let mut depth = 0;
             let end = source[at..].find(|letter| {
@@ -27,8 +27,9 @@ fn the_page_lists_every_event_of_the_source_and_no_other() {
                 depth == 0 && letter == ')'
             });
             let words: Vec<_> = source[at..at + end.unwrap()].split('"').collect();
-            // What the macro `tell` is made of has no name of its own.
-            told.extend(words.iter().rev().nth(1).copied());
+            if !words[0].contains("debug,") {
+                told.insert(words[words.len() - 2]);
+            }
         }
     }
     assert_eq!(told, listed().keys().copied().collect());

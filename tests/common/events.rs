@@ -61,7 +61,7 @@ pub(crate) fn set_default(subscriber: impl Subscriber + Send + Sync + 'static) -
     tracing::subscriber::set_default(subscriber)
 }
 
-/// Hears the stable events of this thread. Spans are kept as events named by their place.
+/// Hears the events of this thread. Spans are kept as events named by their place.
 #[derive(Clone, Default)]
 pub(crate) struct Listener(Arc<Mutex<Vec<Told>>>);
 
@@ -72,10 +72,10 @@ impl Listener {
         (listener, guard)
     }
 
-    /// All that was told, each checked against the page.
+    /// All events and spans. The events above DEBUG are checked against the page.
     pub(crate) fn told(&self) -> Vec<Told> {
         let told = self.0.lock().unwrap().clone();
-        let events = told.iter().filter(|told| !told.name().is_empty());
+        let events = told.iter().filter(|told| told.level != "DEBUG");
         events.for_each(assert_listed);
         told
     }
@@ -168,10 +168,13 @@ pub(crate) fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'stati
     let rows = PAGE.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| ")?.split(" |");
         let (level, event, fields) = (cells.next()?, cells.next()?, cells.next()?);
-        let level = ["ERROR", "WARN", "INFO", "DEBUG"].into_iter().find(|&known| known == level)?;
+        let level = ["ERROR", "WARN", "INFO"].into_iter().find(|&known| known == level)?;
         let mut fields: BTreeSet<_> = code(fields).into_iter().collect();
         if event.contains('●') {
             fields.extend(["lock", "holder_id", "ticket"]);
+        }
+        if level != "INFO" {
+            fields.insert("help");
         }
         fields.insert("message");
         Some((code(event)[0], (level, fields)))
@@ -182,14 +185,12 @@ pub(crate) fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'stati
 fn assert_listed(told: &Told) {
     let listed = listed();
     let (level, fields) = listed.get(told.name()).unwrap_or_else(|| panic!("not listed: {told:?}"));
-    let held_back = told.name() == "granted, but nobody took it" && told.level == "DEBUG";
-    assert!(held_back || told.level == *level, "{told:?}");
-    let optional = |field: &&str| held_back || *field == "ticket";
+    assert_eq!(told.level, *level, "{told:?}");
     for field in told.fields.keys() {
         assert!(fields.contains(field), "{field} is not listed: {told:?}");
     }
     for field in fields {
         let there = told.fields.contains_key(field);
-        assert!(there || optional(field), "{field} is missing: {told:?}");
+        assert!(there || *field == "ticket", "{field} is missing: {told:?}");
     }
 }

@@ -81,14 +81,13 @@ async fn connections_are_counted_and_a_node_that_was_never_reached_has_none() {
     let _recorder = metrics::set_default_local_recorder(&recorded);
     let [up, other, down] = [Server::start(), Server::start(), Server::start()];
     down.kill();
-    let connections = |server: &Server| {
-        let path = server.socket_url();
-        let path = path.trim_start_matches("redis+unix://");
-        ledger.sum(&format!("node_connections{{node=unix:{path}}}"))
-    };
+    let node = |server: &Server| server.socket_url().replace("redis+unix://", "node=unix:");
+    let connections =
+        |server: &Server| ledger.sum(&format!("node_connections{{{}}}", node(server)));
     let urls = [&up, &other, &down].map(Server::url);
     let redlock = FifoRedlock::connect(&urls).await.unwrap();
     assert_eq!([&up, &other, &down].map(connections), [1.0, 1.0, 0.0]);
+    assert_eq!(ledger.sum(&format!("node_errors_total{{{},error=garbled}}", node(&up))), 0.0);
     up.kill();
     let gone = async {
         while connections(&up) > 0.0 {
