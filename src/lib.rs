@@ -52,7 +52,7 @@
 //! - A failover of a managed primary, Sentinel or a cluster gives no second holder; see [*Which Redis?*](docs::which_redis)
 //! - If a minority of the nodes hangs or dies, nobody has to wait for it.
 //!
-//! Each promise has a number and tests; see the [guarantees](docs::guarantees) and [what is stable](docs::stability).
+//! Each promise has a number and tests; see the [guarantees](docs::guarantees).
 //!
 //! # Limits
 //!
@@ -73,7 +73,7 @@
 //! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled, and I/O for real
 //! servers. After that runtime has ended, every call that needs the nodes fails with an error that says so ([`ErrorKind::Stopped`]). The client's
 //! futures may be polled on any Tokio runtime that has time enabled. Like `tokio::time::sleep`, they panic outside of
-//! one; see [`docs::settings`].
+//! one.
 
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -148,14 +148,8 @@ pub mod docs {
     #[doc = include_str!("docs/testing.md")]
     pub mod testing {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/changing_nodes.md")]
-    pub mod changing_nodes {}
-    #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/migrating.md")]
     pub mod migrating {}
-    #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/stability.md")]
-    pub mod stability {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/guarantees.md")]
     pub mod guarantees {}

@@ -121,7 +121,12 @@ fn each_recipe_shows_the_start_of_its_program() {
 }
 
 #[test]
-fn the_readme_has_at_most_900_words() {
-    let words = read("README.md").split_whitespace().count();
-    assert!(words <= 900, "{words} words");
+fn the_readme_and_the_manual_stay_short() {
+    let words = |text: String| text.split_whitespace().count();
+    let manual: usize = files("src/docs", ".md").into_iter().map(|(_, text)| words(text)).sum();
+    let (readme, guarantees) = (words(read("README.md")), words(read("src/docs/guarantees.md")));
+    assert!(
+        readme <= 900 && guarantees <= 1500 && manual <= 18_000,
+        "{readme}, {guarantees}, {manual}"
+    );
 }

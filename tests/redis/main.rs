@@ -30,7 +30,6 @@ mod health;
 mod hostile;
 mod keys;
 mod lost_updates;
-mod operating;
 mod peers;
 mod permits;
 mod refusals;

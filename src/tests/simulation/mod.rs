@@ -35,7 +35,8 @@ use self::sweep::sweep;
 
 #[test]
 fn simulation_keeps_every_promise() {
-    let faults = faults::FAULTS.iter().map(|fault| fault.name);
+    let faults =
+        faults::VOIDING.iter().map(|fault| fault.name).chain(faults::HARMLESS.iter().copied());
     let expected: Vec<_> = faults.chain(count::EXPECTED.iter().copied()).collect();
     sweep(run::run, 400, &expected);
 }
@@ -56,7 +57,7 @@ fn simulation_replays_a_seed_exactly() {
 }
 
 #[test]
-fn simulation_and_the_page_of_failures_tell_the_same() {
+fn simulation_and_the_manual_have_the_same_table_of_faults() {
     let page = include_str!("../../docs/faults.md");
     assert!(
         page.contains(&faults::table()),

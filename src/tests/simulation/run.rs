@@ -47,7 +47,7 @@ pub(super) struct Outcome {
 /// Runs `seed` from beginning to end.
 pub(super) fn run(seed: u64) -> Outcome {
     let mut chance = Chance::new(seed);
-    let voiding = faults::voiding().map(|fault| fault.name);
+    let voiding = faults::VOIDING.iter().map(|fault| fault.name);
     let voiding: Vec<_> = voiding.filter(|fault| *fault != OTHER_LISTS).collect();
     let beyond = chance.is(25).then(|| chance.pick(&voiding));
     // Drawn apart, so that all other runs are what they would be without.
