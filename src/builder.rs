@@ -236,7 +236,7 @@ impl Builder {
     ///
     /// **All clients must use the same number**, or they do not exclude each other. To change it, stop them all.
     ///
-    /// Defaults to 1, because one shard serves tens of thousands of locks a second.
+    /// Defaults to 1, because one shard is enough for most services.
     pub fn slots(mut self, slots: usize) -> Self {
         self.settings.slots = slots;
         self

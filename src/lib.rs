@@ -2,8 +2,8 @@
 //! arrive, and the lock is held until its guard is dropped.
 //!
 //! ```
-//! # use std::time::Duration;
 //! use redlock_fifo::FifoRedlock;
+//! use std::time::Duration;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -35,7 +35,7 @@
 //!
 //! By default, a request gives up after 12 s at the same position in line. If the holder may work for longer, add
 //! [`.wait_forever()`](LockRequest::wait_forever) or [`.wait_timeout(d)`](LockRequest::wait_timeout) to the request.
-//! Guards renew themselves, so the ttl need not cover the job: it is how long a crashed holder blocks the others.
+//! Guards renew themselves, so the ttl need not cover the job. The ttl is how long a crashed holder blocks others.
 //!
 //! Start with the [recipes](docs::recipes). The [manual](docs) also covers settings, monitoring and troubleshooting.
 //!
@@ -45,33 +45,35 @@
 //!   the lease is [lost](LockGuard::lost). [`run`](LockRequest::run) stops the work for you.
 //! - Each exclusive holder gets a higher [fencing token](LockGuard::fencing_token), so a store can reject late writes.
 //! - Requests are served in the order in which they arrived, however many wait. A waiter whose process has ended
-//!   delays nobody.
+//!   usually delays nobody.
 //! - A lease is extended in the background until its guard is dropped, and is reported
 //!   [lost](LockGuard::lost) before anyone else can get it.
 //! - A cancelled wait leaves nothing behind. A [`Ticket`] keeps its place across cancelled waits.
-//! - A failover of a managed primary, Sentinel or a cluster gives no second holder; see [*Which Redis?*](docs::which_redis)
-//! - If a minority of the nodes hangs or dies, nobody has to wait for it.
+//! - A failover of a managed primary, Sentinel or a cluster causes no second holder; see [*Which Redis?*](docs::which_redis)
+//! - Locking continues while a minority of the nodes hangs or is down.
 //!
 //! Each promise has a number and tests; see the [guarantees](docs::guarantees).
 //!
 //! # Limits
 //!
 //! A process that is paused between a check and a write can write after its lease has ended, so let the store compare
-//! fencing tokens. If all nodes lose their memory at once, they forget who holds the lock. Not supported:
+//! fencing tokens. If a majority of the nodes restarts at once, it forgets who holds the lock. Not supported:
 //! re-entrance, upgrading a reader to a writer, priorities, and blocking calls.
 //!
 //! # Features
 //!
-//! - `cli` (off by default) builds `redlock-fifo`, a [tool for operators](docs::operating).
-//! - `metrics` (off by default) reports [metrics](docs::monitoring) through the `metrics` facade.
-//! - `serde` (off by default) adds `Config`, which reads the settings from a file or the environment.
-//! - `test-util` (off by default) adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C compiler.
-//! - `tls` (off by default) enables [`rediss://` URLs](docs::settings#tls), using rustls.
+//! All features are off by default.
+//!
+//! - `cli` builds `redlock-fifo`, a [tool for operators](docs::operating).
+//! - `metrics` reports [metrics](docs::monitoring) through the `metrics` facade.
+//! - `serde` adds `Config`, which reads the settings from a file or the environment.
+//! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C compiler.
+//! - `tls` enables [`rediss://` URLs](docs::settings#tls), using rustls.
 //!
 //! # Runtimes
 //!
 //! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled, and I/O for real
-//! servers. After that runtime has ended, every call that needs the nodes fails with an error that says so ([`ErrorKind::Stopped`]). The client's
+//! servers. After that runtime has ended, every call that needs the nodes fails with [`ErrorKind::Stopped`]. The client's
 //! futures may be polled on any Tokio runtime that has time enabled. Like `tokio::time::sleep`, they panic outside of
 //! one.
 

@@ -35,7 +35,7 @@ const BELIEF: Duration = Duration::from_secs(3);
 const FOREVER: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_lease_that_a_silently_dead_primary_did_not_replicate_has_no_rival() {
+async fn s9_a_lease_that_a_silently_dead_primary_did_not_replicate_has_no_rival() {
     let (mut pair, address) = Pair::start().await;
     let (ledger, holder) = (Ledger::default(), connect(builder(&address.url())).await);
     pair.link.cut();
@@ -50,7 +50,7 @@ async fn s10_a_lease_that_a_silently_dead_primary_did_not_replicate_has_no_rival
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_lease_that_a_killed_primary_did_not_replicate_has_no_rival() {
+async fn s9_a_lease_that_a_killed_primary_did_not_replicate_has_no_rival() {
     let (mut pair, address) = Pair::start().await;
     let (ledger, [holder, rival]) = (Ledger::default(), clients(builder(&address.url())).await);
     pair.link.cut();
@@ -65,7 +65,7 @@ async fn s10_a_lease_that_a_killed_primary_did_not_replicate_has_no_rival() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_holder_that_is_connected_to_a_replaced_primary_has_no_rival() {
+async fn s9_a_holder_that_is_connected_to_a_replaced_primary_has_no_rival() {
     let (mut pair, address) = Pair::start().await;
     let (ledger, holder) = (Ledger::default(), connect(builder(&address.url())).await);
     pair.link.cut();
@@ -80,7 +80,7 @@ async fn s10_a_holder_that_is_connected_to_a_replaced_primary_has_no_rival() {
 
 /// The restarted primary has neither a replica nor a marker, so it looks like a lone server.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replaced() {
+async fn s9_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replaced() {
     let (mut pair, address) = Pair::start().await;
     let (ledger, holder) = (Ledger::default(), connect(builder(&address.url())).await);
     pair.link.cut();
@@ -96,7 +96,7 @@ async fn s10_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replace
 
 /// The old primary has as many replicas as ever, and they all acknowledge its writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_new_replica_does_not_stand_in_for_one_that_was_promoted() {
+async fn s9_a_new_replica_does_not_stand_in_for_one_that_was_promoted() {
     let ((mut pair, address), other) = (Pair::start().await, server());
     let (ledger, holder) = (Ledger::default(), connect(builder(&address.url())).await);
     pair.link.cut();
@@ -116,7 +116,7 @@ async fn s10_a_new_replica_does_not_stand_in_for_one_that_was_promoted() {
 
 /// The holder stops renewing on the old primary, which then grants the lock to the waiter.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_waiter_whose_address_moves_late_is_no_rival_of_a_holder_that_has_moved() {
+async fn s9_a_waiter_whose_address_moves_late_is_no_rival_of_a_holder_that_has_moved() {
     const LAG: Duration = Duration::from_secs(4);
     let (mut pair, early) = Pair::start().await;
     let (ledger, late) = (Ledger::default(), pair.address().await);
@@ -138,7 +138,7 @@ async fn s10_a_waiter_whose_address_moves_late_is_no_rival_of_a_holder_that_has_
 
 /// The promise assumes that an address moves within `address_lag`. This shows that the assumption is needed.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_does_not_hold_if_an_address_moves_far_too_late() {
+async fn s9_does_not_hold_if_an_address_moves_far_too_late() {
     let (mut pair, moved) = Pair::start().await;
     let (ledger, stuck) = (Ledger::default(), pair.address().await);
     let behind = connect(builder(&stuck.url())).await;
@@ -156,7 +156,7 @@ async fn s10_does_not_hold_if_an_address_moves_far_too_late() {
 
 /// The first primary never hears of the term in between, so it comes back to a marker with its own run id.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_tokens_rise_through_a_failback_to_the_same_process() {
+async fn s9_tokens_rise_through_a_failback_to_the_same_process() {
     let (mut pair, address) = Pair::start().await;
     let ledger = Ledger::default();
     pair.promote(&[&address]);
@@ -240,7 +240,7 @@ async fn f1_a_planned_failover_keeps_leases_and_order_and_costs_no_grace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_demoted_primary_that_lost_writes_does_not_shorten_the_pause() {
+async fn s9_a_demoted_primary_that_lost_writes_does_not_shorten_the_pause() {
     let (mut pair, address) = Pair::start().await;
     let holder = connect(unforgiving(&address.url())).await;
     pair.link.cut();
@@ -268,7 +268,7 @@ async fn s10_a_demoted_primary_that_lost_writes_does_not_shorten_the_pause() {
 
 /// The first primary loses nothing in either case, and all replicas are attached in the end.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_testimony_fails_if_another_replica_has_served_in_between() {
+async fn s9_testimony_fails_if_another_replica_has_served_in_between() {
     let fail_over = async |has_served: bool| {
         let ((pair, address), other) = (Pair::start().await, server());
         let (first, successor) = (&pair.primary, &pair.replica);
@@ -371,7 +371,7 @@ async fn a_supplied_connection_to_a_replicated_server_is_refused() {
 
 /// `REDLOCK_FIFO_FAILOVERS` sets the number of failovers, and `SEED` repeats the choices of a run.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_random_failovers_give_no_second_holder_and_no_lower_token() {
+async fn s9_random_failovers_give_no_second_holder_and_no_lower_token() {
     let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let seed = number("SEED").unwrap_or(now);

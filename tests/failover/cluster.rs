@@ -239,7 +239,7 @@ async fn s1_s2_f1_a_slot_move_that_outlasts_leases_and_places_keeps_the_order() 
 
 /// If this primary granted locks and crashed, the slot's old shard would testify again, to the replica.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_a_slot_move_gives_no_testimony_while_the_new_term_is_not_replicated() {
+async fn s9_a_slot_move_gives_no_testimony_while_the_new_term_is_not_replicated() {
     let cluster = Cluster::start(3).await;
     let marker = marker(&cluster).await;
     let (shard, other) = cluster.shard_of(&marker);

@@ -1,4 +1,4 @@
-//! Each step of the page *Changing the nodes*, taken by one process after the other while all of them contend.
+//! Each step of the manual's *Changing the nodes*, taken by one process after the other while all of them contend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ const TTL: Duration = Duration::from_secs(2);
 const GRACE: Duration = TTL;
 const PROCESSES: usize = 8;
 
-/// The distinct names of the clients on a server, as the page asks for them.
+/// The distinct names of the clients on a server, which `doctor` compares.
 fn names(server: &Server) -> BTreeSet<String> {
     let clients = server.text(&["CLIENT", "LIST"]);
     let names = clients.split(' ').filter(|field| field.starts_with("name=redlock-fifo:"));
@@ -48,7 +48,7 @@ async fn roll_out(servers: &[Server], steps: &[&[usize]]) {
             *worker = contender(servers, step);
             rounds.await_turn(worker);
         }
-        // By which the page tells that no client has the former list.
+        // The names show that no client has the former list.
         for (node, server) in servers.iter().enumerate() {
             let told = usize::from(step.contains(&node));
             until("all have the new list", || names(server).len() == told).await;
