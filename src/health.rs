@@ -22,6 +22,8 @@ pub struct Health {
 impl Health {
     /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is not shut down. With
     /// several [`slots`](crate::Builder::slots), this must hold for each slot that the client has used.
+    ///
+    /// This does not check that the user may access the locks' keys; `redlock-fifo doctor` does.
     pub fn is_ready(&self) -> bool {
         let has_quorum = |slot: &[NodeHealth]| {
             slot.iter().filter(|node| node.problem.is_none()).count()
