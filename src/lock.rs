@@ -251,8 +251,8 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request itself except
-    /// `TimedOut`.
+    /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request itself.
+    /// `TimedOut` means that the future was not polled until its time limit had passed.
     ///
     /// # Examples
     ///

@@ -212,8 +212,7 @@ fn failure(
     since: Time,
     end: Time,
 ) -> Option<ErrorKind> {
-    let (position, holder_ttl) = (request.position(), request.blocked_for(cx.now));
-    let timed_out = ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(since) };
+    let (holder_ttl, timed_out) = (request.blocked_for(cx.now), timed_out(request, cx, since));
     match request.ended() {
         Some(End::NotFree) => return Some(timed_out),
         Some(_) => return Some(ErrorKind::ShutDown),
@@ -231,12 +230,17 @@ fn failure(
     (end <= cx.now).then_some(timed_out)
 }
 
+fn timed_out(request: &Request, cx: Cx<'_>, since: Time) -> ErrorKind {
+    let (position, holder_ttl) = (request.position(), request.blocked_for(cx.now));
+    ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(since) }
+}
+
 /// Waits until a quorum has recorded the ticket. Fails if too many waiters are ahead, or too few nodes answer.
 pub(crate) async fn recorded(entry: &Entry, limit: Limit) -> Result<(), Error> {
     let table = entry.table();
     let most = table.settings.fifo_queue_length.map_or(u64::MAX, u64::from);
     let look = |request: &mut Request, cx: Cx<'_>| {
-        request.attend(cx.now);
+        let has_missed_turn = request.attend(cx.now);
         let (end, tally) = (limit.end(request.progress(cx)), request.record_tally(cx));
         let fatal = tally.failures.iter().filter(|(_, it)| limit.is_attempt || it.is_lasting());
         let is_hopeless = !cx.nodes.quorum().possible_without(fatal.count());
@@ -244,6 +248,8 @@ pub(crate) async fn recorded(entry: &Entry, limit: Limit) -> Result<(), Error> {
             _ if request.ended().is_some() => Err(ErrorKind::ShutDown),
             Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }),
             Some(_) => Ok(()),
+            // The nodes are not to blame if the caller did not poll.
+            None if has_missed_turn && end <= cx.now => Err(timed_out(request, cx, limit.since)),
             None if is_hopeless || end <= cx.now => Err(table.no_quorum(tally)),
             None => return Step::Until(end),
         })

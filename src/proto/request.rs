@@ -690,10 +690,13 @@ impl Request {
     // ---- A caller that waits
 
     /// Notes that the caller is polled. A request that stood aside for lack of that comes back with its number (C4).
-    pub(crate) fn attend(&mut self, now: Time) {
-        if self.phase == Phase::Aside(Aside::Unpolled) {
+    /// Returns whether it has just come back.
+    pub(crate) fn attend(&mut self, now: Time) -> bool {
+        let comes_back = self.phase == Phase::Aside(Aside::Unpolled);
+        if comes_back {
             (self.phase, self.moved) = (WAITING, now);
         }
+        comes_back
     }
 
     /// Makes the request the holder if its turn has come, and returns the fencing token. Without `hold`, no guard gets the
