@@ -177,7 +177,7 @@ impl Builder {
         self
     }
 
-    /// How long one node may take to answer, at least 10 ms. The timeout is capped at a third of a request's ttl. The
+    /// How long one node may take to answer, at least 10 ms. The timeout is capped at about a third of a request's ttl. The
     /// time counts from when the command is sent.
     ///
     /// Defaults to 500 ms, because that is far above any healthy answer. A slow node is not waited for when the

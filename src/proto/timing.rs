@@ -101,9 +101,10 @@ impl Timing {
         self.fifo_ephemeral_ttl.min(self.span(ttl))
     }
 
-    /// How long a node has to answer a command.
+    /// How long a node has to answer a command. Answers that take much more than a third of the validity never leave
+    /// the least validity, so the request would keep its votes without ever taking the lock (L1).
     pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
-        self.node_timeout.min(self.span(ttl) / 3)
+        self.node_timeout.min(self.span(ttl) / 3).min(self.refresh(ttl) + GRANULARITY)
     }
 
     /// How long a vote of `ttl` can be trusted after its command was sent.

@@ -41,6 +41,12 @@ fn simulation_keeps_every_promise() {
     sweep(run::run, 400, &expected);
 }
 
+/// In this run, a waiter's round trip is over a third of its validity but under a third of its span.
+#[test]
+fn l1_a_waiter_that_is_too_slow_for_its_validity_does_not_block_the_line() {
+    assert!(run::run(1977).violations.is_empty());
+}
+
 #[test]
 fn simulation_of_failovers_keeps_one_holder_tokens_and_order() {
     sweep(failovers::run, 240, failovers::EXPECTED);
