@@ -212,9 +212,8 @@ fn failure(
     since: Time,
     end: Time,
 ) -> Option<ErrorKind> {
-    let (holder_ttl, timed_out) = (request.blocked_for(cx.now), timed_out(request, cx, since));
     match request.ended() {
-        Some(End::NotFree) => return Some(timed_out),
+        Some(End::NotFree) => return Some(timed_out(request, cx, since)),
         Some(_) => return Some(ErrorKind::ShutDown),
         None => {}
     }
@@ -223,11 +222,13 @@ fn failure(
     let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
     let quorum = cx.nodes.quorum();
     // A try says that the lock is taken only if it has seen another request.
-    let is_unknown = request.is_try() && holder_ttl.is_none() && obstacles.agreed < quorum.size();
+    let is_unknown = request.is_try()
+        && request.blocked_for(cx.now).is_none()
+        && obstacles.agreed < quorum.size();
     if !quorum.possible_without(fatal) || end <= cx.now && is_unknown {
         return Some(entry.table().no_quorum(obstacles));
     }
-    (end <= cx.now).then_some(timed_out)
+    (end <= cx.now).then(|| timed_out(request, cx, since))
 }
 
 fn timed_out(request: &Request, cx: Cx<'_>, since: Time) -> ErrorKind {
