@@ -158,7 +158,7 @@ pub(crate) struct Revoke {
     #[arg(long)]
     pub(crate) now: bool,
     /// The holder to revoke: its id, the start of its id, or its client name (default: the only holder)
-    #[arg(long, value_name = "HOLDER")]
+    #[arg(long, value_name = "HOLDER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) holder: Option<String>,
     /// Print a JSON object
     #[arg(long)]

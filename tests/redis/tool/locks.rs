@@ -205,6 +205,8 @@ async fn an_id_can_be_copied_from_show_to_revoke() {
     let guard = client(&servers).await.lock("nightly", TTL).label("job 7").await.expect("free");
     let (shown, _) = ask(&servers, &["show", "nightly"]);
     let id = shown.lines().nth(2).expect("an id").trim().trim_start_matches("id ");
+    // An unset shell variable is the start of every id.
+    assert_eq!(outcome(start(&servers, &["revoke", "nightly", "--holder", ""])).2, Some(2));
     assert_eq!(ask(&servers, &["revoke", "nightly", "--holder", id]).1, Some(0));
     assert_eq!(guard.lost().await, LeaseLost::Revoked);
 }
