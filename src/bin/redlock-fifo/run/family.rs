@@ -60,16 +60,18 @@ impl Family {
     }
 }
 
-/// All descendants of `root`, parents before their children.
+/// All descendants of `root`, depth first. Parents come before their children, and the command's tree before the orphans
+/// that it has left, whose ids are higher.
 pub(super) fn descendants(root: Pid) -> Vec<Process> {
     let mut children = HashMap::<i32, Vec<Process>>::new();
     for process in processes::all() {
         children.entry(process.parent).or_default().push(process);
     }
-    let (mut found, mut next) = (children.remove(&root.as_raw_pid()).unwrap_or_default(), 0);
-    while let Some(parent) = found.get(next) {
-        found.extend(children.remove(&parent.pid.as_raw_pid()).unwrap_or_default());
-        next += 1;
+    let mut children_of = |pid: Pid| children.remove(&pid.as_raw_pid()).into_iter().flatten().rev();
+    let (mut found, mut next) = (Vec::new(), Vec::from_iter(children_of(root)));
+    while let Some(process) = next.pop() {
+        next.extend(children_of(process.pid));
+        found.push(process);
     }
     found
 }
@@ -89,11 +91,11 @@ pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> b
             break;
         }
     }
-    // Children first, so that no parent sees a stopped child.
-    for signal in [signal, Signal::CONT] {
-        for pid in stopped.iter().rev() {
-            let _ = kill_process(*pid, signal);
-        }
+    // A process gets the signal only when those that it started run again. If it ended earlier, the kernel would send HUP
+    // to a stopped group that it leaves behind, and cut that group's clean-up short.
+    for pid in stopped.iter().rev() {
+        let _ = kill_process(*pid, signal);
+        let _ = kill_process(*pid, Signal::CONT);
     }
     !stopped.is_empty()
 }

@@ -77,6 +77,20 @@ fn after_term_the_lock_is_held_while_a_worker_cleans_up() {
     next.ends(0, &[]);
 }
 
+/// The kernel sends HUP to a group that becomes an orphan while one of its processes is stopped.
+#[test]
+fn a_worker_cleans_up_even_if_the_leader_of_its_group_ends_first() {
+    let servers = servers(1);
+    // The bystanders give the leader time to end before the worker's turn comes.
+    let script = r#"export WORKER='sleep 100 & trap "echo cleaned" TERM; echo ready; wait'
+        export LEADER='(sh -c "$WORKER" &); for _ in $(seq 100); do (sleep 100 &); done
+            echo ready; exec sleep 100'
+        exec bash -c 'set -m; sh -c "$LEADER" & wait'"#;
+    let job = super::ready(super::ready(Job::run(&servers, "r", script)));
+    send(job.pid(), Signal::TERM);
+    job.ends(128 + 15, &["cleaned"]);
+}
+
 #[test]
 fn orphans_are_adopted_and_reaped_while_the_command_runs() {
     let servers = servers(1);
