@@ -9,7 +9,7 @@ use std::{
 
 use futures::FutureExt;
 use redlock_fifo::{
-    Error, ErrorKind, FifoRedlock, LeaseLost, LockGuard, LockRequest,
+    Error, ErrorKind, FifoRedlock, LeaseLost, LockGuard, LockRequest, NodeError,
     admin::{Inspection, Mode},
     testing::{MemoryCluster, MemoryNode},
 };
@@ -381,7 +381,8 @@ impl World {
         let ErrorKind::NoQuorum { needed, failures, .. } = error.kind() else { return };
         self.count("no quorum");
         // Of two nodes that answer one may have it and one not: then it is the third that tells.
-        let answers = self.inner.borrow().nodes.len() - failures.len();
+        let silent = failures.iter().filter(|(_, why)| *why != NodeError::NoLease).count();
+        let answers = self.inner.borrow().nodes.len() - silent;
         if call == "extend" && answers >= *needed {
             return;
         }
