@@ -33,8 +33,8 @@ use super::{
     scan::{self, Scan},
     time::Time,
     timing::{
-        HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, Timing, about, as_millis,
-        doubling, whole_millis_up,
+        HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, Timing, about, doubling,
+        whole_millis_up,
     },
     vote::{Sent, Standing, Trust, Vote},
 };
@@ -349,7 +349,6 @@ impl Request {
         let Cx { now, nodes, timing, .. } = cx;
         self.due(node, cx).filter(|due| *due <= now)?;
         let (link, op) = (nodes.link(node).ok()?, self.op(node));
-        let node_millis = |time| link.millis_at(time, timing);
         let (grace_end, place) = (nodes.grace_end(node), timing.place(self.ttl));
 
         let (mut ttl, mut timeout, mut since) = (self.id.span(), timing.timeout(self.ttl), None);
@@ -362,7 +361,7 @@ impl Request {
             }
             // A node in its grace may have forgotten a holder, so its list would prove nothing.
             Phase::Waiting { scan: Some(scan), granted: None } if grace_end <= scan.began => {
-                since = Some(node_millis(scan.began));
+                since = Some(link.millis_at(scan.began, timing));
             }
             _ => {}
         }
@@ -371,7 +370,9 @@ impl Request {
             _ => self.hint.insert((nodes.hint(now, timing), now)).0,
         };
         let (floor, vote) = (self.floor(now), &mut self.votes[node]);
-        let stamp = vote.next_stamp(node_millis(now) + as_millis(place), link.pushes);
+        // No drift allowance here: after an idle time, it could use up a short place before the command arrives (F2).
+        let place_end = link.clock.at(now.plus(place), 0.0) / 1000;
+        let stamp = vote.next_stamp(place_end, link.pushes);
         let ends = now.plus(timing.by_a_slow_clock(timeout));
         let lasts = match op {
             Op::Release => None,

@@ -159,6 +159,19 @@ async fn f2_a_hang_that_is_shorter_than_the_waiter_lease_costs_no_place() {
     assert!(bad.is_empty(), "{bad:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn f2_a_short_place_is_whole_however_old_the_reading_of_the_clocks_is() {
+    let cluster = MemoryCluster::new(3);
+    let holder = client(&cluster).await;
+    let _held = holder.lock("r", TTL).await.unwrap();
+    let wary = patient(&cluster).clock_drift_factor(0.5).fifo_ephemeral_ttl(millis(200));
+    let wary = wary.connect().await.unwrap();
+    sleep(millis(600)).await;
+    let _first = wary.lock("r", TTL).enqueue().await.unwrap();
+    let second = holder.lock("r", TTL).enqueue().await.unwrap();
+    assert_eq!(second.position(), 1);
+}
+
 /// Five waiters of a client whose runtime is gone: nobody keeps or takes back what it left.
 async fn leave_dead_waiters(cluster: &MemoryCluster) {
     let other = cluster.clone();
