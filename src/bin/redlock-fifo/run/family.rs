@@ -5,7 +5,7 @@ use std::{
     process::Child,
 };
 
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait};
 
 use super::processes::{self, Process};
 use crate::signals::exit_code;
@@ -60,42 +60,49 @@ impl Family {
     }
 }
 
-/// All descendants of `root`, depth first. Parents come before their children, and the command's tree before the orphans
-/// that it has left, whose ids are higher.
+/// All descendants of `root`. Parents come before their children, and younger siblings before older ones.
 pub(super) fn descendants(root: Pid) -> Vec<Process> {
     let mut children = HashMap::<i32, Vec<Process>>::new();
     for process in processes::all() {
         children.entry(process.parent).or_default().push(process);
     }
-    let mut children_of = |pid: Pid| children.remove(&pid.as_raw_pid()).into_iter().flatten().rev();
-    let (mut found, mut next) = (Vec::new(), Vec::from_iter(children_of(root)));
+    let (mut found, mut next) =
+        (Vec::new(), children.remove(&root.as_raw_pid()).unwrap_or_default());
     while let Some(process) = next.pop() {
-        next.extend(children_of(process.pid));
+        next.extend(children.remove(&process.pid.as_raw_pid()).unwrap_or_default());
         found.push(process);
     }
     found
 }
 
-/// Sends `signal` to the descendants of `root` that `is_meant` selects, as if at one moment. Returns whether there were any.
+/// Sends `signal` to the descendants of `root` that `is_meant` selects. In their order, no script goes on after a step has
+/// died, and no reader in a pipeline takes its writer's death for the end of the input.
 ///
-/// They are stopped first, until a search finds no more. Otherwise one could start a process that the signal misses.
-/// Continuing them afterwards also wakes those that were stopped before, which would not handle the signal.
-pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> bool) -> bool {
-    let (mut seen, mut stopped) = (HashSet::new(), Vec::new());
+/// A process that starts meanwhile misses the signal. Stopping all of them first would prevent that, but the kernel sends
+/// HUP to a stopped group when its parent ends, and so cuts its clean-up short.
+pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> bool) {
+    for process in descendants(root).into_iter().filter(is_meant) {
+        let _ = kill_process(process.pid, signal);
+        // A stopped process would not handle the signal.
+        let _ = kill_process(process.pid, Signal::CONT);
+    }
+}
+
+/// Kills the descendants of this process, except for `spared` and theirs. Returns whether there were any.
+///
+/// The search repeats until it finds no more, because a process may have started another before it was killed.
+pub(super) fn kill(spared: &[Pid]) -> bool {
+    let (mut family, mut killed) = (HashSet::from([getpid().as_raw_pid()]), 0);
     loop {
-        let before = stopped.len();
-        let found = descendants(root).into_iter().filter(&is_meant).map(|process| process.pid);
-        let new = found.filter(|pid| seen.insert(*pid));
-        stopped.extend(new.filter(|pid| kill_process(*pid, Signal::STOP).is_ok()));
-        if stopped.len() == before {
-            break;
+        let before = killed;
+        for Process { pid, parent, .. } in processes::all() {
+            if family.contains(&parent) && !spared.contains(&pid) && family.insert(pid.as_raw_pid())
+            {
+                killed += usize::from(kill_process(pid, Signal::KILL).is_ok());
+            }
+        }
+        if killed == before {
+            return killed > 0;
         }
     }
-    // A process gets the signal only when those that it started run again. If it ended earlier, the kernel would send HUP
-    // to a stopped group that it leaves behind, and cut that group's clean-up short.
-    for pid in stopped.iter().rev() {
-        let _ = kill_process(*pid, signal);
-        let _ = kill_process(*pid, Signal::CONT);
-    }
-    !stopped.is_empty()
 }

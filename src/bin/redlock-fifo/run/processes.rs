@@ -15,7 +15,7 @@ pub(super) struct Process {
 
 /// The group of this process. It is 0 if its leader is outside the PID namespace, which `getpgrp` of rustix rejects.
 pub(super) fn own_group() -> Option<i32> {
-    all().iter().find(|process| process.pid == getpid()).map(|process| process.group)
+    all().find(|process| process.pid == getpid()).map(|process| process.group)
 }
 
 #[cfg(target_os = "linux")]
@@ -40,13 +40,13 @@ mod system {
         own().is_some_and(|own| ignores(&own, signal))
     }
 
-    pub(in crate::run) fn all() -> Vec<Process> {
+    pub(in crate::run) fn all() -> impl Iterator<Item = Process> {
         let read = |process: process::Process| {
             let stat = process.stat().ok()?;
             let (pid, ignores_interrupts) = (Pid::from_raw(stat.pid)?, ignores(&stat, Signal::INT));
             Some(Process { pid, parent: stat.ppid, group: stat.pgrp, ignores_interrupts })
         };
-        process::all_processes().into_iter().flatten().flatten().filter_map(read).collect()
+        process::all_processes().into_iter().flatten().flatten().filter_map(read)
     }
 
     fn own() -> Option<Stat> {
@@ -77,7 +77,7 @@ mod system {
         matches!(signal, Signal::HUP | Signal::INT) && survives().is_ok_and(|it| it.success())
     }
 
-    pub(in crate::run) fn all() -> Vec<Process> {
+    pub(in crate::run) fn all() -> impl Iterator<Item = Process> {
         let columns = ["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="];
         let table = Command::new("/bin/ps").args(columns).output().map(|output| output.stdout);
         let read = |line: &str| {
@@ -85,6 +85,7 @@ mod system {
             let (pid, parent, group) = (numbers.next()??, numbers.next()??, numbers.next()??);
             Some(Process { pid: Pid::from_raw(pid)?, parent, group, ignores_interrupts: false })
         };
-        String::from_utf8_lossy(&table.unwrap_or_default()).lines().filter_map(read).collect()
+        let table = table.unwrap_or_default();
+        Vec::from_iter(String::from_utf8_lossy(&table).lines().filter_map(read)).into_iter()
     }
 }

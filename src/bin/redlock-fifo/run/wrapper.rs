@@ -15,8 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     TICK,
     family::{self, Family},
-    prepare,
-    processes::{self, Process},
+    prepare, processes,
 };
 use crate::{
     failure::{Failure, LOST},
@@ -26,7 +25,7 @@ use crate::{
 pub(crate) async fn wrap() -> Result<u8, Failure> {
     let mut signals = prepare()?;
     // A shell that starts this program with `exec` leaves it the shell's children.
-    let strangers = family::descendants(getpid());
+    let strangers: Vec<_> = family::descendants(getpid()).iter().map(|it| it.pid).collect();
     let mut holder = Command::new(env::current_exe()?);
     holder.arg(format!("--wrapper={}", getpid())).args(env::args_os().skip(1));
     let (mut family, mut passed_on) = (Family::of(holder.spawn()?), Vec::new());
@@ -50,8 +49,7 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
     drop(witness);
     if let Some(signal) = family.killed_by() {
         // Only the holder knew how long the lease lasts, so there is no time for TERM.
-        let is_ours = |process: &Process| strangers.iter().all(|other| other.pid != process.pid);
-        while family::signal(getpid(), Signal::KILL, is_ours) {
+        while family::kill(&strangers) {
             sleep(TICK).await;
             family.reap(|_, _| {});
         }
