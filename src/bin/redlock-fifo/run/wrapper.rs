@@ -6,6 +6,7 @@ use std::{
     mem,
     os::unix::process::ExitStatusExt,
     process::{Child, Command, Stdio},
+    time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal, WaitStatus, getpid, kill_process};
@@ -21,6 +22,9 @@ use crate::{
     failure::{Failure, LOST},
     signals::{Signals, exit_code},
 };
+
+/// How long after the witness's death a signal to the group may still reach this process's main thread on a busy machine.
+const LATEST_SIGNAL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn wrap() -> Result<u8, Failure> {
     let mut signals = prepare()?;
@@ -39,7 +43,9 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
                 passed_on.extend(pass_on(signal, &mut signals, &family, &mut witness).await)
             }
             // Somebody has killed the witness alone.
-            Err(_) if witness.killed_by.is_some() => witness = Witness::new(),
+            Err(_) if witness.ended.is_some_and(|at| at.elapsed() > LATEST_SIGNAL) => {
+                witness = Witness::new()
+            }
             Err(_) => {}
         }
         family.reap(|pid, status| witness.note(pid, status));
@@ -102,6 +108,7 @@ async fn pass_on(
 /// are, but the witness dies if it was. Without `cat`, every signal counts as sent to this process alone.
 struct Witness {
     cat: Option<Child>,
+    ended: Option<Instant>,
     killed_by: Option<i32>,
 }
 
@@ -109,13 +116,13 @@ impl Witness {
     fn new() -> Self {
         let mut cat = Command::new("cat");
         let cat = cat.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        Self { cat: cat.ok(), killed_by: None }
+        Self { cat: cat.ok(), ended: None, killed_by: None }
     }
 
     /// Takes note of a child that has ended.
     fn note(&mut self, pid: Pid, status: WaitStatus) {
         if self.cat.take_if(|cat| Pid::from_child(cat) == pid).is_some() {
-            self.killed_by = status.terminating_signal();
+            (self.ended, self.killed_by) = (Some(Instant::now()), status.terminating_signal());
         }
     }
 
