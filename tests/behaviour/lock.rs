@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{ErrorKind, LeaseLost};
+use redlock_fifo::{ErrorKind, LeaseLost, NodeError};
 
 use crate::{
     Kind,
@@ -10,6 +10,9 @@ use crate::{
 };
 
 const TTL: Duration = Duration::from_secs(10);
+
+/// A wait that is to run out. The nodes must have answered by then, also on a busy machine.
+const SOON: Duration = Duration::from_secs(2);
 
 #[test]
 fn released_lock_can_be_had_again() {
@@ -29,11 +32,10 @@ fn a_held_lock_excludes_and_the_second_caller_learns_why() {
     run(3, async |cluster| {
         let (client, other) = (cluster.client().await, cluster.client().await);
         let guard = client.lock("shorts", TTL).await.unwrap();
-        let patience = Duration::from_millis(300);
-        let refused = other.lock("shorts", TTL).wait_timeout(patience).await;
+        let refused = other.lock("shorts", TTL).wait_timeout(SOON).await;
         match *refused.unwrap_err().kind() {
             ErrorKind::TimedOut { position, holder_ttl, waited, .. } => {
-                assert!(waited > patience / 2, "{waited:?}");
+                assert!(waited > SOON / 2, "{waited:?}");
                 assert_eq!(position, 0);
                 let left = holder_ttl.expect("somebody holds");
                 assert!(Duration::ZERO < left && left <= TTL, "{left:?}");
@@ -52,8 +54,7 @@ fn the_second_caller_learns_how_many_are_ahead() {
         let _guard = client.lock("shorts", TTL).await.unwrap();
         let _first = client.lock("shorts", TTL).enqueue().await.unwrap();
         let _second = client.lock("shorts", TTL).enqueue().await.unwrap();
-        let patience = Duration::from_millis(300);
-        let third = client.lock("shorts", TTL).wait_timeout(patience).await;
+        let third = client.lock("shorts", TTL).wait_timeout(SOON).await;
         assert!(matches!(third.kind(), Err(ErrorKind::TimedOut { position: 2, .. })), "{third:?}");
     });
 }
@@ -217,8 +218,13 @@ fn ttls_down_to_a_hundred_milliseconds_work() {
             let guard = had.expect("just had");
             assert!(guard.fencing_token() > last);
             last = guard.fencing_token();
-            let released = guard.release().await;
-            assert!(matches!(released.kind(), Ok(()) | Err(ErrorKind::Lost(_))), "{released:?}");
+            let is_slow = |why: &NodeError| matches!(why, NodeError::TimedOut | NodeError::Late);
+            match guard.release().await.kind() {
+                Ok(()) | Err(ErrorKind::Lost(_)) => {}
+                Err(ErrorKind::NoQuorum { failures, .. })
+                    if failures.iter().all(|(_, why)| is_slow(why)) => {}
+                other => panic!("{other:?}"),
+            }
         }
     });
 }

@@ -8,7 +8,7 @@ use redlock_fifo::{ErrorKind, LeaseLost};
 use crate::cluster::{Outcome, now, run};
 
 const TTL: Duration = Duration::from_secs(20);
-const SOON: Duration = Duration::from_millis(500);
+const SOON: Duration = Duration::from_millis(1500);
 
 #[test]
 fn a_ticket_has_the_options_of_its_request() {

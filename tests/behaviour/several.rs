@@ -31,7 +31,7 @@ fn several_locks_are_had_and_released_together() {
             assert!(other.try_lock(name, TTL).await.unwrap().is_none());
         }
         assert!(other.lock_all(["b", "c"], TTL).try_acquire().await.unwrap().is_none());
-        drop(other.lock("c", TTL).wait_timeout(SOON).await.expect("c5: it keeps nothing"));
+        drop(other.lock("c", TTL).wait_timeout(TTL / 2).await.expect("c5: it keeps nothing"));
         guard.release().await.unwrap();
         let guard = other.lock_all(["a", "b"], TTL).try_acquire().await.unwrap().expect("all free");
         assert!(guard.fencing_token() > before, "s2");
@@ -128,7 +128,7 @@ fn c5_whoever_gives_up_waiting_for_several_locks_leaves_none_behind() {
         let held = other.lock("b", TTL).await.unwrap();
         let all = client.lock_all(["a", "b", "c"], TTL).wait_timeout(SOON).await;
         assert!(matches!(all.kind(), Err(ErrorKind::TimedOut { .. })), "{all:?}");
-        let free = other.lock_all(["a", "c"], TTL).wait_timeout(SOON).await.unwrap();
+        let free = other.lock_all(["a", "c"], TTL).wait_timeout(TTL / 2).await.unwrap();
         drop((held, free));
     });
 }

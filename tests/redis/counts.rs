@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use test_support::Server;
 
 use crate::{
-    clients::{PATIENCE, builder, client, residue, servers, until},
+    clients::{PATIENCE, builder, client, now, residue, servers, until},
     harness::{all_vote, connect, until_in_line},
 };
 
@@ -102,13 +102,16 @@ async fn a_lease_is_renewed_three_times_per_ttl() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let guard = lock(&redlock, "r", ttl).await;
+    let since = now();
     reset(&servers);
     sleep(5 * ttl).await;
     assert!(guard.is_held());
     for server in &servers {
         let (scripts, _, others) = sent(server);
         println!("{scripts} renewals in 5 ttls");
-        assert!((10..=16).contains(&scripts), "{scripts}");
+        // A renewal may go an eighth early, and the lock's own command may reach the last node after the reset.
+        let most = (now() - since).div_duration_f64(ttl / 3 * 7 / 8) as u64 + 2;
+        assert!((10..=most).contains(&scripts), "{scripts}");
         assert_eq!(others, [""; 0]);
     }
 }

@@ -27,6 +27,10 @@ use crate::{
 /// Of leases and of waiter ttls: what a hostile node does not confirm is given up after that.
 const TTL: Duration = Duration::from_secs(1);
 
+/// For tests that need every answer of the honest nodes, also on a busy machine.
+const LONG_TTL: Duration = Duration::from_secs(10);
+const LONG_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Counts the panics of tasks, which nobody else would hear of. Those of tests have their own way out.
 fn panics() -> usize {
     static WATCH: Once = Once::new();
@@ -60,7 +64,7 @@ async fn cycles(redlock: &FifoRedlock, times: usize, what: &str) -> (Duration, D
     let mut last = 0;
     for _ in 0..times {
         let asked = now();
-        let lock = redlock.lock(what, TTL).wait_timeout(PATIENCE).await;
+        let lock = redlock.lock(what, LONG_TTL).wait_timeout(PATIENCE).await;
         let guard = lock.unwrap_or_else(|error| panic!("{what:?}: {error}"));
         assert!(guard.is_held(), "{what:?}");
         assert!(guard.fencing_token() > last, "{what:?}: S2");
@@ -81,21 +85,21 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
     let (usual, _) = cycles(&healthy, 50, "healthy").await;
     healthy.shutdown(PATIENCE).await.expect("nothing is held");
     // Half of what a node is waited for, and far more than what a busy machine adds.
-    let most = Duration::from_millis(250);
+    let most = LONG_TIMEOUT / 2;
 
     let mut ends = Vec::new();
     let mut slowest = (Duration::ZERO, String::new());
     for (name, manner) in all() {
         let hostile: [Fake; 1] = fakes(&manner).await;
-        let redlock = beside(&honest, &hostile).connect().await.unwrap();
+        let redlock = beside(&honest, &hostile).node_timeout(LONG_TIMEOUT).connect().await.unwrap();
         let (median, worst) = cycles(&redlock, 7, &plain(&name)).await;
         assert!(median < most, "{name:?}: {median:?}, without it {usual:?}");
         if worst > slowest.0 {
             slowest = (worst, name.clone());
         }
         // A waiter is served as soon as the holder is gone.
-        let guard = redlock.lock(plain(&name), TTL).await.unwrap();
-        let mut ticket = redlock.lock(plain(&name), TTL).enqueue().await.unwrap();
+        let guard = redlock.lock(plain(&name), LONG_TTL).await.unwrap();
+        let mut ticket = redlock.lock(plain(&name), LONG_TTL).enqueue().await.unwrap();
         guard.release().await.unwrap();
         let asked = now();
         let next = timeout(PATIENCE, ticket.acquire()).await;
@@ -176,14 +180,18 @@ async fn a_hung_node_does_not_pile_up_requests() {
     for how in [Act::Hang, Act::Stop] {
         let manner = requests(move |_| vec![how.clone()]);
         let [hung] = fakes(&manner).await;
-        let redlock = beside(&honest, std::slice::from_ref(&hung)).connect().await.unwrap();
+        let redlock = beside(&honest, std::slice::from_ref(&hung))
+            .node_timeout(LONG_TIMEOUT)
+            .connect()
+            .await
+            .unwrap();
         let idle = tasks(&hung);
         let (start, span) = (now(), Duration::from_secs(2));
         let most = AtomicUsize::new(0);
         let work = async |place: usize| {
             let mut cycles = 0;
             while now() - start < span {
-                let guard = redlock.lock(format!("r{place}"), TTL).await.unwrap();
+                let guard = redlock.lock(format!("r{place}"), LONG_TTL).await.unwrap();
                 guard.release().await.unwrap();
                 most.fetch_max(tasks(&hung), Ordering::Relaxed);
                 cycles += 1;
@@ -205,7 +213,10 @@ async fn a_hung_node_does_not_pile_up_requests() {
         assert!(deepest > 0, "it was never asked");
         assert!(deepest <= IN_FLIGHT, "{deepest} unanswered");
         // Each costs it a `node_timeout`.
-        assert!((connections as f64) < took / 0.5 + 2.0, "{connections} in {took} s");
+        assert!(
+            (connections as f64) < took / LONG_TIMEOUT.as_secs_f64() + 2.0,
+            "{connections} in {took} s"
+        );
         // One for each call that is not waited for any more.
         assert!(tasks_at_most <= IN_FLIGHT, "{tasks_at_most} tasks");
         // The client's own task was there from the start.

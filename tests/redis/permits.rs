@@ -16,7 +16,8 @@ const TTL: Duration = Duration::from_secs(30);
 async fn s8_a_thousand_callers_at_once_get_a_thousand_permits_and_nobody_gets_more() {
     let servers = servers(3);
     // The default length of a line, which limits only `enqueue`.
-    let redlock = connect(builder(&servers).fifo_queue_length(Some(64))).await;
+    let redlock =
+        connect(builder(&servers).node_timeout(TTL / 3).fifo_queue_length(Some(64))).await;
     let vendor = redlock.semaphore("vendor", 1000);
     let permits = try_join_all((0..1000).map(|_| vendor.acquire(TTL))).await.expect("all are free");
     assert_eq!(vendor.available().await.expect("a quorum"), 0);

@@ -11,6 +11,7 @@ use std::{
 use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, Ticket};
 use tokio::{
     runtime::{Builder, Runtime},
+    sync::oneshot,
     time::{sleep, timeout},
 };
 
@@ -89,7 +90,7 @@ async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
     thread::spawn(move || {
         small().block_on(async {
             let redlock = client_at(&urls).await;
-            let first = redlock.lock("first", TTL).await.expect("free");
+            let first = redlock.lock("first", PATIENCE).await.expect("free");
             first.release().await.expect("held");
             give.send(redlock).expect("taken");
             while blocks.try_recv().is_err() {
@@ -99,15 +100,16 @@ async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
         });
     });
     let redlock = redlock.recv().expect("connected");
+    let (begin, begun) = oneshot::channel();
     let work = tokio::spawn(async move {
         let work = async |_| {
             now_block.send(()).expect("it listens");
+            begin.send(()).expect("it listens");
             std::future::pending::<()>().await;
         };
         redlock.lock("r", TTL).run(work).await
     });
-    until("the lock is held", || servers.iter().all(|server| server.number(&["EXISTS", "r"]) == 1))
-        .await;
+    begun.await.expect("the work begins");
     let lock = next.lock("r", TTL).wait_forever();
     let second = timeout(PATIENCE, lock).await.expect("served");
     let stopped = timeout(TTL, work).await;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::FifoRedlock;
+use redlock_fifo::{FifoRedlock, admin::Inspection};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -136,11 +136,13 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Waits until `name` has a holder and that many waiters.
+/// Waits until `name` has a holder and that many waiters on every node.
 async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: usize) {
     let holds = async || {
         let seen = redlock.admin().inspect(name).await.expect("a quorum");
-        (seen.holders().len(), seen.waiters().len()) == (1, waiters)
+        let has_them =
+            |view: &Inspection| (view.holders().len(), view.waiters().len()) == (1, waiters);
+        seen.nodes().all(|(_, view)| view.is_ok_and(has_them))
     };
     until(&format!("{waiters} wait for {name}"), holds).await;
 }

@@ -99,6 +99,7 @@ fn start(place: usize, servers: &[Server], store: &Server, setting: Setting) -> 
     let lease = setting.lease.as_millis();
     let mut worker = Worker::start_at(&urls, &format!("name={place},lease={}", lease / 2));
     worker.order(&format!("add {} {lease}", store.url()));
+    worker.expect("adding");
     worker
 }
 

@@ -13,10 +13,16 @@ use crate::{
 
 /// Has this process add to all sets until it is to stop.
 pub(crate) async fn add(redlock: &FifoRedlock, url: &str, lease: Duration, toil: &mut Toil) {
-    for check in Check::ALL {
+    let mut stores = Vec::new();
+    for _ in Check::ALL {
+        stores.push(Store::connect(url).await);
+    }
+    // A pause before this point would make `connect` time out.
+    report("adding");
+    for (check, store) in Check::ALL.into_iter().zip(stores) {
         let writer = Writer {
             redlock: redlock.clone(),
-            store: Store::connect(url).await,
+            store,
             check,
             lease,
             chance: Chance::new(u64::from(std::process::id()), 0),

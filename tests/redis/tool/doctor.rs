@@ -29,11 +29,8 @@ const SECRET: &str = "s3cret";
 
 /// What `doctor` prints, and its exit code. Only the test of slow nodes lets the round trip matter.
 fn doctor(nodes: &str, options: &str) -> (String, Option<i32>) {
-    let mut tool = command(&[], &["doctor", "--nodes", nodes]);
-    tool.args(options.split_whitespace());
-    if !options.contains("--node-timeout") {
-        tool.args(["--node-timeout", "10s"]);
-    }
+    let args = ["doctor", "--nodes", nodes].into_iter().chain(options.split_whitespace());
+    let mut tool = command(&[], &Vec::from_iter(args));
     if options.contains("--user") {
         tool.env("REDISCLI_AUTH", SECRET);
     }
@@ -121,8 +118,8 @@ fn a_wrong_list_of_nodes_is_found() {
 fn a_slow_round_trip_is_found() {
     let (server, carrier) = (Server::start(), carrier());
     let link = link(&carrier, &server);
-    link.set(Way::Slow(Duration::from_millis(11)));
-    finds(link.url(), "--node-timeout 100ms", &["warning round_trip: a round trip takes"]);
+    link.set(Way::Slow(Duration::from_millis(55)));
+    finds(link.url(), "--node-timeout 500ms", &["warning round_trip: a round trip takes"]);
 }
 
 #[test]

@@ -24,6 +24,10 @@ fn start(servers: &[Server], args: &[&str]) -> Child {
 
 fn command(servers: &[Server], args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_redlock-fifo"));
+    // The program asks only once, and the machine may be busy.
+    if !args.contains(&"--node-timeout") {
+        command.args(["--node-timeout", "10s"]);
+    }
     command.args(args).env_remove("REDIS_URLS").env_remove("REDISCLI_AUTH");
     if !servers.is_empty() {
         command.env("REDIS_URLS", urls(servers).join(","));

@@ -13,7 +13,7 @@ use test_support::Server;
 
 use super::{
     command, first_line,
-    locks::{ask, named, outline, read},
+    locks::{ask, named, outline, read, until_all_have},
     outcome, start,
 };
 use crate::{
@@ -101,6 +101,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
     let admin = named(&servers, "admin").await;
     let _writer = admin.lock(NAME, TTL).enqueue().await.expect("room");
     let _later = admin.lock(NAME, TTL).shared().enqueue().await.expect("room");
+    until_all_have(&servers, NAME, 2).await;
 
     let (told, code) = ask(&servers, &["list"]);
     assert_eq!(code, Some(0));

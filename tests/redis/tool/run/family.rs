@@ -135,15 +135,16 @@ fn all_processes_are_killed_at_once_when_the_holder_is_killed() {
 #[test]
 fn a_signal_to_the_whole_job_reaches_the_command_exactly_once() {
     let servers = servers(1);
-    let script = "trap '' TERM; sleep 100 & trap 'echo TERM' TERM; trap 'kill -9 $!; exit 3' USR1
+    let script = "trap '' HUP; sleep 100 & trap 'echo HUP' HUP; trap 'kill -9 $!; exit 3' USR1
         echo $PPID; until wait; do :; done";
     let job = Job::run(&servers, "r", script);
     job.holder();
     // Two signals that arrive together would count as one.
     send(job.pid(), Signal::STOP);
-    kill_process_group(job.pid(), Signal::TERM).unwrap();
-    assert_eq!(job.line(), "TERM");
+    kill_process_group(job.pid(), Signal::HUP).unwrap();
+    assert_eq!(job.line(), "HUP");
     send(job.pid(), Signal::CONT);
+    // A HUP that was passed on would arrive first.
     send(job.pid(), Signal::USR1);
     job.ends(3, &[]);
 }
@@ -174,7 +175,7 @@ fn s3_all_processes_get_term_and_then_kill_before_a_lease_runs_out() {
     let (servers, carrier) = (servers(3), carrier());
     let links = links(&carrier, &servers);
     let nodes: Vec<_> = links.iter().map(|link| link.url()).collect();
-    let options = format!("r --ttl 5 --nodes {}", nodes.join(","));
+    let options = format!("r --ttl 15 --nodes {}", nodes.join(","));
     let Tree { job, workers, .. } = Tree::start(&servers, &options);
     let next = successor(&servers, &workers);
     for link in &links {
@@ -194,7 +195,7 @@ fn a_revoked_command_gets_term_and_time_to_clean_up() {
     let servers = servers(1);
     let script = "sleep 100 & trap 'sleep 0.1; echo cleaned' TERM; echo ready; wait";
     let job = super::ready(Job::run(&servers, "r", script));
-    Job::shell(&servers, "redlock-fifo revoke r >&2", "").ends(0, &[]);
+    Job::shell(&servers, "redlock-fifo revoke r --node-timeout 10s >&2", "").ends(0, &[]);
     let told = job.ends(70, &["cleaned"]);
     assert!(told.contains("revoked"), "{told}");
 }
@@ -211,7 +212,7 @@ fn s3_there_is_no_time_to_clean_up_when_the_lock_is_already_open() {
     for server in &servers[..2] {
         server.command(&["SET", "r", "somebody else"]);
     }
-    Job::shell(&servers, "redlock-fifo revoke s --now >&2", "").ends(0, &[]);
+    Job::shell(&servers, "redlock-fifo revoke s --now --node-timeout 10s >&2", "").ends(0, &[]);
     lost.fails(70, "the lease was lost");
     revoked.fails(70, "the lease was lost");
 }

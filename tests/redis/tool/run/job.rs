@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use procfs::process::{Process, all_processes};
 use rustix::{
     process::{Pid, Signal, getsid, kill_process, kill_process_group},
     pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt},
@@ -35,7 +36,8 @@ pub(super) struct Job {
 impl Job {
     /// Runs `script` under the lock. The job's process is the program itself.
     pub(super) fn run(servers: &[Server], options: &str, script: &str) -> Self {
-        Self::shell(servers, &format!(r#"exec redlock-fifo run {options} -c "$SCRIPT""#), script)
+        let line = format!(r#"exec redlock-fifo run {options} --node-timeout 10s -c "$SCRIPT""#);
+        Self::shell(servers, &line, script)
     }
 
     /// Runs `line`, which finds `script` in `$SCRIPT`.
@@ -95,11 +97,16 @@ impl Job {
         Pid::from_raw(self.line().parse().expect("a process id")).unwrap()
     }
 
-    /// The same for the process that holds the lock. It leaves the job just after it has started the command.
+    /// The same for the process that holds the lock. Waits for what may still be missing when the command starts.
     #[track_caller]
     pub(super) fn holder(&self) -> Pid {
         let holder = self.process();
         until("the holder has its own session", || getsid(Some(holder)) == Ok(holder));
+        let wrapper = Process::new(holder.as_raw_pid()).unwrap().stat().unwrap().ppid;
+        until("the wrapper has its witness", || {
+            let mut all = all_processes().unwrap().filter_map(|process| process.ok()?.stat().ok());
+            all.any(|process| process.ppid == wrapper && process.comm == "cat")
+        });
         holder
     }
 
