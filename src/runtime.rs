@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tokio::{task::AbortHandle, time::sleep};
 use uuid::Uuid;
 
-use crate::proto::time::Time;
+use crate::proto::{time::Time, timing::as_millis};
 
 /// Where a client's time comes from.
 #[derive(Clone, Copy, Debug)]
@@ -55,9 +55,7 @@ impl Clock {
             Self::Boot => unix_millis(),
             #[cfg(feature = "test-util")]
             Self::Tokio { .. } => {
-                MEMORY_EPOCH_MILLIS
-                    + u64::try_from(self.now().since(Time::default()).as_millis())
-                        .unwrap_or_default()
+                MEMORY_EPOCH_MILLIS + as_millis(self.now().since(Time::default()))
             }
         }
     }
@@ -75,9 +73,7 @@ fn instant_now() -> Instant {
 
 #[allow(clippy::disallowed_methods)]
 fn unix_millis() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, as_millis)
 }
 
 /// How long before this machine's boot the clock's origin lies. A server may have been up for longer than this machine,
@@ -87,11 +83,7 @@ const BEFORE_BOOT: Duration = Duration::from_secs(100 * 365 * 86_400);
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn boot_time() -> Duration {
     let at = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    let since_boot = Duration::new(
-        u64::try_from(at.tv_sec).unwrap_or_default(),
-        u32::try_from(at.tv_nsec).unwrap_or_default(),
-    );
-    BEFORE_BOOT + since_boot
+    BEFORE_BOOT + Duration::try_from(at).unwrap_or_default()
 }
 
 /// Other platforms use std's monotonic clock. As documented, it may stop during a suspend on macOS and Windows.
