@@ -254,7 +254,7 @@ pub(crate) struct Run {
     /// A text that `list`, `show` and `top` display with this request
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// How long the lock stays taken if this machine fails; at most --restart-grace
+    /// How long the lock stays taken if this machine fails
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "10s")]
     pub(crate) ttl: Duration,
     /// Run this text with $SHELL -c instead of COMMAND

@@ -13,8 +13,8 @@ pub(crate) const LOST: u8 = 70;
 
 #[derive(Debug)]
 pub(crate) struct Failure {
-    code: u8,
-    message: Option<String>,
+    pub(crate) code: u8,
+    pub(crate) message: Option<String>,
 }
 
 impl Failure {
@@ -29,23 +29,22 @@ impl Failure {
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(USAGE, message)
     }
-
-    pub(crate) fn code(&self) -> u8 {
-        self.code
-    }
-
-    pub(crate) fn message(&self) -> Option<&str> {
-        self.message.as_deref()
-    }
 }
 
 impl From<BuildError> for Failure {
     fn from(error: BuildError) -> Self {
-        let code = match error {
-            BuildError::Unreachable { .. } | BuildError::WrongServer { .. } => UNAVAILABLE,
-            _ => USAGE,
-        };
-        Self::new(code, error.to_string())
+        match &error {
+            // The library's message ends with advice for programmers.
+            BuildError::Unreachable { failures, .. } => {
+                let causes = failures.iter().map(|(node, why)| format!("; {node}: {why}"));
+                Self::new(
+                    UNAVAILABLE,
+                    format!("too few nodes can be reached{}", String::from_iter(causes)),
+                )
+            }
+            BuildError::WrongServer { .. } => Self::new(UNAVAILABLE, error.to_string()),
+            _ => Self::usage(error.to_string()),
+        }
     }
 }
 

@@ -29,10 +29,10 @@ async fn main() -> ExitCode {
     let code = match carry_out(Args::parse()).await {
         Ok(code) => code,
         Err(failure) => {
-            if let Some(message) = failure.message() {
+            if let Some(message) = failure.message {
                 text::complain(message);
             }
-            failure.code()
+            failure.code
         }
     };
     ExitCode::from(code)
