@@ -1,6 +1,6 @@
 //! Servers, clients of them, and conditions that are awaited.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
 use redlock_fifo::{Builder, FifoRedlock};
 use rustix::time::{ClockId, clock_gettime};
@@ -26,9 +26,10 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// That many servers.
+/// That many servers. They start at once, so that clients take them for a new deployment even on a busy machine.
 pub(crate) fn servers(count: usize) -> Vec<Server> {
-    (0..count).map(|_| Server::start()).collect()
+    let starting: Vec<_> = (0..count).map(|_| thread::spawn(Server::start)).collect();
+    starting.into_iter().map(|server| server.join().expect("it starts")).collect()
 }
 
 /// A builder without nodes that sets no bounds on waiting.

@@ -1,6 +1,6 @@
 //! Real servers for the behaviours, in real time.
 
-use std::{thread, time::Duration};
+use std::time::Duration;
 
 use redis::{FromRedisValue, Value};
 use redlock_fifo::{Builder, FifoRedlock};
@@ -8,7 +8,7 @@ use tokio::{runtime::Runtime, time::Instant};
 
 use test_support::Server;
 
-use crate::cluster::Nodes;
+use crate::{clients::servers, cluster::Nodes};
 
 /// Servers of one test.
 #[derive(Debug)]
@@ -33,9 +33,7 @@ impl Nodes for Servers {
     const MANY: usize = 5;
 
     fn start(nodes: usize) -> Self {
-        let starting: Vec<_> = (0..nodes).map(|_| thread::spawn(Server::start)).collect();
-        let start = |server: thread::JoinHandle<Server>| server.join().expect("it starts");
-        Self(starting.into_iter().map(start).collect())
+        Self(servers(nodes))
     }
 
     fn builder(&self) -> Builder {
