@@ -195,7 +195,7 @@ A cron job that one of several hosts runs, while the others stay silent:
   redlock-fifo run nightly --no-wait --min-hold 1m --quiet -E 0 -- ./backup.sh
 
 Signals:
-  HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. A process that starts just as a signal is sent can miss it. Ctrl-Z stops the command, and the lock stays held.
+  HUP, INT, QUIT and TERM go to the command and all its processes; USR1 and USR2 go to the command alone. Any of these that was ignored at the start, as under nohup, stays ignored. A signal to the whole job, such as Ctrl-C, is not sent a second time; this needs `cat` in PATH. A program that passes signals on, such as timeout, repeats them for its children. If any process handles a signal, those that start at that moment can miss it. Ctrl-Z stops the command, and the lock stays held.
 
 When the command is ended:
   If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once.

@@ -56,7 +56,7 @@ impl<'a> Deadline<'a> {
         if let Some((_, since)) = self.ending
             && (since.elapsed() >= self.span / 4 || self.spare().is_zero())
         {
-            family::kill(&[]);
+            family::signal(getpid(), Signal::KILL, |_| true);
             // /proc may hide the command.
             family.signal_child(Signal::KILL);
         }

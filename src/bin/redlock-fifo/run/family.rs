@@ -5,7 +5,7 @@ use std::{
     process::Child,
 };
 
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, wait};
 
 use super::processes::{self, Process};
 use crate::signals::exit_code;
@@ -75,34 +75,24 @@ pub(super) fn descendants(root: Pid) -> Vec<Process> {
     found
 }
 
-/// Sends `signal` to the descendants of `root` that `is_meant` selects. In their order, no script goes on after a step has
-/// died, and no reader in a pipeline takes its writer's death for the end of the input.
+/// Sends `signal` to the descendants of `root` that `is_meant` selects. Returns whether there were any.
 ///
-/// A process that starts meanwhile misses the signal. Stopping all of them first would prevent that, but the kernel sends
-/// HUP to a stopped group when its parent ends, and so cuts its clean-up short.
-pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> bool) {
-    for process in descendants(root).into_iter().filter(is_meant) {
-        let _ = kill_process(process.pid, signal);
-        // A stopped process would not handle the signal.
-        let _ = kill_process(process.pid, Signal::CONT);
-    }
-}
-
-/// Kills the descendants of this process, except for `spared` and theirs. Returns whether there were any.
-///
-/// The search repeats until it finds no more, because a process may have started another before it was killed.
-pub(super) fn kill(spared: &[Pid]) -> bool {
-    let (mut family, mut killed) = (HashSet::from([getpid().as_raw_pid()]), 0);
+/// In the order of [`descendants`], no script goes on after a step has died, and no reader in a pipeline takes its writer's
+/// death for the end of the input. The search repeats for the processes that started meanwhile, unless those may belong to
+/// a clean-up. Stopping all processes first would be exact, but the kernel sends HUP to a stopped group whose parent ends.
+pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> bool) -> bool {
+    let (mut seen, mut reached) = (HashSet::new(), Vec::new());
     loop {
-        let before = killed;
-        for Process { pid, parent, .. } in processes::all() {
-            if family.contains(&parent) && !spared.contains(&pid) && family.insert(pid.as_raw_pid())
-            {
-                killed += usize::from(kill_process(pid, Signal::KILL).is_ok());
+        let before = reached.len();
+        for process in descendants(root).into_iter().filter(&is_meant) {
+            if seen.insert(process.pid) && kill_process(process.pid, signal).is_ok() {
+                // A stopped process would not handle the signal.
+                let _ = kill_process(process.pid, Signal::CONT);
+                reached.push(process);
             }
         }
-        if killed == before {
-            return killed > 0;
+        if reached.len() == before || reached.iter().any(|process| process.may_survive(signal)) {
+            return !reached.is_empty();
         }
     }
 }

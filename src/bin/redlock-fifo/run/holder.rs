@@ -186,7 +186,7 @@ impl Holder<'_> {
                 notice_at = Some(now + NOTICE_AFTER);
             } else if interrupted.take().is_some_and(|at| now <= at + NOTICE_AFTER) {
                 // Background jobs ignore Ctrl-C, but the user expects the prompt back.
-                family::signal(getpid(), Signal::TERM, |it| it.ignores_interrupts);
+                family::signal(getpid(), Signal::TERM, |it| it.ignores(Signal::INT));
             } else if notice_at.take_if(|at| *at <= now).is_some() && !self.args.quiet {
                 let left: Vec<_> =
                     family::descendants(getpid()).iter().map(|it| it.pid.to_string()).collect();

@@ -1,6 +1,6 @@
 //! What the system tells about its processes. Only Linux lets a process adopt orphans.
 
-use rustix::process::{Pid, getpid};
+use rustix::process::{Pid, Signal, getpid};
 
 pub(super) use system::{adopt_orphans, all, is_ignored};
 
@@ -9,13 +9,28 @@ pub(super) struct Process {
     pub(super) pid: Pid,
     pub(super) parent: i32,
     pub(super) group: i32,
-    /// Shells make their background jobs ignore Ctrl-C.
-    pub(super) ignores_interrupts: bool,
+    /// Sets of signals, with one bit for each.
+    ignored: u64,
+    caught: u64,
+}
+
+impl Process {
+    pub(super) fn ignores(&self, signal: Signal) -> bool {
+        has(self.ignored, signal)
+    }
+
+    pub(super) fn may_survive(&self, signal: Signal) -> bool {
+        has(self.ignored | self.caught, signal)
+    }
+}
+
+fn has(set: u64, signal: Signal) -> bool {
+    set & (1 << (signal.as_raw() - 1)) != 0
 }
 
 /// The group of this process. It is 0 if its leader is outside the PID namespace, which `getpgrp` of rustix rejects.
 pub(super) fn own_group() -> Option<i32> {
-    all().find(|process| process.pid == getpid()).map(|process| process.group)
+    all().iter().find(|process| process.pid == getpid()).map(|process| process.group)
 }
 
 #[cfg(target_os = "linux")]
@@ -25,7 +40,7 @@ mod system {
     use procfs::process::{self, Stat};
     use rustix::process::{Pid, Signal, getpid, set_child_subreaper};
 
-    use super::Process;
+    use super::{Process, has};
 
     pub(in crate::run) fn adopt_orphans() -> io::Result<()> {
         // The /proc of another PID namespace would name the wrong processes.
@@ -37,24 +52,20 @@ mod system {
 
     /// Whether this process ignores `signal`.
     pub(in crate::run) fn is_ignored(signal: Signal) -> bool {
-        own().is_some_and(|own| ignores(&own, signal))
+        own().is_some_and(|own| has(own.sigignore, signal))
     }
 
-    pub(in crate::run) fn all() -> impl Iterator<Item = Process> {
+    pub(in crate::run) fn all() -> Vec<Process> {
         let read = |process: process::Process| {
             let stat = process.stat().ok()?;
-            let (pid, ignores_interrupts) = (Pid::from_raw(stat.pid)?, ignores(&stat, Signal::INT));
-            Some(Process { pid, parent: stat.ppid, group: stat.pgrp, ignores_interrupts })
+            let (pid, ignored, caught) = (Pid::from_raw(stat.pid)?, stat.sigignore, stat.sigcatch);
+            Some(Process { pid, parent: stat.ppid, group: stat.pgrp, ignored, caught })
         };
-        process::all_processes().into_iter().flatten().flatten().filter_map(read)
+        process::all_processes().into_iter().flatten().flatten().filter_map(read).collect()
     }
 
     fn own() -> Option<Stat> {
         process::Process::myself().ok()?.stat().ok()
-    }
-
-    fn ignores(process: &Stat, signal: Signal) -> bool {
-        process.sigignore & (1 << (signal.as_raw() - 1)) != 0
     }
 }
 
@@ -77,15 +88,15 @@ mod system {
         matches!(signal, Signal::HUP | Signal::INT) && survives().is_ok_and(|it| it.success())
     }
 
-    pub(in crate::run) fn all() -> impl Iterator<Item = Process> {
+    pub(in crate::run) fn all() -> Vec<Process> {
         let columns = ["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="];
         let table = Command::new("/bin/ps").args(columns).output().map(|output| output.stdout);
         let read = |line: &str| {
             let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
             let (pid, parent, group) = (numbers.next()??, numbers.next()??, numbers.next()??);
-            Some(Process { pid: Pid::from_raw(pid)?, parent, group, ignores_interrupts: false })
+            // Any signal may be caught, for all that is known here.
+            Some(Process { pid: Pid::from_raw(pid)?, parent, group, ignored: 0, caught: u64::MAX })
         };
-        let table = table.unwrap_or_default();
-        Vec::from_iter(String::from_utf8_lossy(&table).lines().filter_map(read)).into_iter()
+        String::from_utf8_lossy(&table.unwrap_or_default()).lines().filter_map(read).collect()
     }
 }

@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 use super::{
     TICK,
     family::{self, Family},
-    prepare, processes,
+    prepare,
+    processes::{self, Process},
 };
 use crate::{
     failure::{Failure, LOST},
@@ -24,12 +25,12 @@ use crate::{
 };
 
 /// How long after the witness's death a signal to the group may still reach this process's main thread on a busy machine.
-const LATEST_SIGNAL: Duration = Duration::from_secs(2);
+const LATEST_SIGNAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn wrap() -> Result<u8, Failure> {
     let mut signals = prepare()?;
     // A shell that starts this program with `exec` leaves it the shell's children.
-    let strangers: Vec<_> = family::descendants(getpid()).iter().map(|it| it.pid).collect();
+    let strangers = family::descendants(getpid());
     let mut holder = Command::new(env::current_exe()?);
     holder.arg(format!("--wrapper={}", getpid())).args(env::args_os().skip(1));
     let (mut family, mut passed_on) = (Family::of(holder.spawn()?), Vec::new());
@@ -55,7 +56,8 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
     drop(witness);
     if let Some(signal) = family.killed_by() {
         // Only the holder knew how long the lease lasts, so there is no time for TERM.
-        while family::kill(&strangers) {
+        let is_ours = |process: &Process| strangers.iter().all(|other| other.pid != process.pid);
+        while family::signal(getpid(), Signal::KILL, is_ours) {
             sleep(TICK).await;
             family.reap(|_, _| {});
         }

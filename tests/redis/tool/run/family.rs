@@ -24,9 +24,9 @@ const ESCAPES: [&str; 5] = [
     r#"redlock-fifo run inner --quiet -c "$WORKER" &"#,
 ];
 
-/// A worker that reports the first TERM, and survives all of them.
+/// A worker that survives TERM and reports it once, even if `timeout` or a nested `run` repeats it.
 const STUBBORN: &str =
-    r#"sleep 100 & trap "trap \"\" TERM; echo TERM" TERM; echo $$; wait; exec sleep 100"#;
+    r#"sleep 100 & trap got=TERM TERM; echo $$; wait; trap "" TERM; echo $got; exec sleep 100"#;
 
 /// A job whose command has started a stubborn worker in each way.
 struct Tree {
@@ -89,6 +89,29 @@ fn a_worker_cleans_up_even_if_the_leader_of_its_group_ends_first() {
     let job = super::ready(super::ready(Job::run(&servers, "r", script)));
     send(job.pid(), Signal::TERM);
     job.ends(128 + 15, &["cleaned"]);
+}
+
+#[test]
+fn term_reaches_workers_that_start_while_it_is_sent() {
+    let servers = servers(1);
+    let script =
+        "for _ in 1 2 3 4; do while :; do sleep 100 & sleep 0.002; done & done; echo ready; wait";
+    let job = super::ready(Job::run(&servers, "r", script));
+    send(job.pid(), Signal::TERM);
+    job.ends(128 + 15, &[]);
+}
+
+#[test]
+fn a_killed_pipeline_does_not_take_its_input_for_complete() {
+    let servers = servers(1);
+    // The writer's bystanders give the reader time to see the end of its input.
+    let script = "echo $PPID; (for _ in $(seq 100); do sleep 100 >&- & done; echo; wait) |
+        { read _; sh -c 'echo ready; read _; echo complete'; exit; }";
+    let job = Job::run(&servers, "r", script);
+    let holder = job.holder();
+    let job = super::ready(job);
+    send(holder, Signal::KILL);
+    job.fails(70, "died of signal 9");
 }
 
 #[test]
