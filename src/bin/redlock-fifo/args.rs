@@ -201,7 +201,7 @@ When the command is ended:
   If the lease cannot be renewed or is revoked, if --max-hold is reached, or if redlock-fifo is killed, all of the command's processes get TERM. KILL follows after a quarter of the ttl, before anyone else can get the lock. If the servers have lost the lock, KILL follows at once.
 
 What is not covered:
-  A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run), and a program that forks and exits every few milliseconds. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
+  A second redlock-fifo process holds the lock, and the two watch each other. If both are killed or stopped, the command goes on without the lock. So do processes that redlock-fifo may not signal (sudo) or see (hidepid), or that a daemon starts (docker, systemd-run). A program that keeps forking and exiting might escape too. On systems other than Linux, a process is covered only while its parent lives, and the lock is released when the command itself ends. To be safe in these cases, have your store check the token in FENCING_TOKEN.
 
 Exit codes:
   The command's, or 128 + n if signal n ended the command or the wait. Otherwise:

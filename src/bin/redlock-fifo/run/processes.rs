@@ -61,7 +61,22 @@ mod system {
             let (pid, ignored, caught) = (Pid::from_raw(stat.pid)?, stat.sigignore, stat.sigcatch);
             Some(Process { pid, parent: stat.ppid, group: stat.pgrp, ignored, caught })
         };
-        process::all_processes().into_iter().flatten().flatten().filter_map(read).collect()
+        let mut all: Vec<_> =
+            process::all_processes().into_iter().flatten().flatten().filter_map(read).collect();
+        // A process could stay ahead of that slow search by forking and exiting. This process has then adopted its successor.
+        let late = own_children()
+            .into_iter()
+            .flatten()
+            .filter(|pid| all.iter().all(|it| it.pid.as_raw_pid() != *pid));
+        let late: Vec<_> = late.filter_map(|pid| read(process::Process::new(pid).ok()?)).collect();
+        all.extend(late);
+        all
+    }
+
+    /// The children of the main thread, which is the one that adopts.
+    fn own_children() -> Option<impl Iterator<Item = i32>> {
+        let children = process::Process::myself().ok()?.task_main_thread().ok()?.children().ok()?;
+        Some(children.into_iter().map(u32::cast_signed))
     }
 
     fn own() -> Option<Stat> {
