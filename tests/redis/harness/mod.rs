@@ -76,7 +76,11 @@ pub(crate) fn calls(server: &Server) -> u64 {
 
 /// How many wait for `r` on this server.
 pub(crate) fn waiting(server: &Server) -> i64 {
-    server.number(&["ZCARD", "{r}:redlock-fifo:queue"])
+    waiting_for(server, "r")
+}
+
+fn waiting_for(server: &Server, name: &str) -> i64 {
+    server.number(&["ZCARD", &format!("{{{name}}}:redlock-fifo:queue")])
 }
 
 /// All that is left on the servers, but counters.
@@ -87,5 +91,10 @@ pub(crate) fn left(servers: &[Server]) -> Vec<String> {
 
 /// Waits until the line of `r` has this length on all servers.
 pub(crate) async fn until_in_line(servers: &[Server], length: i64) {
-    until("all stand in line", || servers.iter().all(|server| waiting(server) == length)).await;
+    until_in_line_for(servers, "r", length).await;
+}
+
+/// The same for any name.
+pub(crate) async fn until_in_line_for(servers: &[Server], name: &str, length: i64) {
+    until("all stand in line", || servers.iter().all(|it| waiting_for(it, name) == length)).await;
 }

@@ -24,7 +24,7 @@ use test_support::Server;
 use super::{command, outcome, start};
 use crate::{
     clients::{PATIENCE, builder, client, now, servers, until, urls},
-    harness::unhurried,
+    harness::{unhurried, until_in_line_for},
     refusals::Cause,
 };
 
@@ -57,15 +57,6 @@ pub(super) fn outline(servers: &[Server], args: &[&str]) -> Vec<String> {
 /// A client with a name that is easy to read.
 pub(super) async fn named(servers: &[Server], name: &str) -> FifoRedlock {
     unhurried().nodes(urls(servers)).client_name(name).connect().await.expect("connected")
-}
-
-/// Waits until every node has that many waiters for `name`. `enqueue` returns when a quorum has them.
-pub(super) async fn until_all_have(servers: &[Server], name: &str, waiters: i64) {
-    let queue = format!("{{{name}}}:redlock-fifo:queue");
-    until("all nodes agree", || {
-        servers.iter().all(|server| server.number(&["ZCARD", &queue]) == waiters)
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,7 +108,7 @@ async fn one_lock_is_shown_with_its_line() {
     let web = named(&servers, "web-1").await;
     let _guard = web.lock("nightly", TTL).label("job 7").await.expect("free");
     let _waits = web.lock("nightly", TTL).enqueue().await.expect("room");
-    until_all_have(&servers, "nightly", 1).await;
+    until_in_line_for(&servers, "nightly", 1).await;
     let seen = web.admin().inspect("nightly").await.expect("a quorum");
     let holder = seen.holders().first().expect("held").id();
     let waiter = seen.waiters()[0].id();
@@ -289,7 +280,7 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
     let redlock = client(&servers).await;
     let guard = redlock.lock("nightly", TTL).await.expect("free");
     let waits = redlock.lock("nightly", TTL).enqueue().await.expect("room");
-    until_all_have(&servers, "nightly", 1).await;
+    until_in_line_for(&servers, "nightly", 1).await;
     let lines = |args: &[&str]| -> Vec<String> {
         let (told, _) = ask(&servers, &[&["top"], args].concat());
         told.lines().map(str::to_owned).collect()

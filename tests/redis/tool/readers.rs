@@ -13,12 +13,13 @@ use test_support::Server;
 
 use super::{
     command, first_line,
-    locks::{ask, named, outline, read, until_all_have},
+    locks::{ask, named, outline, read},
     outcome, start,
 };
 use crate::{
     clients::{client, residue, servers},
     cluster::until,
+    harness::until_in_line_for,
 };
 
 const NAME: &str = "config";
@@ -101,7 +102,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
     let admin = named(&servers, "admin").await;
     let _writer = admin.lock(NAME, TTL).enqueue().await.expect("room");
     let _later = admin.lock(NAME, TTL).shared().enqueue().await.expect("room");
-    until_all_have(&servers, NAME, 2).await;
+    until_in_line_for(&servers, NAME, 2).await;
 
     let (told, code) = ask(&servers, &["list"]);
     assert_eq!(code, Some(0));
