@@ -101,16 +101,18 @@ async fn a_lease_is_renewed_three_times_per_ttl() {
     let ttl = Duration::from_secs(1);
     let servers = servers(3);
     let redlock = client(&servers).await;
-    let guard = lock(&redlock, "r", ttl).await;
     let since = now();
+    let guard = lock(&redlock, "r", ttl).await;
+    until("all nodes have voted", || servers.iter().all(|it| it.number(&["EXISTS", "r"]) == 1))
+        .await;
     reset(&servers);
     sleep(5 * ttl).await;
     assert!(guard.is_held());
     for server in &servers {
         let (scripts, _, others) = sent(server);
         println!("{scripts} renewals in 5 ttls");
-        // A renewal may go an eighth early, and the lock's own command may reach the last node after the reset.
-        let most = (now() - since).div_duration_f64(ttl / 3 * 7 / 8) as u64 + 2;
+        // This is 16, unless a busy machine has made the test take longer.
+        let most = (now() - since).div_duration_f64(ttl / 3) as u64 + 1;
         assert!((10..=most).contains(&scripts), "{scripts}");
         assert_eq!(others, [""; 0]);
     }

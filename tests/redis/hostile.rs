@@ -176,17 +176,18 @@ async fn a_hung_node_does_not_pile_up_requests() {
     /// A bound for the calls on one connection, however many cycles there are meanwhile.
     const IN_FLIGHT: usize = 1000;
     const LOCKERS: usize = 50;
+    const TIMEOUT: Duration = Duration::from_secs(1);
     let honest = servers(2);
     for how in [Act::Hang, Act::Stop] {
         let manner = requests(move |_| vec![how.clone()]);
         let [hung] = fakes(&manner).await;
         let redlock = beside(&honest, std::slice::from_ref(&hung))
-            .node_timeout(LONG_TIMEOUT)
+            .node_timeout(TIMEOUT)
             .connect()
             .await
             .unwrap();
         let idle = tasks(&hung);
-        let (start, span) = (now(), Duration::from_secs(2));
+        let (start, span) = (now(), 4 * TIMEOUT);
         let most = AtomicUsize::new(0);
         let work = async |place: usize| {
             let mut cycles = 0;
@@ -214,7 +215,7 @@ async fn a_hung_node_does_not_pile_up_requests() {
         assert!(deepest <= IN_FLIGHT, "{deepest} unanswered");
         // Each costs it a `node_timeout`.
         assert!(
-            (connections as f64) < took / LONG_TIMEOUT.as_secs_f64() + 2.0,
+            (connections as f64) < took / TIMEOUT.as_secs_f64() + 2.0,
             "{connections} in {took} s"
         );
         // One for each call that is not waited for any more.
