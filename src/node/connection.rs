@@ -79,22 +79,24 @@ impl Connection {
         }
     }
 
-    /// Runs a script, and loads it if the server has forgotten it. Both go in one pipeline then, so that no flush comes
-    /// between them.
+    /// Runs a script, and loads it if the server has forgotten it.
     pub(super) async fn invoke(&self, invocation: &Invocation) -> RedisResult<Value> {
-        let tagged = self.tag().map(|tag| invocation.tagged(tag));
-        let call = tagged.as_ref().unwrap_or(&invocation.cmd);
-        match self.request(call).await {
+        let call = invocation.encode(invocation.script.hash(), self.tag());
+        match self.request(&call).await {
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 // Box this rare path, so that it does not enlarge the future of every call.
-                let again = self.requests(vec![invocation.script.load(), call.clone()]);
-                let mut replies = Box::pin(again).await?.into_iter();
-                let (loaded, reply) = (replies.next(), replies.next().unwrap_or(Ok(Value::Nil)));
-                // If the script failed to load, report that error instead of the resulting `NOSCRIPT`.
-                reply.map_err(|error| loaded.and_then(Result::err).unwrap_or(error))
+                Box::pin(self.load_and_run(invocation.script.load(), call)).await
             }
             reply => reply,
         }
+    }
+
+    /// Loads a script and calls it in one pipeline, so that no flush comes between the two.
+    pub(super) async fn load_and_run(&self, load: Cmd, call: Cmd) -> RedisResult<Value> {
+        let mut replies = self.requests(vec![load, call]).await?.into_iter();
+        let (loaded, reply) = (replies.next(), replies.next().unwrap_or(Ok(Value::Nil)));
+        // If the script failed to load, report that error instead of the resulting `NOSCRIPT`.
+        reply.map_err(|error| loaded.and_then(Result::err).unwrap_or(error))
     }
 
     /// Sends commands in one round trip. A command that is refused does not hide the answers to the others.

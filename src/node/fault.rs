@@ -38,6 +38,9 @@ pub(super) fn in_script(message: &str) -> NodeError {
 
 /// Why a connection could not be opened.
 pub(super) fn no_connection(error: &RedisError) -> NodeError {
+    if error.is_connection_refusal() {
+        return not_listening();
+    }
     // This is the operating system's text about an address. It does not contain the login.
     if error.is_io_error() {
         return NodeError::Down(error.to_string());
@@ -67,7 +70,7 @@ pub(super) fn in_handshake(error: &RedisError) -> NodeError {
 pub(super) fn unknown(command: &str) -> NodeError {
     match command {
         "cluster|slots" => no_cluster(),
-        "sentinel|get-master-addr-by-name" => {
+        _ if command.starts_with("sentinel|") => {
             unsupported("the server is not a sentinel (use a redis:// URL)")
         }
         "script|load" | "evalsha" => unsupported("the server does not support Lua scripts"),
@@ -104,6 +107,11 @@ pub(super) fn unsupported(reason: impl Into<String>) -> NodeError {
 
 pub(super) fn not_redis() -> NodeError {
     unsupported("this is not a Redis server")
+}
+
+/// The host is up, but no server runs at the address.
+pub(super) fn not_listening() -> NodeError {
+    NodeError::Down("connection refused".to_owned())
 }
 
 /// A failover may be under way, so this can pass.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::join3;
 use redis::{Cmd, RedisResult, Value, cmd};
 
 use super::{
@@ -10,7 +10,7 @@ use super::{
     connection::Connection,
     fault,
     term::{Replica, Replication},
-    wire::{self, Invocation, Script, digest},
+    wire::{self, Edition, Invocation, Script, digest},
 };
 use crate::{
     error::NodeError,
@@ -29,6 +29,8 @@ pub(super) struct ServerInfo {
     pub(super) run_id: Option<String>,
     pub(super) run: Run,
     pub(super) clock: NodeClock,
+    /// The script for requests, which the handshake has loaded.
+    pub(super) batch: Edition,
     /// `None` if the server does not tell.
     pub(super) replication: Option<Replication>,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
@@ -80,10 +82,6 @@ pub(super) async fn shake(
     for load in loads {
         has(load, "script|load")?;
     }
-    // The probe follows the subscription, which it must see (R4).
-    let (is_subscribed, is_heard) =
-        join(subscribe(connection, context, listen), probe(connection, context)).await;
-    let listens = is_heard? & is_subscribed?;
     let run = Run {
         // Zero stands for an unknown run.
         id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
@@ -91,10 +89,17 @@ pub(super) async fn shake(
         latest_start: identity.up_since(received, into),
         is_successor: false,
     };
+    let batch = Edition::of(run.id);
+    // The probe follows the subscription, which it must see (R4).
+    let (subscribe, probe) = (subscribe(connection, context, listen), probe(connection, context));
+    let (loaded, is_subscribed, is_heard) =
+        join3(connection.request(&batch.load()), subscribe, probe).await;
+    has(loaded, "script|load")?;
+    let listens = is_heard? & is_subscribed?;
     let clock = NodeClock { micros: millis * 1000, at: received };
     let (eviction, refusal) = (Eviction::of(memory), refusal(write));
     let Identity { run_id, replication, .. } = identity;
-    Ok(ServerInfo { run_id, run, clock, replication, eviction, listens, refusal })
+    Ok(ServerInfo { run_id, run, clock, batch, replication, eviction, listens, refusal })
 }
 
 /// A write that changes nothing, since its key never exists. A server that is full or cannot persist refuses it.
@@ -283,7 +288,9 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
         let field = |key| fields.trim().split(',').find_map(|field| field.strip_prefix(key));
         // A replica that is still loading has acknowledged nothing.
         let offset = field("offset=").filter(|_| field("state=") == Some("online"));
-        let (host, port) = (field("ip=")?.to_owned(), field("port=")?.parse().ok()?);
+        // A backup tool, such as `redis-cli --rdb`, is listed without a port, and cannot be promoted.
+        let port = field("port=")?.parse().ok().filter(|port| *port != 0)?;
+        let host = field("ip=")?.to_owned();
         Some(Replica { host, port, offset: offset.and_then(|it| it.parse().ok()).unwrap_or(0) })
     };
     let former_id = field(&info, "master_replid2")?;
@@ -450,11 +457,11 @@ mod tests {
             ..Replication::default()
         };
         assert_eq!(of(LONE), lone);
-        assert!(!lone.is_in_use());
+        assert!(!lone.has_peers());
         let (promoted, left) =
             (of(&LONE.replace(":0000", ":00c0")), of(&LONE.replace("active:0", "active:1")));
         assert_eq!(promoted.former_id.as_deref(), Some("00c0"));
-        assert!(promoted.is_in_use() && left.is_in_use());
+        assert!(promoted.has_peers() && left.has_backlog);
         let replica = of(&(LONE.replace("role:master", "role:slave") + "slave_repl_offset:70\r\n"));
         assert_eq!(replica, Replication { is_primary: false, ..lone });
     }
@@ -464,6 +471,7 @@ mod tests {
         let info = format!(
             "{LONE}slave0:ip=10.0.0.1,port=6380,state=online,offset=56,lag=0\r\n\
              slave1:ip=::1,port=6381,state=wait_bgsave,offset=56,lag=0\r\n\
+             slave2:ip=10.0.0.9,port=0,state=wait_bgsave,offset=0,lag=0\r\n\
              slave12:ip=db.example,port=6382,state=online,offset=70,lag=1,type=replica\r\n"
         );
         let expected = [("10.0.0.1", 6380, 56), ("::1", 6381, 0), ("db.example", 6382, 70)]

@@ -13,7 +13,7 @@ use super::{
     connection::Connection,
     dial::Endpoint,
     fault,
-    handshake::shake,
+    handshake::{run_id, shake},
     source::Finder,
     term::{BELIEF, Replica},
 };
@@ -21,6 +21,9 @@ use crate::{
     error::NodeError,
     proto::resource::{Resource, marker_key},
 };
+
+/// How many more connections show whether an address leads to several servers.
+const TRIALS: usize = 8;
 
 /// One node, in one of the client's slots.
 #[derive(Debug)]
@@ -55,6 +58,8 @@ pub struct Server {
     /// If the server serves in terms: the key of the marker, and how long a successor waits besides its grace and
     /// `address_lag`.
     pub terms: Option<(String, Duration)>,
+    /// How many shards the server's cluster has; zero outside a cluster.
+    pub shards: usize,
     /// Whether `address_lag` applies to the node.
     pub has_lag: bool,
 }
@@ -92,10 +97,21 @@ async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError>
     let (Connection::Own { own, tag }, Some(address)) = (connection, endpoint.address()) else {
         return Err(fault::unsupported("a supplied connection cannot be examined"));
     };
+    let trial = async |_| {
+        timeout(endpoint.patience(context), run_id(&endpoint.open(context).await.ok()?))
+            .await
+            .ok()?
+            .ok()
+    };
+    if join_all((0..TRIALS).map(trial)).await.into_iter().flatten().any(|it| it != found.run_id) {
+        return Err(fault::several_servers());
+    }
     let replicas = found.replication.iter().flat_map(|replication| &replication.replicas);
     let replicas = join_all(replicas.map(|replica| reach(&endpoint, replica, context))).await;
-    let has_terms =
-        found.replication.as_ref().is_some_and(|it| it.is_in_use() || finder.is_group());
+    let has_terms = found
+        .replication
+        .as_ref()
+        .is_some_and(|it| it.has_peers() || it.has_backlog || finder.is_group());
     Ok(Server {
         connection: own,
         address: address.server().to_owned(),
@@ -106,6 +122,7 @@ async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError>
         hides_replication: found.replication.is_none(),
         replicas,
         terms: has_terms.then(|| (marker_key(&context.settings.key_prefix), BELIEF)),
+        shards: finder.shards().len(),
         has_lag: !finder.has_sentinels(),
     })
 }

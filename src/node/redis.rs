@@ -26,9 +26,9 @@ use super::{
     fault,
     handshake::shake,
     primary::Reached,
-    session::{REPLICATED, Session},
+    session::{REPLICATED, SWITCHED, Session},
     source::{Finder, Source},
-    term::{Belief, DEPOSED, Primary, REPLICA_MEMORY, Replication, Term},
+    term::{Belief, DEPOSED, Primary, REPLICA_MEMORY, Term},
     wire::Invocation,
 };
 use crate::{
@@ -119,8 +119,6 @@ impl RedisNode {
             epoch: 0,
             pause: FIRST_RETRY,
             short: 0,
-            former: None,
-            replicated_until: Time::ORIGIN,
             reported: Vec::new(),
             is_polled: false,
             is_opaque: false,
@@ -168,11 +166,20 @@ impl Node for RedisNode {
     }
 }
 
-/// The server process that the previous session was connected to.
+/// What a client has learned of the servers that a node has led to.
+#[derive(Default)]
+struct History {
+    former: Option<Former>,
+    /// Until when the node counts as replicated, whatever its server says. A primary that has restarted shows no trace of
+    /// its replicas, although one of them may have been promoted.
+    replicated_until: Time,
+}
+
+/// The server process that the latest session was connected to.
 struct Former {
-    run_id: String,
+    run_id: Option<String>,
     heard: Time,
-    /// When the last connection ended. The server may have served other clients until then.
+    /// When the connection ended; never, while it lasts. The server may have served other clients until then.
     ended: Time,
     /// Since when this server has received every command sent to the node.
     up_since: Time,
@@ -199,10 +206,6 @@ struct Supervisor {
     pause: Duration,
     /// How many connections in a row ended before they were steady.
     short: u32,
-    former: Option<Former>,
-    /// Until when the node counts as replicated, whatever its server says. A primary that has restarted shows no trace of
-    /// its replicas, although one of them may have been promoted.
-    replicated_until: Time,
     /// The causes that were reported in this outage.
     reported: Vec<NodeError>,
     /// Set once the warnings have been logged that this node must be polled, and that it hides its replication.
@@ -321,8 +324,10 @@ impl Supervisor {
     /// If the server is the primary of a group, joins its term and waits until that has begun.
     async fn term(&self, session: &Session) -> Result<Option<Term>, NodeError> {
         let (found, clock) = (&session.found, self.context.clock);
-        let is_group = self.finder.is_group() || clock.now() < self.replicated_until;
-        let replication = found.replication.clone().filter(|it| it.is_in_use() || is_group);
+        self.remember_replicas(session);
+        let is_group = self.finder.is_group()
+            || clock.now() < self.with_history(session, |history| history.replicated_until);
+        let replication = found.replication.clone().filter(|_| is_group);
         let Some((run_id, replication)) = found.run_id.as_deref().zip(replication) else {
             return Ok(None);
         };
@@ -363,9 +368,7 @@ impl Supervisor {
     /// Reports the term `id` once, unless it had begun and served its grace before this client first connected.
     fn report_failover(&self, id: u64, resumes: Time) {
         let left = resumes.since(self.context.clock.now());
-        if self.failover.swap(id, Ordering::Relaxed) != id
-            && (self.former.is_some() || !left.is_zero())
-        {
+        if self.failover.swap(id, Ordering::Relaxed) != id && (self.epoch > 0 || !left.is_zero()) {
             telemetry::failover(&self.name, left);
         }
     }
@@ -384,16 +387,43 @@ impl Supervisor {
     /// From when the server's grace runs. A replacement has missed its predecessor's commands, whatever its uptime (S5). If
     /// both ran at the same time, the predecessor may have served other clients until now.
     fn start_of(&self, session: &Session) -> Time {
-        let run = session.found.run;
-        let Some((former, run_id)) = self.former.as_ref().zip(session.found.run_id.as_ref()) else {
-            return run.latest_start;
+        let (run, run_id, now) =
+            (session.found.run, &session.found.run_id, self.context.clock.now());
+        self.with_history(session, |history| {
+            let Some(former) = &history.former else { return run.latest_start };
+            let is_same = former.run_id == *run_id && (run_id.is_some() || !former.moved);
+            match session.term.as_ref().zip(former.run_id.as_ref()) {
+                Some((term, former)) if term.follows(former) => run.latest_start,
+                _ if is_same => run.latest_start.max(former.up_since),
+                _ if former.was_beside(run.earliest_start) => now,
+                _ => run.latest_start.max(former.ended.min(now)),
+            }
+        })
+    }
+
+    /// Records the server of a session that ends at `ended`.
+    fn remember_server(&self, session: &Session, ended: Time) {
+        let former = Former {
+            run_id: session.found.run_id.clone(),
+            heard: session.liveness.last(),
+            ended,
+            up_since: session.found.run.latest_start,
+            moved: matches!(session.liveness.cause(), Some(MOVED | SWITCHED)),
         };
-        match &session.term {
-            Some(term) if term.follows(&former.run_id) => run.latest_start,
-            _ if former.run_id == *run_id => run.latest_start.max(former.up_since),
-            _ if former.was_beside(run.earliest_start) => self.context.clock.now(),
-            _ => run.latest_start.max(former.ended),
+        self.with_history(session, |history| history.former = Some(former));
+    }
+
+    fn remember_replicas(&self, session: &Session) {
+        if session.found.replication.as_ref().is_some_and(|it| session.is_replicated(it)) {
+            let until = self.context.clock.now().plus(REPLICA_MEMORY);
+            self.with_history(session, |history| history.replicated_until = until);
         }
+    }
+
+    fn with_history<T>(&self, session: &Session, act: impl FnOnce(&mut History) -> T) -> T {
+        let mut histories = self.roster.histories.lock().unwrap_or_else(PoisonError::into_inner);
+        let tag = session.connection.tag().map(str::to_owned);
+        act(histories.entry((self.context.index, tag)).or_default())
     }
 
     /// Publishes the session and returns when it has ended.
@@ -410,6 +440,7 @@ impl Supervisor {
             telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
         }
         self.reported.clear();
+        self.remember_server(&session, Time::NEVER);
         self.publish(Ok(session.clone()));
 
         let primary = self.reached(&session);
@@ -428,13 +459,9 @@ impl Supervisor {
         session.liveness.lose(cause);
         self.publish(Err(NodeError::Down(cause.to_owned())));
         let now = self.context.clock.now();
-        let (heard, found) = (session.liveness.last(), &session.found);
-        let run_id = found.run_id.clone();
-        let (up_since, moved) = (found.run.latest_start, cause == MOVED);
-        self.former = run_id.map(|run_id| Former { run_id, heard, ended: now, up_since, moved });
-        if found.replication.as_ref().is_some_and(Replication::is_in_use) {
-            self.replicated_until = now.plus(REPLICA_MEMORY);
-        }
+        let heard = session.liveness.last();
+        self.remember_server(&session, now);
+        self.remember_replicas(&session);
         drop(session);
         self.down_since = Some(now);
         self.reported.push(NodeError::Down(cause.to_owned()));
@@ -458,13 +485,13 @@ impl Supervisor {
     async fn watch(&self, session: &Session) -> &'static str {
         let clock = self.context.clock;
         let beats = async {
-            let (mut pause, mut counts_replicas) = (HEARTBEAT, false);
+            let (mut pause, mut checks_server) = (HEARTBEAT, false);
             let mut asked = clock.now();
             loop {
                 clock.sleep_until(asked.plus(pause)).await;
                 asked = clock.now();
-                counts_replicas = session.term.is_none() && !counts_replicas;
-                session.beat(counts_replicas).await;
+                checks_server = session.term.is_none() && !checks_server;
+                session.beat(checks_server).await;
                 pause = if session.liveness.last() >= asked { HEARTBEAT } else { LEAST_BEAT };
             }
         };
@@ -526,10 +553,18 @@ impl Supervisor {
     }
 }
 
-/// The servers that a client's nodes have reached. Two addresses can lead to one server, and then one failure would
-/// take two votes. Each node therefore claims the run id of its server, and a second claim is refused.
+/// The servers that the nodes of one slot have reached.
 #[derive(Default)]
-pub(crate) struct Roster(Mutex<BTreeMap<NodeIndex, Claim>>);
+pub(crate) struct Roster {
+    /// Two addresses can lead to one server, and then one failure would take two votes. Each node therefore claims the
+    /// run id of its server, and a second claim is refused.
+    claims: Mutex<BTreeMap<NodeIndex, Claim>>,
+    /// Shared by all slots of the client.
+    histories: Arc<Mutex<Histories>>,
+}
+
+/// By node and hash tag. In a cluster each slot has a tag and a server of its own; elsewhere all reach the same server.
+type Histories = BTreeMap<(NodeIndex, Option<String>), History>;
 
 struct Claim {
     name: String,
@@ -537,9 +572,13 @@ struct Claim {
 }
 
 impl Roster {
+    pub(crate) fn for_another_slot(&self) -> Self {
+        Self { claims: Mutex::default(), histories: self.histories.clone() }
+    }
+
     /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's name.
     fn claim(&self, index: NodeIndex, name: &str, run_id: Option<&str>) -> Result<(), String> {
-        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
         // The former claim ends even if the new one fails: otherwise two nodes that swapped their addresses would shut
         // each other out for ever.
         claims.remove(&index);

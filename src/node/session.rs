@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, TryFutureExt};
+use futures::FutureExt;
 use redis::{Cmd, RedisError, Value, cmd};
 use tokio::time::timeout;
 
@@ -19,9 +19,9 @@ use super::{
     dial::{Dialled, Endpoint},
     fault,
     handshake::{self, ServerInfo},
-    term::{DEPOSED, Term},
+    term::{DEPOSED, Replication, Term},
     timeout_at,
-    wire::{self, Invocation},
+    wire::{self, Invocation, Script},
 };
 use crate::{
     error::NodeError,
@@ -34,6 +34,9 @@ const LATE: Duration = Duration::from_millis(25);
 
 /// The cause given for ending a session so that the next one joins a term.
 pub(super) const REPLICATED: &str = "the server has got a replica";
+
+/// The cause given for ending a session whose proxy has kept the connection open, and switched to another server.
+pub(super) const SWITCHED: &str = "another server answers on the connection";
 
 /// A connection that has completed its handshake.
 pub(super) struct Session {
@@ -80,6 +83,12 @@ impl Session {
         self.connection.is_supplied()
     }
 
+    /// Whether the server may have a successor, or be one. A backlog alone is left by a replica, but also by a backup.
+    /// It is no reason to refuse a supplied connection.
+    pub(super) fn is_replicated(&self, replication: &Replication) -> bool {
+        replication.has_peers() || replication.has_backlog && !self.is_supplied()
+    }
+
     /// The connection as the protocol sees it.
     pub(super) fn link(&self) -> Link {
         let ServerInfo { run, listens: pushes, .. } = self.found;
@@ -94,7 +103,7 @@ impl Session {
     ) -> Result<Vec<Value>, NodeError> {
         let (sent, belief) = (self.clock.now(), self.liveness.belief.get());
         belief.inspect(|belief| belief.need());
-        let call = self.connection.invoke(invocation).map_err(|error| self.failed(&error));
+        let call = self.invoke(invocation);
         let reply = timeout_at(self.clock, deadline, call).await.inspect_err(|error| {
             if *error == NodeError::TimedOut {
                 self.unanswered(sent);
@@ -109,16 +118,56 @@ impl Session {
         if let Some(belief) = belief.filter(|belief| !belief.covers(received)) {
             // The commands have run, but on a server that may have been replaced.
             let covered = timeout_at(self.clock, deadline, belief.wait_for(received).map(Ok));
-            Box::pin(covered).await.map_err(|_| unconfirmed())?;
+            Box::pin(covered).await.map_err(|_| belief.doubt())?;
         }
         Ok(answers)
     }
 
-    /// Sends a heartbeat, which finds out whether the server accepts writes. It also reads the server's clock, or, if
-    /// `counts_replicas` is set, whether a server without replicas has got one.
-    pub(super) async fn beat(&self, counts_replicas: bool) {
+    /// Runs a script. Requests use the server's own [copy](wire::Edition) of theirs, so `NOSCRIPT` means that either the
+    /// scripts were flushed, or another server has answered (S9).
+    async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
+        let failed = |error| self.failed(&error);
+        if invocation.script != Script::Batch {
+            return self.connection.invoke(invocation).await.map_err(failed);
+        }
+        let call = invocation.encode(self.found.batch.hash(), self.connection.tag());
+        match self.connection.request(&call).await {
+            // Box this rare path, so that it does not enlarge the future of every call.
+            Err(error) if error.code() == Some("NOSCRIPT") => {
+                Box::pin(async {
+                    let server = self.connection.request(&handshake::info("server")).await;
+                    self.expect_same_run(&server.map_err(failed)?)?;
+                    self.connection
+                        .load_and_run(self.found.batch.load(), call)
+                        .await
+                        .map_err(failed)
+                })
+                .await
+            }
+            reply => reply.map_err(failed),
+        }
+    }
+
+    /// Ends the session unless this reply to `INFO server` proves that the server is still the same.
+    fn expect_same_run(&self, reply: &Value) -> Result<(), NodeError> {
+        if self.found.run_id.as_ref().is_some_and(|run_id| handshake::is_from_run(reply, run_id)) {
+            return Ok(());
+        }
+        self.liveness.lose(SWITCHED);
+        Err(NodeError::Down(SWITCHED.to_owned()))
+    }
+
+    /// Sends a heartbeat, which finds out whether the server accepts writes. It also reads the server's clock, unless
+    /// `checks_server` is set. Then it asks whether the server has got a replica or, if the server hides that, whether it
+    /// is still the same one.
+    pub(super) async fn beat(&self, checks_server: bool) {
         let sent = self.clock.now();
-        let read = if counts_replicas { handshake::info("replication") } else { cmd("TIME") };
+        let checks_run =
+            checks_server && self.found.replication.is_none() && self.found.run_id.is_some();
+        let read = match checks_server {
+            true => handshake::info(if checks_run { "server" } else { "replication" }),
+            false => cmd("TIME"),
+        };
         let mut replies = match timeout(
             self.node_timeout,
             self.connection.requests(vec![read, self.write.clone()]),
@@ -139,7 +188,10 @@ impl Session {
         if let Some(millis) = wire::time(&read) {
             self.node_clock.learn(millis, sent, now);
         }
-        if handshake::replication(&read).is_some_and(|replication| replication.is_in_use()) {
+        if checks_run && read != Value::Nil {
+            let _ = self.expect_same_run(&read);
+        }
+        if handshake::replication(&read).is_some_and(|it| self.is_replicated(&it)) {
             self.liveness.lose(REPLICATED);
         }
         let refusal = replies.next().and_then(handshake::refusal);
@@ -150,7 +202,7 @@ impl Session {
     /// Why the server refused the last heartbeat's write, or why its answers do not count.
     pub(super) fn refusal(&self) -> Option<NodeError> {
         let refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        refusal.or_else(|| self.liveness.belief.get()?.is_stale().then(unconfirmed))
+        refusal.or_else(|| Some(self.liveness.belief.get().filter(|it| it.is_stale())?.doubt()))
     }
 
     fn failed(&self, error: &RedisError) -> NodeError {
@@ -185,11 +237,4 @@ impl Session {
             self.liveness.unanswered(started, waited, self.node_timeout);
         }
     }
-}
-
-fn unconfirmed() -> NodeError {
-    NodeError::Down(
-        "neither its replicas nor a look-up confirm that the server is still the primary"
-            .to_owned(),
-    )
 }

@@ -1,7 +1,8 @@
 //! How a node's server is found: at a fixed address, through sentinels, or in a cluster.
 //!
 //! One sentinel or cluster member may be cut off together with a primary that has been replaced, and go on naming it. A
-//! look-up therefore needs a majority.
+//! look-up therefore needs a majority, and it must be a majority of those that exist: a URL may list only some of the
+//! sentinels, or an address that leads to any of them.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +12,7 @@ use std::{
 
 use futures::{
     FutureExt, StreamExt,
-    future::{BoxFuture, Shared},
+    future::{BoxFuture, Shared, join3},
     stream::FuturesUnordered,
 };
 use redis::{Cmd, Value, aio::ConnectionManager, cmd};
@@ -98,12 +99,23 @@ pub(super) struct Finder {
     slot: OnceLock<Slot>,
     /// The primaries that the cluster had at the last look-up.
     shards: Mutex<Vec<Address>>,
+    /// The replicas that it had then.
+    replicas: Mutex<Vec<Address>>,
     /// The connections to sentinels and to shards, by their addresses.
     connections: Mutex<BTreeMap<String, Kept>>,
 }
 
 /// A connection that is open, or being opened.
 type Kept = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
+
+/// The primary according to one sentinel or one member of a cluster.
+struct View {
+    primary: Address,
+    /// Tells this voter from the others.
+    voter: String,
+    /// How many voters exist, as far as this one knows.
+    voters: usize,
+}
 
 /// The hash slot that has all keys of a node.
 struct Slot {
@@ -114,8 +126,8 @@ struct Slot {
 
 impl Finder {
     pub(super) fn new(source: Source, context: Context) -> Self {
-        let (slot, shards, connections) = Default::default();
-        let finder = Self { source, context, slot, shards, connections };
+        let (slot, shards, replicas, connections) = Default::default();
+        let finder = Self { source, context, slot, shards, replicas, connections };
         if let Source::Cluster(_) = finder.source {
             finder.enter_cluster();
         }
@@ -154,7 +166,12 @@ impl Finder {
             (Source::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
             (Source::Sentinel { sentinels, service, login }, _) => {
                 let asks = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
-                majority("sentinels", asks).await?
+                // If several addresses have led to one sentinel, new connections may do better.
+                let primary = majority("sentinels", asks).await;
+                if primary.as_ref().is_err_and(NodeError::is_lasting) {
+                    lock(&self.connections).clear();
+                }
+                primary?
             }
             (Source::Address(seed), Some(slot)) => {
                 self.owner(std::slice::from_ref(seed), slot).await?
@@ -185,18 +202,29 @@ impl Finder {
         sentinel: &Address,
         service: &str,
         login: &Address,
-    ) -> Result<Address, NodeError> {
-        let question = cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service).clone();
-        let named = self
-            .ask(sentinel, question, "sentinel|get-master-addr-by-name")
-            .await
-            .and_then(|reply| {
-                let unknown =
-                    || fault::unsupported(format!("it does not know the service `{service}`"));
-                let (host, port) = wire::host_and_port(&reply).ok_or_else(unknown)?;
-                login.at(host, port).ok_or(NodeError::Garbled)
-            });
-        named.map_err(|error| fault::at("sentinel", sentinel.server(), error))
+    ) -> Result<View, NodeError> {
+        let ask = async |subcommand: &str, service: Option<&str>| {
+            let question = cmd("SENTINEL").arg(subcommand).arg(service).clone();
+            self.ask(sentinel, question, &format!("sentinel|{subcommand}")).await
+        };
+        let view = async {
+            let (primary, about, id) = join3(
+                ask("get-master-addr-by-name", Some(service)),
+                ask("master", Some(service)),
+                ask("myid", None),
+            )
+            .await;
+            let unknown =
+                || fault::unsupported(format!("it does not know the service `{service}`"));
+            let primary = primary?;
+            let (host, port) = wire::host_and_port(&primary).ok_or_else(unknown)?;
+            Ok(View {
+                primary: login.at(host, port).ok_or(NodeError::Garbled)?,
+                voters: wire::sentinels(&about?).ok_or(NodeError::Garbled)?,
+                voter: wire::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
+            })
+        };
+        view.await.map_err(|error| fault::at("sentinel", sentinel.server(), error))
     }
 
     /// The primary that serves `slot`.
@@ -213,31 +241,45 @@ impl Finder {
         // A seed may be a name that has moved to another member, so ask over a new connection.
         lock(&self.connections)
             .retain(|server, _| seeds.iter().all(|seed| seed.server() != server));
-        let mut views: FuturesUnordered<_> =
-            seeds.iter().map(|seed| self.view(seed, slot)).collect();
-        let mut owner = Err(fault::no_cluster());
-        while owner.is_err()
-            && let Some(view) = views.next().await
-        {
-            owner = view;
+        let mut owner = self.first_view(seeds, slot).await;
+        // A seed that is only cut off may still be the primary for other clients. One that has stopped cannot.
+        if owner.as_ref().is_err_and(|error| *error == fault::not_listening()) {
+            let members = [self.shards(), lock(&self.replicas).clone()].concat();
+            owner = self.first_view(&members, slot).await;
         }
-        drop(views);
         match self.shards() {
             shards if owner.is_ok() && shards.len() >= LEAST_SHARDS => vote(shards).await,
             _ => owner,
         }
     }
 
-    /// The primary that serves `slot`, according to one member of the cluster. Remembers the shards that it names.
-    async fn view(&self, member: &Address, slot: &Slot) -> Result<Address, NodeError> {
+    /// The primary that serves `slot`, according to the first of `members` that answers. Fails with
+    /// [`not_listening`](fault::not_listening) only if they all do.
+    async fn first_view(&self, members: &[Address], slot: &Slot) -> Result<Address, NodeError> {
+        let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
+        let mut failure = fault::not_listening();
+        while let Some(view) = views.next().await {
+            match view {
+                Ok(view) => return Ok(view.primary),
+                Err(error) if error != fault::not_listening() => failure = error,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    /// The primary that serves `slot`, according to one member of the cluster. Remembers the members that it names.
+    async fn view(&self, member: &Address, slot: &Slot) -> Result<View, NodeError> {
         let reply = self.ask(member, cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots").await?;
-        let Shards { primaries, owner } =
+        let Shards { primaries, replicas, owner } =
             wire::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
         let owner = owner
             .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
-        *lock(&self.shards) =
-            primaries.iter().filter_map(|(host, port)| member.at(host, *port)).collect();
-        member.at(owner.0, owner.1).ok_or(NodeError::Garbled)
+        let address = |(host, port): (&str, u16)| member.at(host, port);
+        *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
+        *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
+        let primary = address(owner).ok_or(NodeError::Garbled)?;
+        Ok(View { primary, voter: member.server().to_owned(), voters: 0 })
     }
 
     /// Sends `question` over a connection that is kept for the next look-up. `right` names the permission that it needs.
@@ -296,31 +338,38 @@ fn hash_slot(key: &str) -> usize {
     usize::from(crc16::State::<crc16::XMODEM>::calculate(tag.as_bytes())) % HASH_SLOTS
 }
 
-/// The address that a majority of `asks` returns, as soon as there is one.
+/// The primary that a majority names, as soon as there is one. There are at least as many voters as `asks`.
 async fn majority<F>(who: &str, asks: impl Iterator<Item = F>) -> Result<Address, NodeError>
 where
-    F: Future<Output = Result<Address, NodeError>>,
+    F: Future<Output = Result<View, NodeError>>,
 {
     let mut asks: FuturesUnordered<F> = asks.collect();
-    let (quorum, mut named, mut failures) = (Quorum::of(asks.len()), Vec::new(), Vec::new());
+    let (mut voters, mut named, mut failures) = (asks.len(), BTreeMap::new(), Vec::new());
     while let Some(answer) = asks.next().await {
         match answer {
-            Ok(address) => {
-                named.push(address.server().to_owned());
-                if named.iter().filter(|server| *server == address.server()).count()
-                    >= quorum.size()
-                {
-                    return Ok(address);
+            Ok(View { primary, voter, voters: known }) => {
+                voters = voters.max(known);
+                named.insert(voter, primary.server().to_owned());
+                let agree = named.values().filter(|server| *server == primary.server());
+                if agree.count() >= Quorum::of(voters).size() {
+                    return Ok(primary);
                 }
             }
             Err(error) => failures.push(error),
         }
     }
+    let (quorum, reached) = (Quorum::of(voters), named.len() + failures.len());
+    if reached < quorum.size() {
+        return Err(fault::unsupported(format!(
+            "the URL leads to only {reached} of the {voters} {who}, and a failover is safe only if a majority is asked \
+             (list each one's own address; if some no longer exist, run SENTINEL RESET)"
+        )));
+    }
     let lasting = failures.iter().filter(|error| error.is_lasting()).count();
     failures.sort_by_key(|error| !error.is_lasting());
     let disagree = format!("no majority of the {who} names the same primary");
     Err(match failures.into_iter().next() {
-        Some(error) if !quorum.possible_without(lasting) => error,
+        Some(error) if reached - lasting < quorum.size() => error,
         Some(NodeError::Down(cause)) => NodeError::Down(format!("{disagree}; {cause}")),
         Some(error) => NodeError::Down(format!("{disagree}; {error}")),
         None => NodeError::Down(disagree),

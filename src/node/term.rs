@@ -3,7 +3,8 @@
 //! A successor may lack any number of writes, and its predecessor may go on answering. Three rules keep their votes apart:
 //!
 //! - **Belief.** An answer or a push counts only if it arrives within [`BELIEF`] of a moment at which the server was
-//!   confirmed to be the primary: a look-up begun then reached it, or all its replicas acknowledged a write made then.
+//!   confirmed to be the primary, because a look-up begun then reached it. The clients share their look-ups through the
+//!   marker. Replicas confirm nothing: a primary cannot tell whether those that it lists are all that it has had.
 //! - **Overlap.** The first client to reach a successor records in the marker (`scripts/term.lua`) that its term begins one
 //!   overlap later. By then nobody believes the predecessor any more. Until then the node is down.
 //! - **Grace.** To the protocol, a term's beginning is a server's start, so the restart grace outlasts the old leases (R5).
@@ -13,15 +14,11 @@
 //!
 //! This module does no I/O of its own: it talks to a [`Primary`], which the simulation provides too.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    convert::Infallible,
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
-use futures::future::join_all;
+use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use redis::Value;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::{
     Context, HEARTBEAT,
@@ -30,19 +27,26 @@ use super::{
 use crate::{
     error::NodeError,
     proto::{
-        nodes::Run,
+        nodes::{NodeClock, Run},
         resource::marker_key,
         time::Time,
         timing::{Timing, scaled},
     },
-    runtime::Clock,
+    runtime::{Clock, Rng},
 };
 
-/// How often the marker is written. Replicas acknowledge once a second.
+/// How often the marker is written, and the least interval between two look-ups.
 const BEAT: Duration = Duration::from_millis(500);
 
-/// How old a confirmation may get before the client looks the primary up.
+/// A client looks the primary up if the marker's confirmation is older than this and a random part of a [`BEAT`]. Of
+/// many clients, only the first few to notice then do so.
+const SHARED_DOUBT: Duration = Duration::from_secs(1);
+
+/// How old a confirmation may get before the client looks the primary up, whatever the marker says.
 const DOUBT: Duration = Duration::from_secs(2);
+
+/// How many look-ups may be under way, so that one that stalls does not block the next.
+const MOST_LOOK_UPS: usize = 4;
 
 /// How long a confirmation lasts.
 pub(super) const BELIEF: Duration = Duration::from_secs(3);
@@ -75,7 +79,7 @@ pub(crate) struct Replication {
     /// How far the stream has got.
     pub(crate) offset: u64,
     pub(crate) replicas: Vec<Replica>,
-    /// Whether the server has had a replica lately.
+    /// Whether the server has had a replica lately, or a backup.
     pub(crate) has_backlog: bool,
 }
 
@@ -89,16 +93,14 @@ pub(crate) struct Replica {
 }
 
 impl Replication {
-    /// Whether the server may have a successor, or be one.
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.has_backlog || self.former_id.is_some() || !self.replicas.is_empty()
+    /// Whether the server has a replica, or has been one.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.former_id.is_some() || !self.replicas.is_empty()
     }
 
-    /// How much of the stream all replicas have acknowledged; `None` if no replica, or fewer than `expected`, is attached. A
-    /// missing replica may have been promoted.
-    fn acknowledged(&self, expected: usize) -> Option<u64> {
-        let least = self.replicas.iter().map(|replica| replica.offset).min();
-        least.filter(|_| self.replicas.len() >= expected)
+    /// How much of the stream all replicas have acknowledged; `None` if no replica is attached.
+    fn acknowledged(&self) -> Option<u64> {
+        self.replicas.iter().map(|replica| replica.offset).min()
     }
 }
 
@@ -146,7 +148,7 @@ pub(crate) struct Term {
     replication: Replication,
     /// How far the stream of writes had got when the marker named this term.
     joined: u64,
-    /// When each replica was last seen. One that another has replaced may still be promoted.
+    /// When each replica was last seen. One that another has replaced may have served a term, which rules out testimony.
     seen: BTreeMap<(String, u16), Time>,
 }
 
@@ -172,7 +174,7 @@ impl Term {
             joined: 0,
             seen: BTreeMap::new(),
         };
-        term.mark(primary, Mark::Join { overlap, uptime: now.since(run.latest_start) }).await?;
+        term.mark(primary, Mark::Join { overlap, uptime: now.since(run.latest_start) }, 0).await?;
         term.joined = term.replication.offset;
         Ok(term)
     }
@@ -197,12 +199,12 @@ impl Term {
                 // `time_of` deducts the drift from a span in the past, which would lengthen the pause by a part of the grace.
                 let (grace, rate) = (self.timing().grace(), 1.0 - self.timing().clock_drift_factor);
                 let served = scaled(grace.saturating_sub(pause), 1.0 / rate);
-                self.mark(primary, Mark::Vouch { served }).await?;
+                self.mark(primary, Mark::Vouch { served }, 0).await?;
             }
             // Testimony does not shorten the predecessor's own overlap, so the wait may go on after it.
             if self.marker.now < self.marker.begins {
                 clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
-                self.mark(primary, Mark::Beat).await?;
+                self.mark(primary, Mark::Beat, 0).await?;
             }
         }
         Ok(())
@@ -230,7 +232,7 @@ impl Term {
         let has_handed_over = its.is_primary
             && its.id == previous.id
             && has_moved_slot
-            && (!own.has_backlog || own.acknowledged(1) >= Some(self.joined))
+            && (!own.has_backlog || own.acknowledged() >= Some(self.joined))
             && (own.former_id.is_none() || previous.gap <= IDLE_DOUBT);
         // Keys expire by the clock, so here they end early. The grace must outlast the leases that allow for less drift.
         (has_stepped_down || has_handed_over)
@@ -265,57 +267,66 @@ impl Term {
 
     /// Keeps `belief` up to date. Returns when the term is over.
     pub(crate) async fn keep(mut self, primary: &impl Primary, belief: &Belief) {
-        let clock = self.context.clock;
-        let look_ups = async {
+        let (is_due, is_done) = (Notify::new(), Notify::new());
+        let beats = async {
             loop {
-                belief.rest(|state| state.confirmed, DOUBT, IDLE_DOUBT).await;
-                let asked = clock.now();
-                match primary.is_current().await {
-                    Ok(true) => belief.confirm(asked),
-                    Ok(false) => return,
-                    Err(_) => {}
+                let sent = belief.clock.now();
+                match self.beat(primary, belief).await {
+                    Ok(age) if age > SHARED_DOUBT + Rng.up_to(BEAT) && !belief.is_idle() => {
+                        is_due.notify_waiters();
+                    }
+                    Err(error) if error.is_deposed() => return,
+                    _ => {}
                 }
-                clock.sleep_until(asked.plus(BEAT)).await;
+                tokio::select! {
+                    biased;
+                    // Tell the other clients at once, so that they need no look-up of their own.
+                    () = is_done.notified() => {}
+                    () = belief.rest(|_| sent, BEAT, HEARTBEAT) => {}
+                }
             }
         };
         tokio::select! {
             biased;
-            Err(()) = self.beat(primary, belief) => {}
-            () = look_ups => {}
+            () = beats => {}
+            () = look_up(primary, belief, &is_due, &is_done) => {}
         }
     }
 
-    /// Writes the marker at intervals, and sees which of those writes the replicas have acknowledged.
-    async fn beat(&mut self, primary: &impl Primary, belief: &Belief) -> Result<Infallible, ()> {
-        let mut written = VecDeque::new();
-        loop {
-            let sent = self.context.clock.now();
-            match self.mark(primary, Mark::Beat).await {
-                Ok(()) => {
-                    written.push_back((sent, self.replication.offset));
-                    written.retain(|(at, _)| sent.since(*at) <= IDLE_DOUBT);
-                    let acknowledged = self.replication.acknowledged(self.marker.replicas);
-                    let replicated =
-                        written.iter().rfind(|(_, offset)| Some(*offset) <= acknowledged);
-                    replicated.inspect(|(at, _)| belief.confirm(*at));
-                    belief.state.send_modify(|state| state.marked = sent);
-                }
-                Err(error) if error.is_deposed() => return Err(()),
-                Err(_) => {}
-            }
-            belief.rest(|_| sent, BEAT, HEARTBEAT).await;
-        }
+    /// Writes the marker, which exchanges this client's confirmation for the latest of any client. Returns the age of that.
+    async fn beat(
+        &mut self,
+        primary: &impl Primary,
+        belief: &Belief,
+    ) -> Result<Duration, NodeError> {
+        let (sent, drift) = (belief.clock.now(), self.timing().clock_drift_factor);
+        let server_clock = NodeClock { micros: self.marker.now * 1000, at: self.heard };
+        let confirmed = server_clock.at(belief.state.borrow().confirmed, drift) / 1000;
+        self.mark(primary, Mark::Beat, confirmed).await?;
+        let age = Duration::from_millis(self.marker.now.saturating_sub(self.marker.confirmed));
+        // The server measured the age after the beat was sent, however long the answer took.
+        belief.confirm(sent.minus(self.timing().by_a_slow_clock(age)));
+        belief.state.send_modify(|state| state.marked = sent);
+        Ok(age)
     }
 
-    /// Runs the marker's script. Fails if the server is no longer in this term.
-    async fn mark(&mut self, primary: &impl Primary, mark: Mark) -> Result<(), NodeError> {
+    /// Runs the marker's script, and records that a look-up began at `confirmed` on the server's clock or later. Fails if
+    /// the server is no longer in this term.
+    async fn mark(
+        &mut self,
+        primary: &impl Primary,
+        mark: Mark,
+        confirmed: u64,
+    ) -> Result<(), NodeError> {
         let (key, heard) = (marker_key(&self.context.settings.key_prefix), self.heard);
         self.seen
             .extend(self.replication.replicas.iter().map(|it| ((it.host.clone(), it.port), heard)));
         self.seen.retain(|_, seen| heard.since(*seen) < REPLICA_MEMORY);
-        let (reply, replication) = primary
-            .mark(Invocation::term(&key, mark, &self.run_id, &self.replication, self.seen.len()))
-            .await?;
+        // Behind a service mesh or NAT, several replicas have one address.
+        let replicas = self.seen.len().max(self.replication.replicas.len());
+        let script =
+            Invocation::term(&key, mark, &self.run_id, &self.replication, replicas, confirmed);
+        let (reply, replication) = primary.mark(script).await?;
         let is_same = replication.is_primary && replication.id == self.replication.id;
         self.marker = wire::marker(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
         (self.heard, self.replication) = (self.context.clock.now(), replication);
@@ -337,6 +348,38 @@ impl Term {
     }
 }
 
+/// Looks the primary up whenever that `is_due`, or the belief is getting old, and tells when a look-up `is_done`. Returns
+/// when one has led to another server.
+async fn look_up(primary: &impl Primary, belief: &Belief, is_due: &Notify, is_done: &Notify) {
+    let (clock, mut open, mut last) = (belief.clock, FuturesUnordered::new(), Time::ORIGIN);
+    loop {
+        let next = async {
+            clock.sleep_until(last.plus(BEAT)).await;
+            tokio::select! {
+                biased;
+                () = is_due.notified() => {}
+                () = belief.rest(|state| state.confirmed, DOUBT, IDLE_DOUBT) => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            Some((began, is_current)) = open.next() => match is_current {
+                Ok(true) => {
+                    belief.confirm(began);
+                    is_done.notify_one();
+                }
+                Ok(false) => return,
+                Err(error) => belief.state.send_modify(|state| state.failure = Some(error)),
+            },
+            () = next, if open.len() < MOST_LOOK_UPS => {
+                let began = clock.now();
+                open.push(async move { (began, primary.is_current().await) });
+                last = began;
+            }
+        }
+    }
+}
+
 /// Until when a client believes that the server on one connection is the primary.
 #[derive(Debug)]
 pub(crate) struct Belief {
@@ -344,13 +387,15 @@ pub(crate) struct Belief {
     state: watch::Sender<Grounds>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Grounds {
     /// The last moments at which the server had no successor, and at which it was in the same term.
     confirmed: Time,
     marked: Time,
     /// When the last call was made.
     used: Time,
+    /// Why the last look-up failed.
+    failure: Option<NodeError>,
 }
 
 impl Grounds {
@@ -368,6 +413,7 @@ impl Belief {
                 confirmed: asked,
                 marked: asked,
                 used: clock.now(),
+                failure: None,
             }),
         }
     }
@@ -398,16 +444,34 @@ impl Belief {
         self.clock.now().since(self.state.borrow().as_of()) > IDLE_DOUBT + BEAT * 2
     }
 
+    /// The error for an answer that no confirmation covers.
+    pub(crate) fn doubt(&self) -> NodeError {
+        let doubt = "no look-up confirms that the server is still the primary";
+        NodeError::Down(match &self.state.borrow().failure {
+            Some(NodeError::Down(cause)) => format!("{doubt}: {cause}"),
+            Some(error) => format!("{doubt}: {error}"),
+            None => doubt.to_owned(),
+        })
+    }
+
     fn confirm(&self, as_of: Time) {
-        self.state.send_modify(|state| state.confirmed = state.confirmed.max(as_of));
+        self.state.send_modify(|state| {
+            if as_of > state.confirmed {
+                (state.confirmed, state.failure) = (as_of, None);
+            }
+        });
+    }
+
+    fn is_idle(&self) -> bool {
+        self.clock.now().since(self.state.borrow().used) >= IDLE
     }
 
     /// Sleeps until `busy` after the time `from`, or until `idle` after it while no calls are made.
     async fn rest(&self, from: impl Fn(&Grounds) -> Time, busy: Duration, idle: Duration) {
         let mut changes = self.state.subscribe();
         loop {
-            let (state, now) = (*changes.borrow_and_update(), self.clock.now());
-            let until = from(&state).plus(if now.since(state.used) < IDLE { busy } else { idle });
+            let from = from(&changes.borrow_and_update());
+            let until = from.plus(if self.is_idle() { idle } else { busy });
             tokio::select! {
                 biased;
                 () = self.clock.sleep_until(until) => return,

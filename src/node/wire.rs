@@ -44,9 +44,10 @@ impl Script {
     pub(crate) const ALL: [Self; 6] =
         [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake, Self::Term];
 
-    /// The scripts that a handshake loads. Only a replicated server needs `Term`, which is loaded at its first call.
-    pub(super) const PRELOADED: [Self; 5] =
-        [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
+    /// The scripts that a handshake loads as they are. `Batch` is loaded as an [`Edition`]. Only a replicated server needs
+    /// `Term`, which is loaded at its first call.
+    pub(super) const PRELOADED: [Self; 4] =
+        [Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
     /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
     /// connection on anything longer, instead of saying what it wants.
@@ -76,18 +77,51 @@ impl Script {
 
     /// The name by which a server knows the script.
     pub(crate) fn hash(self) -> &'static str {
-        static HASHES: LazyLock<[String; 6]> = LazyLock::new(|| {
-            Script::ALL.map(|script| sha1_smol::Sha1::from(script.code()).digest().to_string())
-        });
+        static HASHES: LazyLock<[String; 6]> =
+            LazyLock::new(|| Script::ALL.map(|script| sha1(&script.code())));
         &HASHES[self as usize]
     }
 
     /// The command that loads the script.
     pub(crate) fn load(self) -> Cmd {
-        let mut load = cmd("SCRIPT");
-        load.arg("LOAD").arg(self.code());
-        load
+        load(&self.code())
     }
+}
+
+/// The script for requests as one run of a server has it: with a comment that names the run. No other server knows its
+/// hash, so a proxy cannot pass a call on to another server unnoticed. This costs the calls nothing.
+#[derive(Debug)]
+pub(super) struct Edition {
+    run: u64,
+    hash: String,
+}
+
+impl Edition {
+    pub(super) fn of(run: u64) -> Self {
+        Self { run, hash: sha1(&Self::code(run)) }
+    }
+
+    pub(super) fn hash(&self) -> &str {
+        &self.hash
+    }
+
+    pub(super) fn load(&self) -> Cmd {
+        load(&Self::code(self.run))
+    }
+
+    fn code(run: u64) -> String {
+        format!("{}\n-- {run:x}", Script::Batch.code())
+    }
+}
+
+fn sha1(code: &str) -> String {
+    sha1_smol::Sha1::from(code).digest().to_string()
+}
+
+fn load(code: &str) -> Cmd {
+    let mut load = cmd("SCRIPT");
+    load.arg("LOAD").arg(code);
+    load
 }
 
 /// One call of a script, with its keys and arguments.
@@ -162,6 +196,7 @@ impl Invocation {
         run_id: &str,
         replication: &Replication,
         replicas: usize,
+        confirmed: u64,
     ) -> Self {
         let (action, span, uptime) = match mark {
             Mark::Join { overlap, uptime } => ("join", overlap, uptime),
@@ -172,30 +207,36 @@ impl Invocation {
         call.cmd
             .arg(&[action, run_id, &replication.id])
             .arg(u8::from(replication.former_id.is_some()));
-        call.cmd.arg(replicas).arg(&[as_millis(span), as_millis(uptime)]);
+        call.cmd.arg(replicas).arg(&[as_millis(span), as_millis(uptime), confirmed]);
         call
     }
 
-    /// The command for a cluster, with `tag` in front of each key. `list.lua` has no keys, and gets it as an argument.
+    /// The command for a server that knows the script by `hash`. In a cluster, `tag` goes in front of each key; `list.lua`
+    /// has no keys, and gets it as an argument.
     ///
     /// While its slot is being moved, a server runs a script whose keys all exist, but aborts it at the first use of a key
     /// that the script has emptied. Votes and totals would then disagree (S8). One more key, which never exists, makes the
     /// server refuse the whole call instead.
-    pub(super) fn tagged(&self, tag: &str) -> Cmd {
+    pub(super) fn encode(&self, hash: &str, tag: Option<&str>) -> Cmd {
         let words = self.cmd.args_iter().skip(3).filter_map(|word| match word {
             Arg::Simple(word) => Some(word),
             _ => None,
         });
         let words: Vec<_> = words.collect();
         let (keys, arguments) = words.split_at(self.keys);
-        let mut keys: Vec<_> = keys.iter().map(|key| [tag.as_bytes(), key].concat()).collect();
-        keys.extend(keys.first().map(|key| [key, ABSENT].concat()));
-        let mut tagged = cmd("EVALSHA");
-        tagged.arg(self.script.hash()).arg(keys.len()).arg(keys).arg(arguments);
-        if self.script == Script::List {
-            tagged.arg(tag);
-        }
-        tagged
+        let mut call = Cmd::with_capacity(words.len() + 5, 32 * (words.len() + 5));
+        call.arg("EVALSHA").arg(hash);
+        match tag {
+            None => call.arg(keys.len()).arg(keys),
+            Some(tag) => {
+                let mut keys: Vec<_> =
+                    keys.iter().map(|key| [tag.as_bytes(), key].concat()).collect();
+                keys.extend(keys.first().map(|key| [key, ABSENT].concat()));
+                call.arg(keys.len()).arg(keys)
+            }
+        };
+        call.arg(arguments).arg(tag.filter(|_| self.script == Script::List));
+        call
     }
 
     /// Takes the script's reply apart, and returns the answers. The reply begins with a reading of the node's clock,
@@ -393,6 +434,8 @@ pub(crate) struct Marker {
     pub(crate) now: u64,
     pub(crate) begins: u64,
     pub(crate) since: u64,
+    /// When the latest look-up began that led some client to this primary; 0 if there has been none.
+    pub(crate) confirmed: u64,
     pub(crate) replicas: usize,
     pub(crate) previous: Option<Predecessor>,
 }
@@ -411,7 +454,7 @@ pub(crate) fn marker(reply: Value) -> Result<Option<Marker>, NodeError> {
     let (now, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
     let parse = |word: &str, values: &[Value]| match (word, values) {
         ("over", []) => Some(None),
-        ("term", [begins, since, replicas, run_id, id, gap]) => {
+        ("term", [begins, since, confirmed, replicas, run_id, id, gap]) => {
             let previous = Predecessor { run_id: shown(run_id)?, id: shown(id)?, gap: span(gap)? };
             let (previous, replicas) =
                 (Some(previous).filter(|it| it.run_id != "-"), number(replicas)?.try_into().ok()?);
@@ -419,6 +462,7 @@ pub(crate) fn marker(reply: Value) -> Result<Option<Marker>, NodeError> {
                 now,
                 begins: number(begins)?,
                 since: number(since)?,
+                confirmed: number(confirmed)?,
                 replicas,
                 previous,
             }))
@@ -434,20 +478,33 @@ pub(super) fn host_and_port(reply: &Value) -> Option<(&str, u16)> {
     Some((text(host)?, text(port)?.parse().ok()?))
 }
 
-/// The primaries of a cluster, each as its host and port, and the one that serves a certain hash slot.
+/// How many sentinels watch a service, according to one sentinel's answer to `SENTINEL MASTER`.
+pub(super) fn sentinels(reply: &Value) -> Option<usize> {
+    let mut fields = array(reply)?.chunks_exact(2);
+    let others = fields.find(|field| text(&field[0]) == Some("num-other-sentinels"))?;
+    usize::try_from(digits(text(&others[1])?)? + 1).ok()
+}
+
+/// The members of a cluster, each as its host and port, and the primary that serves a certain hash slot.
+#[derive(Default)]
 pub(super) struct Shards<'a> {
     pub(super) primaries: BTreeSet<(&'a str, u16)>,
+    pub(super) replicas: BTreeSet<(&'a str, u16)>,
     pub(super) owner: Option<(&'a str, u16)>,
 }
 
 /// The answer of `CLUSTER SLOTS`. A host is empty if it is that of the server that answered.
 pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
-    let mut shards = Shards { primaries: BTreeSet::new(), owner: None };
+    fn member(value: &Value) -> Option<(&str, u16)> {
+        let [host, port, ..] = array(value)? else { return None };
+        Some((text(host).unwrap_or_default(), number(port)?.try_into().ok()?))
+    }
+    let mut shards = Shards::default();
     for range in array(reply)? {
-        let [first, last, primary, ..] = array(range)? else { return None };
-        let [host, port, ..] = array(primary)? else { return None };
-        let primary = (text(host).unwrap_or_default(), number(port)?.try_into().ok()?);
+        let [first, last, primary, replicas @ ..] = array(range)? else { return None };
+        let primary = member(primary)?;
         shards.primaries.insert(primary);
+        shards.replicas.extend(replicas.iter().filter_map(member));
         if (number(first)?..=number(last)?).contains(&(slot as u64)) {
             shards.owner = Some(primary);
         }
@@ -669,15 +726,18 @@ mod tests {
     #[test]
     fn a_marker_is_read_strictly() {
         let read = |answer| marker(Value::Array(vec![Value::Int(9), answer]));
-        let first = Marker { now: 9, begins: 0, since: 4, replicas: 2, previous: None };
-        assert_eq!(read(answer("term 0 4 2 - - 0")), Ok(Some(first.clone())));
+        let first =
+            Marker { now: 9, begins: 0, since: 4, confirmed: 8, replicas: 2, previous: None };
+        assert_eq!(read(answer("term 0 4 8 2 - - 0")), Ok(Some(first.clone())));
         let gap = Duration::from_millis(70);
         let previous = Some(Predecessor { run_id: "run".to_owned(), id: "id".to_owned(), gap });
         let next = Marker { begins: 12, previous, ..first };
-        assert_eq!(read(answer("term 12 4 2 run id 70")), Ok(Some(next)));
+        assert_eq!(read(answer("term 12 4 8 2 run id 70")), Ok(Some(next)));
         assert_eq!(read(answer("over")), Ok(None));
         assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
-        for words in ["over 1", "term 0 4 2 - -", "term -1 4 2 - - 0", "term 0 4 2 7 - 0", "gone"] {
+        for words in
+            ["over 1", "term 0 4 8 2 - -", "term -1 4 8 2 - - 0", "term 0 4 8 2 7 - 0", "gone"]
+        {
             assert_eq!(read(answer(words)), Err(NodeError::Garbled), "{words}");
         }
         for reply in [answer("9"), Value::Nil] {
@@ -717,11 +777,11 @@ mod tests {
         let handshake = Invocation::handshake(["a", "{b}"], "channel");
         let hash = Script::Handshake.hash();
         assert_eq!(
-            words(&handshake.tagged("{t}")),
+            words(&handshake.encode(hash, Some("{t}"))),
             ["EVALSHA", hash, "3", "{t}a", "{t}{b}", "{t}a:redlock-fifo:absent", "channel"]
         );
         assert_eq!(
-            words(&Invocation::list("app:", 7).tagged("{t}"))[2..],
+            words(&Invocation::list("app:", 7).encode(hash, Some("{t}")))[2..],
             ["0", "7", "app:", "{t}"]
         );
     }

@@ -1,7 +1,7 @@
 -- Keeps the marker of a replicated server, which says when the present primary's term begins. See node/term.rs.
 --
--- The marker is replicated like any key and never expires, so a successor finds its predecessor's. Each call writes it,
--- which gives the replicas something to acknowledge.
+-- The marker is replicated like any key and never expires, so a successor finds its predecessor's. The clients also
+-- share their look-ups through it.
 --
 -- KEYS    the marker
 -- ARGV    action    join   on a new connection: begins a term if the marker is another's
@@ -12,9 +12,11 @@
 --         replicas  how many the client has seen within an hour
 --         span      in ms; join: the overlap; vouch: how much of the grace may count as served
 --         uptime    in ms, at least
--- answer  {clock in ms, {'term', begins, since, replicas, previous run, previous id, ms from its last beat to the join}}
+--         confirmed a time at or before which a look-up began that led to this server; or 0
+-- answer  {clock in ms, {'term', begins, since, confirmed, replicas, previous run, previous id, ms from its last beat to the join}}
 --           begins    the term's first moment; 0 if it has no predecessor
 --           since     the moment from which the restart grace runs
+--           confirmed the latest such time of any client in this term
 --           replicas  the highest such number within an hour
 --         {clock in ms, {'over'}} if the marker is not this term's
 --         {clock in ms, {'error', message}} if the server refuses the write
@@ -23,10 +25,12 @@
 
 local HOUR = 3600000
 local TEXTS = { 'run', 'id', 'previous_run', 'previous_id' }
-local NUMBERS = { 'begins', 'since', 'marked', 'replicas', 'counted', 'previous_begins', 'previous_since', 'gap' }
+local NUMBERS = {
+  'begins', 'since', 'marked', 'replicas', 'counted', 'previous_begins', 'previous_since', 'gap', 'confirmed',
+}
 
 local action, run, id, promoted = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '1'
-local replicas, span, uptime = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7])
+local replicas, span, uptime, confirmed = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]), tonumber(ARGV[8])
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
@@ -56,7 +60,7 @@ local function begin(previous)
   local begins = (previous or promoted) and now + span or 0
   previous = previous or { run = '-', id = '-', begins = 0, since = 0, marked = now, replicas = 0, counted = now }
   return {
-    run = run, begins = begins, since = begins > 0 and begins or now - uptime,
+    run = run, begins = begins, since = begins > 0 and begins or now - uptime, confirmed = 0,
     -- A replica that has not followed the successor yet may still be promoted.
     replicas = previous.replicas, counted = previous.counted,
     previous_run = previous.run, previous_id = previous.id,
@@ -77,7 +81,11 @@ if action == 'vouch' and now < term.begins then
   term.since = math.max(now - span, term.previous_since)
 end
 if replicas >= term.replicas or now - term.counted > HOUR then term.replicas, term.counted = replicas, now end
-term.id, term.marked = id, now
+-- A time in the future is from before the clock was set back, and would confirm the primary until it is reached.
+local function unless_future(moment) return moment <= now and moment or 0 end
+term.id, term.marked, term.confirmed = id, now, math.max(unless_future(term.confirmed), unless_future(confirmed))
 local refusal = write(term)
 if refusal then return { now, { 'error', refusal } } end
-return { now, { 'term', term.begins, term.since, term.replicas, term.previous_run, term.previous_id, term.gap } }
+return {
+  now, { 'term', term.begins, term.since, term.confirmed, term.replicas, term.previous_run, term.previous_id, term.gap },
+}

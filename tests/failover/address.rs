@@ -94,24 +94,59 @@ async fn s9_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replaced
     assert_all_work(&ledger, &[holder, rival]).await;
 }
 
-/// The old primary has as many replicas as ever, and they all acknowledge its writes.
+/// The old primary has as many replicas as ever, and they all acknowledge its writes. It lists them under one address, as
+/// it would behind a service mesh.
 #[tokio::test(flavor = "multi_thread")]
 async fn s9_a_new_replica_does_not_stand_in_for_one_that_was_promoted() {
     let ((mut pair, address), other) = (Pair::start().await, server());
+    other.command(&["CONFIG", "SET", "replica-announce-port", &port(&pair.replica).to_string()]);
     let (ledger, holder) = (Ledger::default(), connect(builder(&address.url())).await);
     pair.link.cut();
     pair.primary.command(&["CLIENT", "KILL", "TYPE", "replica"]);
     let held = hold(&ledger, &holder, TTL).await;
     other.command(&["REPLICAOF", "127.0.0.1", &port(&pair.primary).to_string()]);
-    // Look-ups happen now and then anyway, so without this check the test would mostly pass by luck.
-    let expected = || pair.primary.text(&["GET", MARKER]).split(' ').nth(7).map(str::to_owned);
-    until("the marker expects both replicas", || expected().as_deref() == Some("2")).await;
+    until("the new replica is attached", || info(&other, "master_link_status") == "up").await;
     pair.promote(&[&address]);
 
     let rival = connect(builder(&address.url())).await;
     challenge(&ledger, &rival).await;
     drop(held);
     assert_all_work(&ledger, &[holder, rival]).await;
+}
+
+/// Another client has loaded its scripts on the new primary, and the lease was not replicated.
+#[tokio::test(flavor = "multi_thread")]
+async fn s9_a_proxy_that_switches_under_open_connections_gives_no_second_holder() {
+    let (mut pair, proxy) = Pair::start().await;
+    if pair.primary.is_redis_6() {
+        // Its replicas have their primary's scripts; see "Behind a proxy" in the manual.
+        return;
+    }
+    let url = format!("{}?protocol=resp2", proxy.url());
+    let (ledger, [holder, rival]) = (Ledger::default(), clients(builder(&url)).await);
+    pair.link.cut();
+    let held = hold(&ledger, &holder, TTL).await;
+    pair.promote(&[]);
+    drop(connect(builder(&pair.primary.url()).key_prefix("other:")).await);
+    proxy.switch_to(port(&pair.primary));
+
+    challenge(&ledger, &rival).await;
+    drop(held);
+    assert_all_work(&ledger, &[holder, rival]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s5_a_slot_that_is_opened_after_its_server_was_replaced_waits_for_the_grace() {
+    let (first, second) = (server(), server());
+    let address = Relay::to(port(&first)).await;
+    let client = connect(builder(&address.url()).restart_grace(FOREVER).slots(3)).await;
+    address.point_to(port(&second));
+    first.kill();
+    let is_in_grace = || client.health().to_string().contains("started recently");
+    until("the first slot reaches the second server", is_in_grace).await;
+    for name in ["export", "report", "invoice"] {
+        assert!(client.try_lock(name, TTL).await.is_err(), "{name}");
+    }
 }
 
 /// The holder stops renewing on the old primary, which then grants the lock to the waiter.
@@ -367,6 +402,23 @@ async fn a_supplied_connection_to_a_replicated_server_is_refused() {
         }
         other => panic!("{other}"),
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn l6_a_backup_does_not_disturb_a_supplied_connection() {
+    let server = server();
+    let settings = async || {
+        let manager = redis::Client::open(server.url()).unwrap().get_connection_manager().await;
+        FifoRedlock::builder().connection(manager.unwrap()).connect_timeout(PATIENCE)
+    };
+    let held = hold(&Ledger::default(), &connect(settings().await).await, FOREVER).await;
+    // This is what `redis-cli --rdb` sends.
+    let mut backup = std::net::TcpStream::connect(("127.0.0.1", port(&server))).unwrap();
+    std::io::Write::write_all(&mut backup, b"SYNC\r\n").unwrap();
+    until("the backup has begun", || info(&server, "connected_slaves") == "1").await;
+
+    assert!(connect(settings().await).await.try_lock("free", TTL).await.unwrap().is_some());
+    assert_kept(&held).await;
 }
 
 /// `REDLOCK_FIFO_FAILOVERS` sets the number of failovers, and `SEED` repeats the choices of a run.

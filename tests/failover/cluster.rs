@@ -358,6 +358,17 @@ async fn a_cluster_of_one_shard_is_followed_through_a_planned_failover() {
     progress(&ledger).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_one_shard_is_followed_when_the_member_in_the_url_has_crashed() {
+    let (cluster, ledger) = (Cluster::start(1).await, Ledger::default());
+    let shard = &cluster.shards[0];
+    let _work = ledger.contend(&[connect(builder(&shard.primary.url())).await], HOLD);
+    progress(&ledger).await;
+    shard.primary.kill();
+    shard.replica.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    progress(&ledger).await;
+}
+
 /// A holder, and waiters that note when their turn comes.
 struct Line {
     holder: LockGuard,

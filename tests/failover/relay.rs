@@ -12,6 +12,8 @@ pub(crate) struct Relay {
     target: watch::Sender<u16>,
     /// The port to which nothing gets through.
     silent: watch::Sender<Option<u16>>,
+    /// Changes when open connections are to follow the target.
+    switches: watch::Sender<u16>,
     _task: JoinSet<()>,
 }
 
@@ -23,15 +25,17 @@ impl Relay {
         let (target, silent) = (watch::Sender::new(target), watch::Sender::new(None));
         let (targets, silences, mut task) =
             (target.subscribe(), silent.subscribe(), JoinSet::new());
+        let (switches, mut switched) = watch::channel(0);
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 let target = *targets.borrow();
-                connections.spawn(forward(client, target, silences.clone()));
+                switched.mark_unchanged();
+                connections.spawn(forward(client, target, silences.clone(), switched.clone()));
                 while connections.try_join_next().is_some() {}
             }
         });
-        Self { port, target, silent, _task: task }
+        Self { port, target, silent, switches, _task: task }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -41,6 +45,12 @@ impl Relay {
     /// Leads new connections to another port. Open ones stay where they are, as they do when a DNS record changes.
     pub(crate) fn point_to(&self, target: u16) {
         self.target.send_replace(target);
+    }
+
+    /// Leads all connections to another port, and keeps them open, as a proxy that speaks the protocol can.
+    pub(crate) fn switch_to(&self, target: u16) {
+        self.point_to(target);
+        self.switches.send_replace(target);
     }
 
     /// Stops forwarding to the present target, without closing anything.
@@ -54,13 +64,22 @@ impl Relay {
     }
 }
 
-async fn forward(mut client: TcpStream, target: u16, mut silent: watch::Receiver<Option<u16>>) {
-    let Ok(mut server) = TcpStream::connect(("127.0.0.1", target)).await else { return };
-    let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    tokio::select! {
-        biased;
-        _ = silent.wait_for(|port| *port == Some(target)) => {}
-        _ = copy_bidirectional(&mut client, &mut server) => return,
+async fn forward(
+    mut client: TcpStream,
+    mut target: u16,
+    mut silent: watch::Receiver<Option<u16>>,
+    mut switched: watch::Receiver<u16>,
+) {
+    loop {
+        let Ok(mut server) = TcpStream::connect(("127.0.0.1", target)).await else { return };
+        let _ = (client.set_nodelay(true), server.set_nodelay(true));
+        tokio::select! {
+            biased;
+            _ = silent.wait_for(|port| *port == Some(target)) => break,
+            Ok(()) = switched.changed() => {}
+            _ = copy_bidirectional(&mut client, &mut server) => return,
+        }
+        target = *switched.borrow();
     }
     let _ = silent.wait_for(|port| *port != Some(target)).await;
 }

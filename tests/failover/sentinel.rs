@@ -20,6 +20,7 @@ use tokio::{
 
 use crate::{
     ledger::{Kind, Ledger},
+    relay::Relay,
     rig::{TTL, builder, info, soon, until},
 };
 
@@ -33,7 +34,7 @@ const BEYOND_BELIEF: Duration = Duration::from_secs(4);
 const DATA_RIGHTS: &str = "~* &redlock-fifo:* +select +info +time +script|load +evalsha +subscribe +publish \
     +pubsub|numsub +client|setname +get +set +del +pttl +pexpire +zadd +zrem +zcard +zrange +zrank +zrangebyscore \
     +zremrangebyscore +zscore";
-const SENTINEL_RIGHTS: &str = "+sentinel|get-master-addr-by-name";
+const SENTINEL_RIGHTS: &str = "+sentinel|get-master-addr-by-name +sentinel|master +sentinel|myid";
 
 /// The two passwords, as they are and as a URL has them.
 const DATA_PASSWORD: (&str, &str) = ("hunter2/@,:+", "hunter2%2F%40%2C%3A%2B");
@@ -383,23 +384,19 @@ async fn s1_one_sentinel_that_is_wrong_hung_or_dead_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s1_without_a_majority_of_the_sentinels_only_replicas_confirm_the_primary() {
+async fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
     let (group, ledger) = (Group::start(1).await, Ledger::default());
     let connected = [connect(&group.builder()).await];
     group.sentinels[0].server.kill();
     group.sentinels[1].server.pause();
-    let (since, late) = (Instant::now(), group.builder().connect_lazy().unwrap());
+    let late = group.builder().connect_lazy().unwrap();
 
     let cause = "no majority of the sentinels names the same primary; sentinel 127.0.0.1:";
     reports(&late, cause).await;
     let error = late.try_lock("a", TTL).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains(cause), "{error}");
-    until("the belief would have ended", || since.elapsed() > BEYOND_BELIEF).await;
-    take_every_kind(&ledger, &connected).await;
     assert_eq!(group.primary.connections("name=redlock-fifo:").len(), 1);
-
-    group.successor().server.kill();
-    reports(&connected[0], "neither its replicas nor a look-up confirm").await;
+    reports(&connected[0], &format!("still the primary: {cause}")).await;
     connected[0].try_lock("free", TTL).await.unwrap_err();
 
     group.sentinels[1].server.resume();
@@ -532,6 +529,20 @@ async fn a_url_that_does_not_fit_the_servers_is_explained() {
         problem(format!("redis+sentinel://{primary}/{SERVICE}")).await,
         format!("sentinel {primary}: the server is not a sentinel (use a redis:// URL)")
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s9_a_url_that_leads_to_a_minority_of_the_sentinels_is_refused() {
+    let group = Group::start(1).await;
+    group.discover().await;
+    let (one, alias) = (group.sentinels[0].address(), Relay::to(group.sentinels[0].port).await);
+    for hosts in [one.clone(), format!("{one},127.0.0.1:{}", alias.port)] {
+        let problem =
+            lasting_problem(builder(&format!("redis+sentinel://{hosts}/{SERVICE}"))).await;
+        assert!(problem.starts_with("the URL leads to only 1 of the 3 sentinels"), "{problem}");
+    }
+    let two = format!("{one},{}", group.sentinels[1].address());
+    connect(&builder(&format!("redis+sentinel://{two}/{SERVICE}"))).await;
 }
 
 /// Why `connect` fails. A lazy client must report the same as an error that is not worth a retry.

@@ -297,7 +297,7 @@ async fn a_cluster_without_slots_is_down() {
 async fn a_lone_server_gets_no_marker_and_no_script_for_one() {
     let server = Server::start();
     let _rig = Rig::open(&server.url()).up().await;
-    let known = server.command(&["SCRIPT", "EXISTS", Script::Batch.hash(), Script::Term.hash()]);
+    let known = server.command(&["SCRIPT", "EXISTS", Script::List.hash(), Script::Term.hash()]);
     assert_eq!(redis::from_redis_value::<[bool; 2]>(known).expect("flags"), [true, false]);
     assert_eq!(server.keys(), [""; 0]);
 }

@@ -47,17 +47,19 @@ fn previous(marker: &Marker) -> Option<(&str, &str)> {
 struct Group {
     real: Subject,
     fake: Store,
+    /// What the next call says of its client's last look-up.
+    confirmed: u64,
 }
 
 impl Group {
     fn new() -> Self {
-        Self { real: Subject::new(), fake: Store::default() }
+        Self { real: Subject::new(), fake: Store::default(), confirmed: 0 }
     }
 
     /// `None` if the term is over.
     fn mark(&mut self, mark: Mark, run_id: &str, replication: &Replication) -> Option<Marker> {
-        let invocation =
-            Invocation::term(KEY, mark, run_id, replication, replication.replicas.len());
+        let replicas = replication.replicas.len();
+        let invocation = Invocation::term(KEY, mark, run_id, replication, replicas, self.confirmed);
         let (now, answers) = self.real.call(&invocation);
         let (reply, _) = lua::run(&invocation, &mut self.fake, now * 1000, |_| 0);
         assert_eq!(wire::envelope(reply.clone()), Some((now, answers)));
@@ -97,6 +99,21 @@ fn the_first_term_of_an_original_primary_runs_since_its_start() {
         assert_eq!(Marker { now: first.now, ..again }, first, "{mark:?}");
     }
     assert_eq!(group.real.redis(&["PTTL", KEY]), Ok(Value::Int(-1)));
+}
+
+#[test]
+fn s9_a_term_keeps_the_latest_look_up_that_is_not_in_the_future_and_inherits_none() {
+    let mut group = Group::new();
+    let now = group.join("a", &original("1", 1)).now;
+    for (confirmed, kept) in [(now - 5, now - 5), (now - 9, now - 5), (now + UPTIME, now - 5)] {
+        group.confirmed = confirmed;
+        assert_eq!(
+            group.mark(Mark::Beat, "a", &original("1", 1)).expect("its term").confirmed,
+            kept
+        );
+    }
+    group.confirmed = 0;
+    assert_eq!(group.join("b", &promoted("2", 0)).confirmed, 0);
 }
 
 #[test]
@@ -203,7 +220,8 @@ fn a_full_server_keeps_its_marker_and_a_replica_refuses_it() {
 
     group.real.server.command(&["CONFIG", "SET", "maxmemory", "0"]);
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    let (now, answers) = group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1), 1));
+    let (now, answers) =
+        group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1), 1, 0));
     let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(answers).collect());
     assert_eq!(wire::marker(reply), Err(NodeError::deposed()));
 }
