@@ -79,7 +79,8 @@ fn changes(server: &Server) -> String {
 async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
     let servers = servers(3);
     let nodes = urls(&servers).join(",");
-    let report = finds(&servers[0].url(), "unused", &["note clients: no client was found"]);
+    let notes = ["note clients: no client was found", "note nodes: a restart of the only server"];
+    let report = finds(&servers[0].url(), "unused", &notes);
     assert_eq!(report["servers"][0]["failover_pause_ms"], json!(null));
     assert!(changes(&servers[0]).ends_with(":0"));
 
@@ -196,6 +197,15 @@ async fn an_old_version_hidden_replication_ids_and_a_wrong_clock_are_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_balancer_in_front_of_several_servers_is_found() {
+    let balancer = Fake::start(Arc::new(|call: &Call| {
+        let info = bulk(format!("redis_version:7.0.0\r\nrun_id:{}\r\n", call.connection % 2));
+        (call.words == ["INFO", "server"]).then(|| vec![Act::Send(info.into_bytes())])
+    }));
+    finds(balancer.await.url(), "", &["error server: leads to several servers"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
     let sentinels = sentinels(&primary);
@@ -287,7 +297,7 @@ async fn a_cluster_is_checked_in_all_slots() {
     let redlock = connect(builder.restart_grace(Duration::ZERO)).await;
     let names = ["invoice:0", "invoice:1", "invoice:2"];
     let held = redlock.lock_all(names, TTL).await.expect("free");
-    assert_eq!(finds(&url, options, &[])["findings"], json!([]));
+    finds(&url, options, &["note replication: too few shards"]);
 
     let keys = server.keys();
     let stems = keys.iter().filter_map(|key| key.strip_suffix(":seq"));

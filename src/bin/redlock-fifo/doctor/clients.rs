@@ -14,7 +14,7 @@ pub(super) struct Setup {
     prefix: String,
     nodes: String,
     pub(super) restart_grace: Duration,
-    cold_start_grace: bool,
+    pub(super) cold_start_grace: bool,
     pub(super) address_lag: Duration,
     pub(super) slots: usize,
 }

@@ -30,7 +30,8 @@ pub(crate) async fn doctor(nodes: &Nodes, args: Doctor) -> Result<u8, Failure> {
     }
     let (label, probes) = nodes.builder()?.probe().await?;
     let (mut report, own) = (Report::default(), Setup::parse(&label).unwrap_or_default());
-    if let count @ (2 | 4 | 6) = probes.len() / own.slots.max(1) {
+    let count = probes.len() / own.slots.max(1);
+    if matches!(count, 2 | 4 | 6) {
         let problem = format!("{count} nodes survive no more failures than {} would", count - 1);
         report.warning("nodes", problem, "Use an odd number of independent servers.");
     }
@@ -41,6 +42,10 @@ pub(crate) async fn doctor(nodes: &Nodes, args: Doctor) -> Result<u8, Failure> {
         servers.extend(server);
     }
     let setup = clients::compare(&servers, own, &mut report);
+    if count == 1 && !setup.cold_start_grace && servers.iter().any(Examined::stands_alone) {
+        let problem = "after a restart of the only server, a new client can become a second holder";
+        report.note("nodes", problem, "Set cold_start_grace in all clients.");
+    }
     twins(&servers, &mut report);
     clocks(&servers, &setup, &mut report);
     for server in &servers {
@@ -54,7 +59,7 @@ pub(crate) async fn doctor(nodes: &Nodes, args: Doctor) -> Result<u8, Failure> {
 async fn examine(probe: Probe, nodes: &Nodes, args: &Doctor) -> (String, Report, Option<Examined>) {
     let (Probe { node, server, sentinels }, mut report) = (probe, Report::default());
     for error in sentinels {
-        let advice = "Bring the sentinel back; clients need a majority of those in their URL.";
+        let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
         report.warning("sentinel", error, advice);
     }
     let examined = match server {
@@ -78,9 +83,10 @@ fn unusable(error: &NodeError, report: &mut Report) {
         NodeError::WrongServer(WrongServer::Tls(_)) => {
             ("tls", "Check the host name and the certificates; see --cacert, --cert and --key.")
         }
-        NodeError::WrongServer(_) => {
-            ("server", "Use a Redis 6.2+ or Valkey server with Lua, and a URL that fits it.")
-        }
+        NodeError::WrongServer(_) => (
+            "server",
+            "Use Redis 6.2+ or Valkey with Lua, and a URL as the manual's page \"Which Redis?\" shows it.",
+        ),
         NodeError::Refused(code) if code == "OOM" => ("writes", "Free memory, or raise maxmemory."),
         NodeError::Refused(code) if code == "MISCONF" => {
             ("writes", "Repair the server's disk, or set stop-writes-on-bgsave-error no.")

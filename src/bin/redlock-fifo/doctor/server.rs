@@ -58,6 +58,14 @@ pub(super) async fn examine(
     server.refusal.iter().for_each(|refusal| unusable(refusal, report));
     pushes(&server, &mut connection, report).await;
     eviction("the server", &mut connection, report).await;
+    if version.starts_with("Redis 6.") && !server.replicas.is_empty() {
+        let problem = "on Redis 6, a failover behind a proxy that keeps connections open can cause a second holder";
+        report.note(
+            "replication",
+            problem,
+            "If there is such a proxy, upgrade to Redis 7 or Valkey.",
+        );
+    }
     let mut clocks = replication(&server, report).await;
     clocks.push(clock);
     let clients = clients::connected(&mut connection, server.db).await.unwrap_or_else(|error| {
@@ -111,6 +119,11 @@ async fn replication(server: &Server, report: &mut Report) -> Vec<Clock> {
             "Attach a replica. A server that should stand alone needs a restart without its data.";
         report.warning("replication", problem, advice);
     }
+    if matches!(server.shards, 1 | 2) {
+        let problem = "the cluster has too few shards for a majority, so a forced takeover can cause a second holder";
+        let advice = "Stop a primary before you force a takeover, or use three shards.";
+        report.note("replication", problem, advice);
+    }
     let mut clocks = Vec::new();
     for (address, replica) in server.replicas.clone() {
         if let Some(mut replica) = replica.map(with_timeout)
@@ -128,6 +141,11 @@ async fn replication(server: &Server, report: &mut Report) -> Vec<Clock> {
 }
 
 impl Examined {
+    /// Whether the server belongs to no replicated group.
+    pub(super) fn stands_alone(&self) -> bool {
+        self.server.terms.is_none()
+    }
+
     /// Lists the server, with what a failover costs clients that have this `setup`.
     pub(super) fn describe(&self, setup: &Setup, report: &mut Report) {
         let Server { address, replicas, terms, has_lag, .. } = &self.server;
