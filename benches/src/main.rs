@@ -24,7 +24,7 @@ use crate::{
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const WORKLOADS: [&str; 5] = ["free", "contention", "permits", "sick", "failover"];
+const WORKLOADS: [&str; 6] = ["free", "contention", "queue", "permits", "sick", "failover"];
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -55,6 +55,9 @@ async fn run(names: Vec<String>) -> Result<()> {
         let table;
         (table, chart) = workloads::contention().await?;
         publish(table);
+    }
+    if is_wanted("queue") {
+        publish(workloads::queue().await?);
     }
     if is_wanted("permits") {
         publish(workloads::permits().await?);

@@ -1,11 +1,11 @@
-//! The five workloads. Each starts its own servers and returns a section of Markdown.
+//! The workloads. Each starts its own servers and returns a section of Markdown.
 
 use std::{
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use futures::future::try_join_all;
+use futures::{FutureExt, future::try_join_all};
 use redlock_fifo::{FifoRedlock, Semaphore};
 use tokio::time::{sleep, timeout, timeout_at};
 
@@ -191,6 +191,55 @@ async fn contend(kind: Kind, ports: Vec<u16>, round: u32, turn: Duration) -> Res
     }
     waits.sort_by_key(|wait| wait.ended);
     Ok(waits)
+}
+
+pub async fn queue() -> Result<String> {
+    let mut rows = Vec::new();
+    for (waiters, ttl) in [(100_000, 10_000), (10_000, 1000), (3000, 200)] {
+        let ttl = Duration::from_millis(ttl);
+        rows.push(format!("{waiters} | {ttl:?} | {}", long_queue(waiters, ttl).await?));
+    }
+    let about = "One client with the default settings puts all waiters in line at once, on one server without the relay. \
+                 The line stands for 3 s, and then each waiter releases at once. Meanwhile the same client holds \
+                 another name with a ttl of 1 s, and tries a free one every 10 ms.";
+    let columns =
+        "waiters | ttl | served in order | handoffs/s | the other lease | slowest free try";
+    Ok(section("A long line", about, columns, &rows))
+}
+
+async fn long_queue(waiters: usize, ttl: Duration) -> Result<String> {
+    let subject = Subject::start(Kind::Fifo, 1, Network::Loopback).await?;
+    let client = FifoRedlock::connect(subject.ports().into_iter().map(url)).await?;
+    let other = client.lock("other", Duration::from_secs(1)).await?;
+    let holder = client.lock("line", ttl).await?;
+    let tries = tokio::spawn({
+        let (client, other, mut slowest) = (client.clone(), other.lease(), Duration::ZERO);
+        async move {
+            while timeout(Duration::from_millis(10), other.lost()).await.is_err() {
+                let asked = Instant::now();
+                client.try_lock("free", TTL).await?.ok_or("a free lock was refused")?;
+                slowest = slowest.max(asked.elapsed());
+            }
+            Result::Ok(slowest)
+        }
+    });
+    let mut turns = Vec::new();
+    for _ in 0..waiters {
+        let mut request = client.lock("line", ttl);
+        // The first poll fixes the order.
+        assert!((&mut request).now_or_never().is_none());
+        turns.push(tokio::spawn(request.map(|guard| guard.ok().map(|it| it.fencing_token()))));
+    }
+    sleep(Duration::from_secs(3)).await;
+    let released = Instant::now();
+    holder.release().await?;
+    let tokens = try_join_all(turns).await?;
+    let rate = waiters as f64 / released.elapsed().as_secs_f64();
+    let in_order =
+        tokens.iter().scan(None, |last, token| Some(*token > std::mem::replace(last, *token)));
+    let in_order = in_order.filter(|is_in_order| *is_in_order).count();
+    let lease = if other.release().await.is_ok() { "kept" } else { "lost" };
+    Ok(format!("{in_order} | {rate:.0} | {lease} | {}", time(tries.await??)))
 }
 
 pub async fn permits() -> Result<String> {
