@@ -1,9 +1,9 @@
 //! One call on its way to a guard, for one name or for several (R12).
 //!
 //! For several names, the call tries them all at once. It keeps the leases that sort before the first name that was
-//! taken, releases the others, and locks the rest in order. It thus never waits for a name while it holds a later one, so
-//! no cycle of waiters can form (L7). In the end it raises every name's counter to the highest of the tokens, so that one
-//! token serves them all (S2).
+//! taken, releases the others, waits for that name, and tries the rest again. It thus never waits for a name while it
+//! holds a later one, so no cycle of waiters can form (L7). In the end it raises every name's counter to the highest of
+//! the tokens, so that one token serves them all (S2).
 //!
 //! All state is in the [`Acquisition`], so a future that works on it can be dropped and recreated (C2). Dropping the
 //! acquisition gives up its places and leases (C5).
@@ -16,13 +16,16 @@ use std::{
     time::Duration,
 };
 
-use futures::future::{join_all, try_join_all};
+use futures::{
+    FutureExt,
+    future::{join_all, try_join_all},
+};
 
 use crate::{
     driver::{Entry, Watch},
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, LeaseLost},
     guard::{LockGuard, confirmed, release},
-    proto::{resource::Resource, time::Time},
+    proto::{request::Hold, resource::Resource, time::Time},
     runtime::{Clock, Owned, spawn},
     waiter::{Limit, Options, Wait, recorded, turn},
 };
@@ -36,6 +39,11 @@ pub(crate) struct Acquisition {
     held: Vec<(Entry, u64)>,
     /// The requests for the names after those. There are several only while they are tries.
     asked: VecDeque<Entry>,
+    /// How many names the call tries at once. A name that is taken halves this, so that many contended names cost no
+    /// more than a few commands each.
+    window: usize,
+    /// How many leases the call had when it last sent tries, and when that was.
+    last_tries: (usize, Time),
     /// The rounds that raise the tokens of those leases, once they have begun; `None` for a token that is high enough.
     rounds: Vec<Option<u32>>,
     /// When the call first had to start again.
@@ -44,12 +52,15 @@ pub(crate) struct Acquisition {
 }
 
 impl Acquisition {
-    /// Validates the options. Nothing is sent yet.
-    pub(crate) fn new(options: Options) -> Result<Self, Error> {
+    /// Validates the options, and starts the time limit. Nothing is sent yet.
+    pub(crate) async fn start(options: &Options) -> Result<Self, Error> {
+        options.wait_for_start().await?;
         Ok(Self {
             resources: options.resources()?,
             limit: options.limit(),
-            options,
+            options: options.clone(),
+            window: options.names.len(),
+            last_tries: (0, Time::ORIGIN),
             held: Vec::new(),
             asked: VecDeque::new(),
             rounds: Vec::new(),
@@ -61,7 +72,8 @@ impl Acquisition {
     /// Takes a place in the line of the first name, and waits until a quorum has recorded it.
     pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
         self.ask_next()?;
-        recorded(&self.asked[0], self.limit).await?;
+        let entry = &self.asked[0];
+        self.options.attempts(entry, || recorded(entry, self.limit)).await?;
         if self.limit.is_attempt {
             self.limit.wait = Wait::ONE_ATTEMPT;
         }
@@ -83,7 +95,7 @@ impl Acquisition {
             if self.asked.is_empty() {
                 self.asked.push_back(self.options.ask(resource, self.limit.is_attempt)?);
             }
-            let token = turn(&self.asked[0], self.limit, Some(self.options.hold)).await?;
+            let token = self.turn(Some(self.options.hold)).await?;
             return Ok(LockGuard::new(self.asked.pop_front(), token));
         }
         let watchdog = self.watchdog.get_or_insert_with(|| Watchdog::start(&self.options));
@@ -101,76 +113,87 @@ impl Acquisition {
         outcomes.into_iter().filter_map(Result::err).find(|it| !is_gone(it)).map_or(Ok(()), Err)
     }
 
+    /// Waits for the turn of the first request that has no lease yet.
+    async fn turn(&self, hold: Option<Hold>) -> Result<u64, Error> {
+        let entry = &self.asked[0];
+        self.options.attempts(entry, || turn(entry, self.limit, hold)).await
+    }
+
     async fn all_names(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
-        let clock = self.options.client.table.clock;
         loop {
             self.collect(attendance).await?;
             let token = self.common_token().await?;
             let hand_out = |(entry, _): &(Entry, u64)| {
                 entry.update(|it, cx| it.hold(self.options.hold, cx.now))
             };
-            if let Some(token) = token.filter(|_| self.held.iter().all(hand_out)) {
-                return Ok(LockGuard::new(self.held.drain(..).map(|(entry, _)| entry), token));
+            let token = token.filter(|_| self.held.iter().all(hand_out));
+            let leases = std::mem::take(&mut attendance.lock().leases);
+            if let Some(token) = token {
+                let guard = LockGuard::new(self.held.drain(..).map(|(entry, _)| entry), token);
+                // The work may hang, so the guard's owner cannot be relied on to notice a loss.
+                let _entered = self.options.client.runtime.enter();
+                spawn(guard.lost().map(move |_| leases.iter().for_each(Watch::stop_renewing)));
+                return Ok(guard);
             }
-            attendance.lock().leases.clear();
             self.held.clear();
             self.rounds.clear();
-            // Starting again is no progress, although the new requests cannot tell.
-            let now = clock.now();
+            // The new requests start their limits afresh, so the call itself must count how long it has had to restart.
+            let now = self.clock().now();
             if self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
-                let waited = now.since(self.limit.since);
-                let timed_out = ErrorKind::TimedOut { position: 0, holder_ttl: None, waited };
-                return Err(self.options.error(timed_out));
+                return Err(self.out_of_time());
             }
         }
     }
 
     /// Gets a lease for each name in turn. Returns early if the earlier leases were given up.
     async fn collect(&mut self, attendance: &Attendance) -> Result<(), Error> {
-        if self.held.is_empty() && self.asked.is_empty() {
-            let tries = self.resources.iter().map(|resource| self.options.ask(resource, true));
-            self.asked = tries.collect::<Result<_, _>>()?;
-        }
         while self.held.len() < self.resources.len() {
             if self.asked.is_empty() {
                 if self.held.first().is_some_and(|(entry, _)| entry.remaining().is_zero()) {
                     break;
                 }
-                self.ask_next()?;
+                let next = self.resources[self.held.len()..].iter().take(self.window);
+                self.asked = next.map(|it| self.options.ask(it, true)).collect::<Result<_, _>>()?;
+                self.last_tries = (self.held.len(), self.clock().now());
             }
-            match turn(&self.asked[0], self.limit, None).await {
+            let is_try = self.asked[0].look(|request, _| request.is_try());
+            match self.turn(None).await {
                 Ok(token) => {
                     let entry = self.asked.pop_front();
                     attendance.lock().leases.extend(entry.as_ref().map(Entry::watch));
                     self.held.extend(entry.map(|entry| (entry, token)));
-                    // A ticket that does not wait has got its first name, and the others need a round trip.
+                    if is_try && self.asked.is_empty() {
+                        self.window = self.window.saturating_mul(2);
+                    }
+                    // A ticket that does not wait has got its first name, and tries the others.
                     if self.limit.wait == Wait::ONE_ATTEMPT {
-                        let table = &self.options.client.table;
-                        (self.limit.wait, self.limit.since) =
-                            (Wait::AtMost(table.settings.timing.try_limit()), table.clock.now());
+                        self.limit = self.options.limit();
                     }
                 }
-                Err(error) => self.give_up_tries(error)?,
+                Err(error) if is_try => self.give_up_tries(error).await?,
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    /// Goes over to waiting in line after a try has failed with `error`. Returns the error if it ends the call.
-    fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
-        let was_try = self.waiting().is_some_and(|entry| entry.look(|request, _| request.is_try()));
-        match error.kind() {
-            _ if !was_try => return Err(error),
-            ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !self.limit.is_attempt => {}
-            // Another attempt may have got this name, and lets go when it finds that the first is ours.
-            ErrorKind::TimedOut { .. } if !self.held.is_empty() => {
-                self.limit.wait =
-                    Wait::AtMost(self.options.client.table.settings.timing.try_limit());
-            }
-            _ => return Err(error),
-        }
+    /// Releases the open tries after the first of them has failed with `error`. Returns the error if it ends the call.
+    async fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
         self.asked.clear();
-        self.ask_next()
+        self.window = self.window.div_ceil(2);
+        let ((held_before, sent), now) = (self.last_tries, self.clock().now());
+        match error.kind() {
+            ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !self.limit.is_attempt => {
+                self.ask_next()
+            }
+            // A simultaneous attempt may have got this name but not an earlier one. It learns that about as quickly as
+            // we did, and then lets go. Without a second try, both attempts would fail (L3).
+            ErrorKind::TimedOut { .. } if held_before < self.held.len() => {
+                self.clock().sleep_until(now.plus(2 * now.since(sent))).await;
+                Ok(())
+            }
+            _ => Err(error),
+        }
     }
 
     fn ask_next(&mut self) -> Result<(), Error> {
@@ -181,7 +204,7 @@ impl Acquisition {
     /// The highest of the names' tokens, once a quorum has recorded it for each name. Later leases of every name then get
     /// higher ones (R9). Free locks usually have equal tokens, and need no round for this.
     ///
-    /// Returns `None` if a lease is missing or lost, or the time is over.
+    /// Returns `None` if a lease is missing or lost.
     async fn common_token(&mut self) -> Result<Option<u64>, Error> {
         let highest = self.held.iter().map(|(_, token)| *token).max();
         let Some(highest) = highest.filter(|_| self.held.len() == self.resources.len()) else {
@@ -193,19 +216,33 @@ impl Acquisition {
             };
             self.rounds = self.held.iter().map(raise).collect();
         }
+        let (clock, now) = (self.clock(), self.clock().now());
+        let gives_up = if self.limit.is_attempt { now } else { self.limit.end(now) };
         let rounds = self.held.iter().zip(&self.rounds);
-        let raised = rounds.filter_map(|((entry, _), round)| Some(confirmed(entry, (*round)?)));
-        let clock = self.options.client.table.clock;
+        let raised =
+            rounds.filter_map(|((entry, _), round)| Some(confirmed(entry, (*round)?, gives_up)));
         let raised = tokio::select! {
             biased;
             raised = try_join_all(raised) => raised,
-            () = clock.sleep_until(self.limit.end(clock.now())) => return Ok(None),
+            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time()),
         };
         match raised.as_ref().map_err(Error::kind) {
-            Err(ErrorKind::NoQuorum { .. }) if !self.limit.is_attempt => Ok(None),
             Err(ErrorKind::Lost(_)) => Ok(None),
             _ => raised.map(|_| Some(highest)),
         }
+    }
+
+    /// The error of a call whose time has ended with nobody in its way. For an attempt, `TimedOut` would mean "taken".
+    fn out_of_time(&self) -> Error {
+        let waited = self.clock().now().since(self.limit.since);
+        self.options.error(match self.limit.is_attempt {
+            true => ErrorKind::Lost(LeaseLost::Expired),
+            false => ErrorKind::TimedOut { position: 0, holder_ttl: None, waited },
+        })
+    }
+
+    fn clock(&self) -> Clock {
+        self.options.client.table.clock
     }
 }
 
@@ -234,8 +271,12 @@ impl Watchdog {
         let (clock, timing) = (options.client.table.clock, &options.client.table.settings.timing);
         let patience = timing.place(options.ttl);
         let progress = Mutex::new(Progress { leases: Vec::new(), polled: clock.now() });
-        let attendance =
-            Arc::new(Attendance { clock, patience, interval: timing.refresh(patience), progress });
+        let attendance = Arc::new(Attendance {
+            clock,
+            patience,
+            interval: timing.keep_alive(patience),
+            progress,
+        });
         let _entered = options.client.runtime.enter();
         Self { _task: Owned(spawn(attendance.clone().give_up_unpolled())), attendance }
     }

@@ -12,7 +12,10 @@ use crate::{
     client::FifoRedlock,
     driver::Driver,
     error::{BuildError, NodeError},
-    node::{Context, Inbox, Node, Pushed, Source, address, label, redis::RedisNode},
+    node::{
+        Context, Inbox, Node, Pushed, Source, address, label,
+        redis::{RedisNode, Roster},
+    },
     proto::{
         id::ClientId,
         nodes::{Nodes, Status},
@@ -170,7 +173,8 @@ impl Builder {
     /// applies instead.
     ///
     /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it is back. A dead
-    /// waiter's place is gone after this time, so it can cause no delay later.
+    /// waiter's place is gone after this time, so it can cause no delay later. Far back in a long line, a place lasts
+    /// longer, up to a minute.
     #[doc(alias = "fifo_ephemeral_ttl_ms")]
     pub fn fifo_ephemeral_ttl(mut self, ttl: Duration) -> Self {
         self.settings.timing.fifo_ephemeral_ttl = ttl;
@@ -329,8 +333,9 @@ impl Builder {
     /// If polled outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
         self.validate()?;
-        let first = self.open(0).greet().await?;
-        Ok(self.client(first))
+        let roster = Arc::default();
+        let first = self.open(0, &roster).greet().await?;
+        Ok(self.client(first, roster))
     }
 
     /// Returns a client at once, which connects in the background and keeps trying. A service can thus start while Redis
@@ -411,18 +416,26 @@ impl Builder {
 
     /// Makes the client, whatever the state of the nodes.
     pub(crate) fn start(self) -> FifoRedlock {
-        let first = self.open(0).start_lazily();
-        self.client(first)
+        let roster = Arc::default();
+        let first = self.open(0, &roster).start_lazily();
+        self.client(first, roster)
     }
 
-    fn client(self, first: Driver) -> FifoRedlock {
-        FifoRedlock {
-            client: Arc::new(Client::new(first, move |slot| self.open(slot).start_lazily())),
-        }
+    /// The client whose first slot has the driver `first`, and the `roster`.
+    fn client(self, first: Driver, roster: Arc<Roster>) -> FifoRedlock {
+        let first_table = first.table.clone();
+        // A slot that knew nothing would take a server for a new deployment that this client has seen restart (S5).
+        let open = move |slot| {
+            let mut known = first_table.known();
+            let opened = self.open(slot, &Arc::new(roster.for_another_slot()));
+            known.update(opened.status(), first_table.clock.now(), &self.settings.timing);
+            opened.start(known)
+        };
+        FifoRedlock { client: Arc::new(Client::new(first, open)) }
     }
 
     /// Begins to connect to the nodes of a slot.
-    fn open(&self, slot: usize) -> Opened {
+    fn open(&self, slot: usize, roster: &Arc<Roster>) -> Opened {
         #[cfg(feature = "test-util")]
         if let Some(cluster) = &self.memory {
             let mut opened = Opened::new(&self.settings, slot, cluster.clock(), "");
@@ -430,11 +443,9 @@ impl Builder {
             return opened;
         }
         let mut opened = Opened::new(&self.settings, slot, Clock::Boot, &self.label());
-        let (roster, now) = (Arc::default(), Clock::Boot.now());
+        let now = Clock::Boot.now();
         for source in self.sources.iter().cloned() {
-            opened.add(|context| {
-                Arc::new(RedisNode::open(source, context, Arc::clone(&roster), now))
-            });
+            opened.add(|context| Arc::new(RedisNode::open(source, context, roster.clone(), now)));
         }
         opened
     }
@@ -450,7 +461,7 @@ impl Builder {
         self.settings.validate().expect("valid settings");
         let mut opened = Opened::new(&self.settings, 0, clock, "");
         (0..nodes).for_each(|index| opened.add(|context| open(index, context)));
-        self.client(opened.start_lazily())
+        self.client(opened.start_lazily(), Arc::default())
     }
 }
 
@@ -509,7 +520,7 @@ impl Opened {
                 }
             }
             let is_complete = status.iter().all(|status| status.attempt.is_some());
-            known.update(status, &settings.timing);
+            known.update(status, now, &settings.timing);
             if known.quorum().possible_without(failures.len()) {
                 let is_late =
                     *patience.get_or_insert(now.plus(settings.timing.node_timeout)) <= now;

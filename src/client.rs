@@ -146,8 +146,8 @@ impl FifoRedlock {
     ///
     /// You get all or none. The order of the names does not matter, nor do duplicates. Callers that want some of the same names cannot
     /// deadlock, unless a task that already has a guard waits for a name that sorts before the one it holds. The
-    /// request first tries all names at once. If one is taken, it keeps the names that sort before that one, and waits
-    /// for the rest one by one, in order.
+    /// request first tries all names at once. If one is taken, it keeps the names that sort before that one, waits
+    /// for it, and then tries the rest again.
     ///
     /// `ttl`, and for how long the request waits, are as for [`lock`](Self::lock). The 12 s without moving forward
     /// apply to each name in turn. A request without any name is refused. The guard has one

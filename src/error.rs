@@ -261,6 +261,10 @@ pub enum NodeError {
         /// The time until the node's vote counts again, at the most.
         left: Duration,
     },
+    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more. Only holders use the
+    /// node, because fencing tokens would follow its clock, and fall once it is corrected.
+    #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]
+    ClockAhead,
     /// The server cannot be a node until somebody changes the setup.
     #[error(transparent)]
     WrongServer(#[from] WrongServer),

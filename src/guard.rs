@@ -27,6 +27,8 @@ use crate::{
     },
 };
 
+const AT_ONCE: Time = Time::ORIGIN;
+
 tokio::task_local! {
     /// Set while work runs under a lease.
     static UNDER_LEASE: ();
@@ -42,7 +44,7 @@ pub(crate) fn is_under_lease() -> bool {
 ///
 /// No method takes `&mut self`, so a guard can be shared, and it can be moved to another task. Dropping the guard
 /// releases the lock in the background; [`release`](Self::release) waits for the nodes to confirm. A guard of several
-/// names acts on all of them, and is lost as soon as one of them is.
+/// names acts on all of them. It is lost as soon as one of them is, and then renews none.
 ///
 /// A guard is a lease, not a mutex: if the process stops for longer than the ttl, the nodes give the lock to the next
 /// in line. The guard knows this from its own clock before any node gives the lock away, and [`run`](Self::run) and
@@ -203,7 +205,8 @@ impl LockGuard {
     /// nodes answered to tell; the lease lives on for what it has left. [`ErrorKind::Stopped`].
     #[doc(alias = "is_valid")]
     pub async fn verify(&self) -> Result<(), Error> {
-        self.on_all(|entry| confirmed(entry, entry.update(|request, _| request.ask_all()))).await
+        self.on_all(|entry| confirmed(entry, entry.update(|request, _| request.ask_all()), AT_ONCE))
+            .await
     }
 
     /// Makes the lease last at least `ttl` from now. Later renewals ask for `ttl` or for the lock's own ttl, whichever
@@ -223,8 +226,9 @@ impl LockGuard {
     /// Those of [`verify`](Self::verify), and [`ErrorKind::InvalidArgument`] if `ttl` is not valid.
     pub async fn extend(&self, ttl: Duration) -> Result<(), Error> {
         let ttl = valid_ttl(ttl).map_err(|kind| kind.about(self.name()))?;
+        self.loss().map_or(Ok(()), Err)?;
         self.on_all(|entry| {
-            confirmed(entry, entry.update(|request, cx| request.extend(ttl, cx.now)))
+            confirmed(entry, entry.update(|request, cx| request.extend(ttl, cx.now)), AT_ONCE)
         })
         .await
     }
@@ -233,6 +237,7 @@ impl LockGuard {
     /// [`extend`](Self::extend) it. A lost lease stays lost.
     #[doc(alias("start_autoextend", "stop_autoextend"))]
     pub fn set_auto_extend(&self, auto_extend: bool) {
+        let auto_extend = auto_extend && self.is_held();
         for entry in &self.entries {
             entry.update(|request, _| request.set_auto_extend(auto_extend));
         }
@@ -297,17 +302,22 @@ impl fmt::Debug for LockGuard {
     }
 }
 
-/// Waits until a quorum has confirmed the lease in `round`.
-pub(crate) async fn confirmed(entry: &Entry, round: u32) -> Result<(), Error> {
+/// Waits until a quorum has confirmed the lease in `round`. The driver asks failing nodes again, so a lack of answers
+/// is an error only from `gives_up` on.
+pub(crate) async fn confirmed(entry: &Entry, round: u32, gives_up: Time) -> Result<(), Error> {
     let look = |request: &mut Request, cx: Cx<'_>| {
+        let lease_end = request.timer(cx).unwrap_or(Time::NEVER);
         Step::Ready(match (request.ended(), request.verdict(round, cx)) {
             (Some(_), _) => Err(ErrorKind::Lost(lost(request).unwrap_or(LeaseLost::Released))),
             (None, Some(Ok(()))) => Ok(()),
+            (None, Some(Err(_))) if cx.now < gives_up => {
+                return Step::Until(gives_up.min(lease_end));
+            }
             // The nodes of a client that has stopped are not to blame.
             (None, Some(Err(tally))) if !entry.table().is_stopped() => {
                 Err(entry.table().no_quorum(tally))
             }
-            (None, _) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
+            (None, _) => return Step::Until(lease_end),
         })
     };
     entry.wait(look).await

@@ -68,7 +68,7 @@ impl NodeHealth {
     ///
     /// The node is away ([`Down`](NodeError::Down)), has restarted ([`RestartGrace`](NodeError::RestartGrace)), has a
     /// new primary ([`Failover`](NodeError::Failover)), refuses writes or is out of memory ([`Refused`](NodeError::Refused)), or is set up wrongly
-    /// ([`WrongServer`](NodeError::WrongServer)).
+    /// ([`WrongServer`](NodeError::WrongServer), [`ClockAhead`](NodeError::ClockAhead)).
     pub fn problem(&self) -> Option<&NodeError> {
         self.problem.as_ref()
     }

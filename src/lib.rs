@@ -49,7 +49,8 @@
 //! - A lease is extended in the background until its guard is dropped, and is reported
 //!   [lost](LockGuard::lost) before anyone else can get it.
 //! - A cancelled wait leaves nothing behind. A [`Ticket`] keeps its place across cancelled waits.
-//! - A failover of a managed primary, Sentinel or a cluster causes no second holder; see [*Which Redis?*](docs::which_redis)
+//! - A failover of a managed primary, Sentinel or a cluster causes no second holder, under the conditions in
+//!   [*Which Redis?*](docs::which_redis)
 //! - Locking continues while a minority of the nodes hangs or is down.
 //!
 //! Each promise has a number and tests; see the [guarantees](docs::guarantees).

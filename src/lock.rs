@@ -199,9 +199,9 @@ impl LockRequest {
 
     /// Takes the lock if it is free and nobody waits for it; returns `None` if not.
     ///
-    /// A held lock gives `None`, never an error. An error means that the attempt could not be decided. If several
-    /// clients try at once, the nodes settle which of them is first, which takes at most two `node_timeout`s. A request
-    /// for several names that has got the first waits as long for the others. On a client that is still making its
+    /// A held lock gives `None`, never an error, and `None` always means that the nodes showed another request. An error
+    /// means that the attempt could not be decided. If several clients try at once, the nodes settle which of them is
+    /// first, which takes at most two `node_timeout`s and a round trip. On a client that is still making its
     /// first connections, the attempt waits for them, for at most `connect_timeout`.
     ///
     /// # Cancel safety
@@ -252,7 +252,7 @@ impl LockRequest {
     /// # Errors
     ///
     /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request itself.
-    /// `TimedOut` means that the future was not polled until its time limit had passed.
+    /// `TimedOut` means that the time limit ended before the nodes had answered or failed.
     ///
     /// # Examples
     ///
@@ -270,8 +270,7 @@ impl LockRequest {
     /// ```
     pub async fn enqueue(self) -> Result<Ticket, Error> {
         let options = self.into_options()?;
-        let enqueue =
-            options.attempts(|| async { Acquisition::new(options.clone())?.enqueue().await });
+        let enqueue = async { Acquisition::start(&options).await?.enqueue().await };
         options.trace("enqueue").run(enqueue, |_| None).await.map(Ticket::new)
     }
 
@@ -293,9 +292,11 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the work blocked past the end of its lease and then returned. [`ErrorKind::TimedOut`] and
-    /// [`ErrorKind::NoQuorum`] only if the request has a `wait_timeout` of its own. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
-    /// [`ErrorKind::InvalidArgument`].
+    /// - [`ErrorKind::Lost`] if the work blocked past the end of its lease and then returned.
+    /// - [`ErrorKind::NoQuorum`] if a majority refuses the password, the user's rights or the key. Waiting would leave
+    ///   the service without a leader for good.
+    /// - [`ErrorKind::TimedOut`], or `NoQuorum` for another cause, only if the request has a `wait_timeout` of its own.
+    /// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples
     ///
@@ -315,16 +316,9 @@ impl LockRequest {
         work: impl FnOnce(Lease) -> F + Clone,
     ) -> Result<F::Output, Error> {
         let mut options = self.into_options()?;
-        let is_patient = *options.wait.get_or_insert(Wait::FOREVER) == Wait::FOREVER;
-        let table = &options.client.table;
+        options.wait.get_or_insert(Wait::FOREVER);
         loop {
-            let guard = match lock(&options).await {
-                Err(error) if is_patient && matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
-                    table.pause(table.settings.timing.retry(options.ttl), options.is_nested).await;
-                    continue;
-                }
-                outcome => outcome?,
-            };
+            let guard = lock(&options).await?;
             let (work, mut has_returned) = (work.clone(), false);
             let term = guard.run(|lease| async {
                 let value = work(lease).await;
@@ -361,7 +355,7 @@ async fn lock(options: &Options) -> Result<LockGuard, Error> {
 }
 
 async fn acquire(options: &Options) -> Result<LockGuard, Error> {
-    options.attempts(|| async { Acquisition::new(options.clone())?.guard().await }).await
+    Acquisition::start(options).await?.guard().await
 }
 
 impl Future for LockRequest {

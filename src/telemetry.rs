@@ -344,7 +344,7 @@ pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: T
         NodeError::Late => "late",
         NodeError::RestartGrace { .. } => "restart_grace",
         NodeError::Failover { .. } => "failover",
-        NodeError::WrongServer(_) => "wrong_server",
+        NodeError::ClockAhead | NodeError::WrongServer(_) => "wrong_server",
     };
     Meter::Node(node).count(meter::NODE_ERRORS, 1, Some(("error", kind)));
     // This was already reported when the node went down.
@@ -440,6 +440,13 @@ pub(crate) fn polled(node: &str, is_supplied: bool) {
 pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
     let help = "this node cannot vote until its configuration is fixed";
     warn!(target: TARGET, node, %problem, help, "not a node");
+}
+
+/// Waiters avoid a node because of its clock.
+pub(crate) fn clock_ahead(node: &str) {
+    let help = "this node grants no locks while a majority has earlier clocks: synchronize the clocks, and then restart it \
+                without its data";
+    warn!(target: TARGET, node, help, "node's clock is far ahead");
 }
 
 /// A server evicts keys when its memory is full.

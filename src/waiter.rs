@@ -109,25 +109,35 @@ impl Options {
         slot.request(resource, self.is_nested, request)
     }
 
+    /// If the call is a single attempt, gives a client that has only just been made the time to connect.
+    pub(crate) async fn wait_for_start(&self) -> Result<(), Error> {
+        if self.wait() == Wait::ONE_ATTEMPT {
+            self.resources()?;
+            let slots: Vec<_> = self.names.iter().map(|name| self.client.slot_of(name)).collect();
+            for slot in slots {
+                slot.table.started().await;
+            }
+        }
+        Ok(())
+    }
+
     /// Runs `attempt` once if the call waits anyway. Otherwise makes up to `retry_count` attempts, as long as too few nodes
-    /// answer, and first gives a client that has only just been made the time to connect.
-    pub(crate) async fn attempts<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    /// answer. They all use the same request, because a new one would take the votes of the last for a rival's.
+    pub(crate) async fn attempts<T, F>(
+        &self,
+        entry: &Entry,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let table = &self.client.table;
-        if self.wait() != Wait::ONE_ATTEMPT {
-            return attempt().await;
-        }
-        self.resources()?;
-        let slots: Vec<_> = self.names.iter().map(|name| self.client.slot_of(name)).collect();
-        for slot in slots {
-            slot.table.started().await;
-        }
-        for _ in 1..table.settings.retry_count {
+        let (table, settings) = (entry.table(), &entry.table().settings);
+        let attempts = if self.wait() == Wait::ONE_ATTEMPT { settings.retry_count } else { 1 };
+        for _ in 1..attempts {
             match attempt().await {
                 Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
-                    table.pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
+                    table.pause(settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
+                    entry.update(|request, _| request.ask_all());
                 }
                 outcome => return outcome,
             }
@@ -184,6 +194,20 @@ impl Limit {
             Wait::WhileMoving(None) => Time::NEVER,
         }
     }
+
+    /// When the wait ends, whatever progress it makes.
+    pub(crate) fn deadline(self) -> Time {
+        self.end(Time::NEVER)
+    }
+
+    /// When `request` gives up; see [`Request::gives_up_at`].
+    fn end_of(self, request: &mut Request, cx: Cx<'_>) -> Time {
+        let patience = match self.wait {
+            Wait::WhileMoving(Some(patience)) => patience,
+            Wait::WhileMoving(None) | Wait::AtMost(_) => Duration::MAX,
+        };
+        request.gives_up_at(patience, cx).min(self.deadline())
+    }
 }
 
 /// Waits for the turn, and returns the fencing token. The request is the holder then. A try fails with `TimedOut` if
@@ -194,10 +218,7 @@ pub(crate) async fn turn(entry: &Entry, limit: Limit, hold: Option<Hold>) -> Res
         if let Some(token) = request.take(hold, cx) {
             return Step::Ready(Ok(token));
         }
-        let end = match (limit.wait, request.try_limit(cx)) {
-            (Wait::WhileMoving(_), Some(end)) => end,
-            (_, end) => limit.end(request.progress(cx)).min(end.unwrap_or(Time::NEVER)),
-        };
+        let end = limit.end_of(request, cx);
         failure(entry, request, cx, limit.since, end)
             .map_or(Step::Until(end), |error| Step::Ready(Err(error)))
     };
@@ -222,9 +243,7 @@ fn failure(
     let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
     let quorum = cx.nodes.quorum();
     // A try says that the lock is taken only if it has seen another request.
-    let is_unknown = request.is_try()
-        && request.blocked_for(cx.now).is_none()
-        && obstacles.agreed < quorum.size();
+    let is_unknown = request.is_try() && !request.has_seen_rival_since(Time::ORIGIN);
     if !quorum.possible_without(fatal) || end <= cx.now && is_unknown {
         return Some(entry.table().no_quorum(obstacles));
     }
@@ -241,17 +260,17 @@ pub(crate) async fn recorded(entry: &Entry, limit: Limit) -> Result<(), Error> {
     let table = entry.table();
     let most = table.settings.fifo_queue_length.map_or(u64::MAX, u64::from);
     let look = |request: &mut Request, cx: Cx<'_>| {
-        let has_missed_turn = request.attend(cx.now);
-        let (end, tally) = (limit.end(request.progress(cx)), request.record_tally(cx));
-        let fatal = tally.failures.iter().filter(|(_, it)| limit.is_attempt || it.is_lasting());
+        request.attend(cx.now);
+        let (end, tally) = (limit.end_of(request, cx), request.record_tally(cx));
+        let is_last = limit.is_attempt || end <= cx.now;
+        let fatal = tally.failures.iter().filter(|(_, it)| is_last || it.is_lasting());
         let is_hopeless = !cx.nodes.quorum().possible_without(fatal.count());
         Step::Ready(match request.recorded() {
             _ if request.ended().is_some() => Err(ErrorKind::ShutDown),
             Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }),
             Some(_) => Ok(()),
-            // The nodes are not to blame if the caller did not poll.
-            None if has_missed_turn && end <= cx.now => Err(timed_out(request, cx, limit.since)),
-            None if is_hopeless || end <= cx.now => Err(table.no_quorum(tally)),
+            None if is_hopeless => Err(table.no_quorum(tally)),
+            None if end <= cx.now => Err(timed_out(request, cx, limit.since)),
             None => return Step::Until(end),
         })
     };

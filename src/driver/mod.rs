@@ -282,6 +282,13 @@ impl Watch {
         }
     }
 
+    /// Lets the lease run out.
+    pub(crate) fn stop_renewing(&self) {
+        if let Some(table) = self.table.upgrade() {
+            table.update(self.key, |request, _| request.set_auto_extend(false));
+        }
+    }
+
     pub(crate) fn now(&self) -> Time {
         self.clock.now()
     }

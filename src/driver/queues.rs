@@ -1,70 +1,116 @@
-//! Two queues per node, which pace and order outgoing commands.
+//! The queues of one node, which pace and order outgoing commands.
 //!
 //! Many commands may fall due together. Sent at once, they would pile up at the server until the connection seemed dead.
-//! Reconnecting would put every lease in doubt and cause another burst. Each queue therefore has a fixed limit of
-//! commands in flight, and a command's timeout starts when it is sent.
+//! Reconnecting would put every lease in doubt and cause another burst. Commands therefore go through three lanes, each
+//! with its own limit of commands in flight, and a command's timeout starts when it is sent. No lane can starve another.
 //!
-//! Renewals and keep-alives go first, earliest deadline first, so that a burst costs no lease or place (L6, F2). New
-//! requests and releases share the other queue in order of arrival, so that neither starves.
+//! Renewals and keep-alives are sent earliest deadline first, so that a burst costs no lease or place (L6, F2). In the
+//! lane of releases and new requests, the names take turns, so that a crowd on one name delays no other name (L1).
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeSet, HashMap, VecDeque},
     sync::Arc,
 };
 
 use super::Key;
-use crate::proto::{resource::Resource, time::Time};
+use crate::proto::{request::Purpose, resource::Resource};
 
-/// The most renewals and keep-alives in flight to a node. It is large enough to keep a distant server busy.
-const MOST_KEEPING: usize = 3_200;
-
-/// The most new requests and releases in flight to a node. It is small enough for the server to answer the bursts of
-/// several clients well within a `node_timeout`.
-const MOST_ASKING: usize = 256;
-
-/// Which of a node's queues a command came from.
+/// The lanes, in the order in which the driver serves them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
-    /// Renewals and keep-alives.
-    Keeping,
-    /// New requests and releases.
-    Asking,
+    Renewals,
+    /// Releases and new requests.
+    Requests,
+    KeepAlives,
 }
 
-/// One node's queues of requests that have a command due.
+impl Lane {
+    pub(super) const ALL: [Self; 3] = [Self::Renewals, Self::Requests, Self::KeepAlives];
+
+    /// The most commands in flight. Renewals must keep a distant server busy. The other limits are small enough for a
+    /// server to answer the bursts of several clients well within a `node_timeout`.
+    fn capacity(self) -> usize {
+        match self {
+            Self::Renewals => 3_200,
+            Self::Requests => 256,
+            Self::KeepAlives => 512,
+        }
+    }
+}
+
+/// The requests that have a command due on one node.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
-    keep: BTreeSet<(Time, Key)>,
-    ask: VecDeque<Key>,
+    renewals: BTreeSet<(Purpose, Key)>,
+    keep_alives: BTreeSet<(Purpose, Key)>,
+    backlogs: HashMap<Arc<Resource>, Backlog>,
+    /// The names that have something to send, in the order of their turns.
+    turns: VecDeque<Arc<Resource>>,
     /// How many commands of each lane are in flight.
-    in_flight: [usize; 2],
-    /// The ended requests whose release waits for an open call, and the new requests that wait for those (R1).
-    releasing: BTreeSet<(Arc<Resource>, Key)>,
-    held_back: Vec<Key>,
+    in_flight: [usize; 3],
+}
+
+/// The releases and the new requests of one name.
+#[derive(Debug, Default)]
+struct Backlog {
+    /// Releases come first, and requests of one kind are in order of arrival.
+    due: BTreeSet<(Purpose, Key)>,
+    /// The ended requests whose release waits for an open call. A later request must not overtake them (R1).
+    releasing: BTreeSet<Key>,
+    has_turn: bool,
+}
+
+impl Backlog {
+    fn can_send(&self) -> bool {
+        self.due.first().is_some_and(|(purpose, key)| {
+            *purpose == Purpose::Release || self.releasing.first().is_none_or(|first| key <= first)
+        })
+    }
 }
 
 impl Queues {
-    /// Queues a request. `by` is the deadline of a renewal or a keep-alive.
-    pub(super) fn push(&mut self, key: Key, by: Option<Time>) {
-        match by {
-            Some(by) => drop(self.keep.insert((by, key))),
-            None => self.ask.push_back(key),
-        }
+    pub(super) fn push(&mut self, resource: &Arc<Resource>, purpose: Purpose, key: Key) {
+        match purpose {
+            Purpose::Renewal(_) => self.renewals.insert((purpose, key)),
+            Purpose::KeepAlive(_) => self.keep_alives.insert((purpose, key)),
+            Purpose::Release | Purpose::FirstRound => {
+                self.change(resource, |backlog| backlog.due.insert((purpose, key)))
+            }
+        };
     }
 
-    /// The lane that sends next, and for how many commands it has room.
-    pub(super) fn next_lane(&self) -> Option<(Lane, usize)> {
-        let [keeping, asking] = self.in_flight;
-        if !self.keep.is_empty() && keeping < MOST_KEEPING {
-            return Some((Lane::Keeping, MOST_KEEPING - keeping));
-        }
-        (!self.ask.is_empty() && asking < MOST_ASKING).then(|| (Lane::Asking, MOST_ASKING - asking))
+    /// Notes whether the release of the request `key` waits for an open call.
+    pub(super) fn set_releasing(&mut self, resource: &Arc<Resource>, key: Key, waits: bool) {
+        self.change(resource, |backlog| match waits {
+            true => backlog.releasing.insert(key),
+            false => backlog.releasing.remove(&key),
+        });
     }
 
-    pub(super) fn pop(&mut self, lane: Lane) -> Option<Key> {
+    /// How many commands `lane` may send now; zero if it has none.
+    pub(super) fn room(&self, lane: Lane) -> usize {
+        let is_empty = match lane {
+            Lane::Renewals => self.renewals.is_empty(),
+            Lane::Requests => self.turns.is_empty(),
+            Lane::KeepAlives => self.keep_alives.is_empty(),
+        };
+        if is_empty { 0 } else { lane.capacity() - self.in_flight[lane as usize] }
+    }
+
+    pub(super) fn pop(&mut self, lane: Lane) -> Option<(Purpose, Key)> {
         match lane {
-            Lane::Keeping => self.keep.pop_first().map(|(_, key)| key),
-            Lane::Asking => self.ask.pop_front(),
+            Lane::Renewals => self.renewals.pop_first(),
+            Lane::KeepAlives => self.keep_alives.pop_first(),
+            Lane::Requests => loop {
+                let resource = self.turns.pop_front()?;
+                let next = self.change(&resource, |backlog| {
+                    backlog.has_turn = false;
+                    backlog.can_send().then(|| backlog.due.pop_first())?
+                });
+                if next.is_some() {
+                    return next;
+                }
+            },
         }
     }
 
@@ -76,23 +122,16 @@ impl Queues {
         self.in_flight.iter().sum()
     }
 
-    /// Notes whether the release of the request `key` waits for an open call. When it no longer does, the release is in
-    /// the queue, and the requests that were held back go in behind it.
-    pub(super) fn set_releasing(&mut self, resource: &Arc<Resource>, key: Key, waits: bool) {
-        if waits {
-            self.releasing.insert((resource.clone(), key));
-        } else if !self.releasing.is_empty() && self.releasing.remove(&(resource.clone(), key)) {
-            self.ask.extend(self.held_back.drain(..));
+    /// Changes the backlog of a name. Gives the name a turn if it can send, and forgets it if it has nothing left.
+    fn change<T>(&mut self, resource: &Arc<Resource>, change: impl FnOnce(&mut Backlog) -> T) -> T {
+        let backlog = self.backlogs.entry(resource.clone()).or_default();
+        let changed = change(backlog);
+        if backlog.can_send() && !std::mem::replace(&mut backlog.has_turn, true) {
+            self.turns.push_back(resource.clone());
+        } else if backlog.due.is_empty() && backlog.releasing.is_empty() && !backlog.has_turn {
+            self.backlogs.remove(resource);
         }
-    }
-
-    /// Holds a new request back if it would overtake a release of the same name. Returns whether it did.
-    pub(super) fn hold_back(&mut self, resource: &Arc<Resource>, key: Key) -> bool {
-        let same_name = || (resource.clone(), 0)..(resource.clone(), key);
-        let waits =
-            !self.releasing.is_empty() && self.releasing.range(same_name()).next().is_some();
-        self.held_back.extend(waits.then_some(key));
-        waits
+        changed
     }
 }
 
@@ -101,28 +140,47 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::proto::time::Time;
 
-    fn drain(queues: &mut Queues) -> Vec<Key> {
-        std::iter::from_fn(|| queues.pop(queues.next_lane()?.0)).collect()
+    fn name(name: &str) -> Arc<Resource> {
+        Arc::new(Resource::lock("", name).expect("valid"))
+    }
+
+    fn drain(queues: &mut Queues, lane: Lane) -> Vec<Key> {
+        std::iter::from_fn(|| queues.pop(lane)).map(|(_, key)| key).collect()
     }
 
     #[test]
-    fn l6_f2_what_would_run_out_comes_first_and_nothing_is_shut_out() {
+    fn l6_f2_the_earliest_deadline_comes_first_and_a_full_lane_blocks_no_other() {
+        let at = |millis| Time::ORIGIN.plus(Duration::from_millis(millis));
         let mut queues = Queues::default();
-        let by = |millis| Some(Time::ORIGIN.plus(Duration::from_millis(millis)));
-        for (key, by) in [(2, None), (1, None), (20, by(9000)), (21, by(700))] {
-            queues.push(key, by);
-        }
-        assert_eq!(drain(&mut queues), [21, 20, 2, 1]);
-        // A queue at its limit does not block the other one.
-        for (full, most, other) in
-            [(Lane::Keeping, MOST_KEEPING, 3), (Lane::Asking, MOST_ASKING, 22)]
-        {
-            let mut queues = Queues::default();
-            *queues.in_flight(full) = most;
-            queues.push(3, None);
-            queues.push(22, by(1));
-            assert_eq!(drain(&mut queues), [other]);
-        }
+        queues.push(&name("a"), Purpose::KeepAlive(at(1)), 1);
+        queues.push(&name("a"), Purpose::Renewal(at(9000)), 2);
+        queues.push(&name("b"), Purpose::Renewal(at(700)), 3);
+        *queues.in_flight(Lane::KeepAlives) = Lane::KeepAlives.capacity();
+        assert_eq!(Lane::ALL.map(|lane| queues.room(lane) > 0), [true, false, false]);
+        assert_eq!(drain(&mut queues, Lane::Renewals), [3, 2]);
+    }
+
+    #[test]
+    fn l1_names_take_turns_and_releases_go_before_new_requests() {
+        let mut queues = Queues::default();
+        (2..5).for_each(|key| queues.push(&name("crowded"), Purpose::FirstRound, key));
+        queues.push(&name("crowded"), Purpose::Release, 1);
+        queues.push(&name("other"), Purpose::FirstRound, 5);
+        assert_eq!(drain(&mut queues, Lane::Requests), [1, 5, 2, 3, 4]);
+        assert!(queues.backlogs.is_empty());
+    }
+
+    #[test]
+    fn new_requests_keep_their_order_behind_a_release_that_has_to_wait() {
+        let mut queues = Queues::default();
+        queues.set_releasing(&name("a"), 1, true);
+        queues.push(&name("a"), Purpose::FirstRound, 2);
+        assert_eq!(queues.room(Lane::Requests), 0);
+        queues.push(&name("a"), Purpose::FirstRound, 3);
+        queues.push(&name("a"), Purpose::Release, 1);
+        queues.set_releasing(&name("a"), 1, false);
+        assert_eq!(drain(&mut queues, Lane::Requests), [1, 2, 3]);
     }
 }

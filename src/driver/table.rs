@@ -16,7 +16,10 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-use super::{Batch, Key, queues::Queues};
+use super::{
+    Batch, Key,
+    queues::{Lane, Queues},
+};
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     health::NodeHealth,
@@ -26,7 +29,7 @@ use crate::{
         message::Reply,
         nodes::Nodes,
         quorum::{NodeIndex, PerNode, Quorum},
-        request::{Cx, End, Outlook, Request, Tally},
+        request::{Cx, End, Outlook, Purpose, Request, Tally},
         time::Time,
         timing::{PAUSE, as_millis},
     },
@@ -105,11 +108,19 @@ struct Row {
     /// Whether the request's [`Entry`](super::Entry) still exists.
     is_owned: bool,
     timer: Option<Time>,
-    /// For each node, whether the request is in one of its queues.
-    is_queued: PerNode<bool>,
+    queued: Box<[Queued]>,
     /// What callers and gauges were last told.
     outlook: Option<Outlook>,
     gauges: [bool; 2],
+}
+
+/// What one node's queues know of a request.
+#[derive(Clone, Copy, Debug, Default)]
+struct Queued {
+    /// The purpose under which the request waits to be sent. An entry with another purpose is out of date.
+    purpose: Option<Purpose>,
+    /// See [`Request::release_waits`].
+    release_waits: bool,
 }
 
 /// Wakes the callers that wait for a request to change.
@@ -126,6 +137,8 @@ struct Effects {
     signals: SmallVec<[Arc<Signal>; 2]>,
     events: SmallVec<[(Subject, Vec<EventKind>); 1]>,
     gauges: telemetry::Gauges,
+    /// The nodes whose clocks have just been found to be ahead.
+    clocks_ahead: Vec<NodeIndex>,
     wakes_driver: bool,
     wakes_client: bool,
 }
@@ -140,6 +153,7 @@ impl Table {
     ) -> Self {
         let state = State {
             settings: settings.clone(),
+            effects: Effects { clocks_ahead: known.clocks_ahead().to_vec(), ..Effects::default() },
             known,
             now: Time::ORIGIN,
             rows: BTreeMap::new(),
@@ -151,7 +165,6 @@ impl Table {
             asleep_until: None,
             admits: Admits::All,
             has_no_handles: false,
-            effects: Effects::default(),
         };
         let (limits, changed, stopped) = Default::default();
         Self {
@@ -211,7 +224,7 @@ impl Table {
                 signal: signal.clone(),
                 is_owned: true,
                 timer: None,
-                is_queued: self.nodes.iter().map(|_| false).collect(),
+                queued: self.nodes.iter().map(|_| Queued::default()).collect(),
                 outlook: None,
                 gauges: [false; 2],
             };
@@ -268,7 +281,8 @@ impl Table {
         if state.has_no_handles && state.rows.is_empty() {
             return None;
         }
-        let can_send = state.queues.iter().any(|queues| queues.next_lane().is_some());
+        let can_send =
+            state.queues.iter().any(|it| Lane::ALL.iter().any(|lane| it.room(*lane) > 0));
         let next = if can_send { Some(state.now) } else { state.timers.first().map(|(at, _)| *at) };
         state.asleep_until = Some(next.map_or(latest, |next| next.min(latest)));
         state.asleep_until
@@ -308,13 +322,15 @@ impl Table {
         busy >= self.quorum().size()
     }
 
-    /// Fires the timers that are due, and builds one batch's worth of commands for each node that has room. Building a
+    /// Fires the timers that are due, and builds one batch's worth of commands for each lane that has room. Building a
     /// whole burst would use up the timeouts of its first commands.
     pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
         while self.with_state(State::fire_timers) {}
         self.with_state(|state| {
             state.sync(&self.nodes);
-            state.known.indices().for_each(|node| state.collect(node, batches));
+            for node in state.known.indices() {
+                Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
+            }
         });
     }
 
@@ -343,14 +359,27 @@ impl Table {
         self.bell.notify_one();
     }
 
+    /// What this slot has learned of the nodes.
+    pub(crate) fn known(&self) -> Nodes {
+        self.with_state(|state| {
+            state.sync(&self.nodes);
+            state.known.clone()
+        })
+    }
+
     pub(crate) fn health(&self) -> Vec<NodeHealth> {
         self.with_state(|state| {
             state.sync(&self.nodes);
             let node = |(index, node): (NodeIndex, &Arc<dyn Node>)| NodeHealth {
                 name: node.name().to_owned(),
-                problem: (state.known.link(index).err().cloned())
-                    .or_else(|| state.known.grace(index, state.now))
-                    .or_else(|| node.refusal()),
+                problem: (state
+                    .known
+                    .link(index)
+                    .err()
+                    .or(state.known.clock_error(index))
+                    .cloned())
+                .or_else(|| state.known.grace(index, state.now))
+                .or_else(|| node.refusal()),
                 is_polled: state.known.link(index).is_ok_and(|link| !link.pushes),
             };
             self.nodes.iter().enumerate().map(node).collect()
@@ -482,6 +511,10 @@ impl Table {
             self.changed.notify_waiters();
         }
         telemetry::change(effects.gauges);
+        effects
+            .clocks_ahead
+            .iter()
+            .for_each(|node| telemetry::clock_ahead(self.nodes[*node].name()));
         for (subject, events) in effects.events {
             for event in events {
                 telemetry::emit(&subject, event, |node| self.nodes[node].name(), &self.limits, now);
@@ -520,14 +553,22 @@ impl State {
         let is_over = !row.is_owned && request.is_finished(cx.now);
         let (mut timer, mut next) = (request.timer(cx), Time::NEVER);
         for (node, queues) in self.queues.iter_mut().enumerate() {
-            match request.due(node, cx).filter(|_| !row.is_queued[node]) {
+            let queued = &mut row.queued[node];
+            match request.due(node, cx) {
                 Some(due) if due <= cx.now => {
-                    queues.push(key, request.keeps_alive_by(node, cx));
-                    (row.is_queued[node], next) = (true, cx.now);
+                    let purpose = request.purpose(node, cx);
+                    if queued.purpose.replace(purpose) != Some(purpose) {
+                        queues.push(request.resource(), purpose, key);
+                        next = cx.now;
+                    }
                 }
                 due => timer = timer.into_iter().chain(due).min(),
             }
-            queues.set_releasing(request.resource(), key, !is_over && request.release_waits(node));
+            let release_waits = !is_over && request.release_waits(node);
+            if std::mem::replace(&mut queued.release_waits, release_waits) != release_waits {
+                queues.set_releasing(request.resource(), key, release_waits);
+                next = cx.now;
+            }
         }
         if timer != row.timer {
             row.timer.map(|old| self.timers.remove(&(old, key)));
@@ -586,6 +627,7 @@ impl State {
             .iter()
             .enumerate()
             .all(|(index, node)| self.known.read_clock(index, &node.status()))
+            && !self.known.have_clocks_changed(&self.settings.timing)
         {
             return;
         }
@@ -597,10 +639,17 @@ impl State {
             nodes.indices().filter(|i| nodes.link(*i).is_err_and(NodeError::is_lasting)).count()
         };
         let (before, refusing) = (state(&self.known), lasting(&self.known));
-        self.known.update(nodes.iter().map(|node| node.status()).collect(), &self.settings.timing);
+        let were_ahead = self.known.clocks_ahead().to_vec();
+        let status = nodes.iter().map(|node| node.status()).collect();
+        self.known.update(status, self.now, &self.settings.timing);
+        let are_ahead = self.known.clocks_ahead().iter();
+        self.effects.clocks_ahead.extend(are_ahead.filter(|node| !were_ahead.contains(node)));
         self.effects.wakes_client = true;
         let after = state(&self.known);
-        if before == after && refusing == lasting(&self.known) {
+        if before == after
+            && refusing == lasting(&self.known)
+            && were_ahead == self.known.clocks_ahead()
+        {
             return;
         }
         let epoch = |link: Option<(u64, Time)>| link.map(|(epoch, _)| epoch);
@@ -625,18 +674,14 @@ impl State {
     }
 
     /// Builds the next commands for a node. Those with the same timeout share a call, which has one deadline.
-    fn collect(&mut self, node: NodeIndex, batches: &mut Vec<Batch>) {
-        let Some((lane, room)) = self.queues[node].next_lane() else { return };
+    fn collect(&mut self, node: NodeIndex, lane: Lane, batches: &mut Vec<Batch>) {
         let first = batches.len();
-        for _ in 0..room.min(BATCH) {
-            let Some(key) = self.queues[node].pop(lane) else { break };
+        for _ in 0..self.queues[node].room(lane).min(BATCH) {
+            let Some((purpose, key)) = self.queues[node].pop(lane) else { break };
             let Some(row) = self.rows.get_mut(&key) else { continue };
-            if row.request.is_new_to(node)
-                && self.queues[node].hold_back(row.request.resource(), key)
-            {
+            if row.queued[node].purpose.take_if(|queued| *queued == purpose).is_none() {
                 continue;
             }
-            row.is_queued[node] = false;
             let command = self.change(key, |request, cx| request.transmit(node, cx)).flatten();
             let (Some(command), Ok(link)) = (command, self.known.link(node)) else { continue };
             *self.queues[node].in_flight(lane) += 1;

@@ -1,4 +1,4 @@
-//! The protocol, without I/O. `docs/protocol.md` states its rules, R1 to R12, and says where each one is.
+//! The protocol, without I/O. `docs/protocol.md` states its rules, R1 to R13, and says where each one is.
 //!
 //! A [`request::Request`] is a state machine. The driver tells it the time and the state of the nodes, sends the
 //! commands that it asks for, and gives it the answers. Nothing here reads a clock or draws a random number, so the

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::{
-    quorum::{NodeIndex, Quorum},
+    quorum::{NodeIndex, PerNode, Quorum},
     time::Time,
     timing::{HINT_LEAD, TOGETHER, Timing, scaled},
 };
@@ -89,19 +89,34 @@ pub(crate) struct Nodes {
     deployed: Option<(Time, Time)>,
     /// When each connected node's grace ends.
     grace_ends: Vec<Time>,
+    /// Until when a quorum was in its grace, before the connections last changed.
+    was_paused_until: Time,
+    /// The connected nodes whose clocks are far ahead (R8).
+    clocks_ahead: PerNode<NodeIndex>,
 }
+
+static CLOCK_AHEAD: NodeError = NodeError::ClockAhead;
 
 impl Nodes {
     pub(crate) fn new(status: Vec<Status>, timing: &Timing) -> Self {
         let (first, grace_ends) = (vec![None; status.len()], vec![Time::ORIGIN; status.len()]);
-        let mut nodes = Self { status: Vec::new(), first, deployed: None, grace_ends };
-        nodes.update(status, timing);
+        let mut nodes = Self {
+            status: Vec::new(),
+            first,
+            deployed: None,
+            grace_ends,
+            was_paused_until: Time::ORIGIN,
+            clocks_ahead: PerNode::new(),
+        };
+        nodes.update(status, Time::ORIGIN, timing);
         nodes
     }
 
     /// Records the present state of all connections.
-    pub(crate) fn update(&mut self, status: Vec<Status>, timing: &Timing) {
+    pub(crate) fn update(&mut self, status: Vec<Status>, now: Time, timing: &Timing) {
+        self.was_paused_until = self.paused_until().min(now);
         self.status = status;
+        self.clocks_ahead = self.find_clocks_ahead(timing);
         for (first, status) in self.first.iter_mut().zip(&self.status) {
             *first = first.or(status.link.as_ref().ok().map(|link| link.run).zip(status.attempt));
         }
@@ -130,12 +145,39 @@ impl Nodes {
         known == status
     }
 
+    /// Whether the latest readings of the clocks change which nodes are ahead.
+    pub(crate) fn have_clocks_changed(&self, timing: &Timing) -> bool {
+        self.find_clocks_ahead(timing) != self.clocks_ahead
+    }
+
+    pub(crate) fn clocks_ahead(&self) -> &[NodeIndex] {
+        &self.clocks_ahead
+    }
+
+    /// The nodes whose clocks are far ahead of those of a quorum. A counter follows its node's clock, and tokens follow
+    /// the highest counter, so they would fall when such a node is replaced (S2). A holder has its token, and may use it.
+    fn find_clocks_ahead(&self, timing: &Timing) -> PerNode<NodeIndex> {
+        let clock = |index: NodeIndex| Some(self.status[index].link.as_ref().ok()?.clock);
+        let latest = self.indices().filter_map(clock).map(|clock| clock.at).max();
+        let reading = |index| Some(Duration::from_micros(clock(index)?.at(latest?, 0.0)));
+        let Some(quorum) = self.quorum().earliest(self.indices().filter_map(reading)) else {
+            return PerNode::new();
+        };
+        let most = quorum.saturating_add(timing.longest_clock_lead());
+        self.indices().filter(|index| reading(*index) > Some(most)).collect()
+    }
+
     pub(crate) fn quorum(&self) -> Quorum {
         Quorum::of(self.status.len())
     }
 
     pub(crate) fn indices(&self) -> std::ops::Range<NodeIndex> {
         0..self.status.len()
+    }
+
+    /// Why a connected node is not asked for a ticket or a first vote, if its clock is the reason.
+    pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&NodeError> {
+        self.clocks_ahead.contains(&index).then_some(&CLOCK_AHEAD)
     }
 
     /// The connection to a node, or why there is none.
@@ -154,6 +196,12 @@ impl Nodes {
             self.link(index).map(|_| self.grace_ends[index]).ok().or(self.status[index].resumes)
         };
         self.quorum().earliest(self.indices().filter_map(end))
+    }
+
+    /// Until when graces have kept, or will keep, a quorum from voting. A connection that ends takes nothing back of
+    /// the time that has already passed.
+    pub(crate) fn paused_until(&self) -> Time {
+        self.quorum_grace_end().unwrap_or_default().max(self.was_paused_until)
     }
 
     /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes fail or are as young.
@@ -192,8 +240,9 @@ impl Nodes {
         clocks.max().unwrap_or(0)
     }
 
+    /// The connections that waiters use.
     fn links(&self) -> impl Iterator<Item = &Link> {
-        self.status.iter().flat_map(|status| &status.link)
+        self.indices().filter(|it| self.clock_error(*it).is_none()).flat_map(|it| self.link(it))
     }
 
     fn first_runs(&self) -> impl Iterator<Item = Run> {
@@ -224,7 +273,8 @@ impl Nodes {
             return false;
         };
         let is_first = first.id == run.id && run.earliest_start <= first.latest_start;
-        is_first && first.latest_start.since(start) <= TOGETHER
+        // If another server has served in between, the first one's start counts from its return.
+        is_first && first.latest_start.max(run.latest_start).since(start) <= TOGETHER
     }
 }
 
@@ -256,7 +306,7 @@ mod tests {
     fn exempt(states: &[[Status; 3]]) -> Vec<NodeIndex> {
         let timing = Timing::default();
         let mut nodes = Nodes::new(vec![down(None); 3], &timing);
-        states.iter().for_each(|state| nodes.update(state.to_vec(), &timing));
+        states.iter().for_each(|state| nodes.update(state.to_vec(), at(100), &timing));
         let is_exempt = |i: &usize| nodes.link(*i).is_ok() && nodes.grace_end(*i) == Time::ORIGIN;
         nodes.indices().filter(is_exempt).collect()
     }
@@ -287,6 +337,14 @@ mod tests {
         let all = |id| [up(id, 99), up(id, 99), up(id, 99)];
         assert_eq!(exempt(&[all(1), all(2)]), [0; 0]);
         assert_eq!(exempt(&[all(1), [up(1, 99), up(2, 99), up(1, 99)]]), [0, 2]);
+    }
+
+    #[test]
+    fn s5_a_first_server_that_returns_to_its_address_gets_the_grace() {
+        let first = || [up(1, 99), up(1, 99), up(1, 99)];
+        let mut back = first();
+        back[1].link.as_mut().expect("up").run.latest_start = at(200);
+        assert_eq!(exempt(&[first(), back]), [0, 2]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ use super::{
     scan::{self, Scan},
     time::Time,
     timing::{
-        HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, Timing, about, doubling,
+        FRONT, HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, Timing, about, doubling,
         whole_millis_up,
     },
     vote::{Sent, Standing, Trust, Vote},
@@ -74,6 +74,10 @@ pub(crate) struct Request {
     /// When the request was made, and when it last moved up in line or ended.
     made: Time,
     moved: Time,
+    /// When the request last found its time limit reached and asked all nodes again, and when it last found that it
+    /// had lost its quorum. See [`gives_up_at`](Self::gives_up_at).
+    checked: Option<Time>,
+    outage: Option<Time>,
     /// How many waiters are ahead; `None` if the request has never had to wait.
     position: Option<u64>,
     /// Whether a caller watches the position.
@@ -143,6 +147,16 @@ struct Lease {
     renewed_until: Time,
 }
 
+/// What the next command to a node is for, which decides how soon it is sent. The times say when the lease or the place
+/// would end without it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Purpose {
+    Renewal(Time),
+    KeepAlive(Time),
+    Release,
+    FirstRound,
+}
+
 /// How the nodes have answered some question.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
@@ -183,6 +197,7 @@ enum Stage {
     Waiting {
         can_take: bool,
         is_recorded: bool,
+        is_stuck: bool,
         heard: Option<usize>,
         position: Option<u64>,
     },
@@ -218,6 +233,8 @@ impl Request {
             hint: None,
             made: cx.now,
             moved: cx.now,
+            checked: None,
+            outage: None,
             position: None,
             is_followed: false,
             events: Vec::new(),
@@ -231,6 +248,7 @@ impl Request {
         let vote = &self.votes[node];
         let free_from = vote.free_from().filter(|_| cx.nodes.link(node).is_ok())?;
         let routine = match &self.phase {
+            Phase::Waiting { .. } if cx.nodes.clock_error(node).is_some() => None,
             Phase::Waiting { .. } => Some(self.waiter_due(node, cx)),
             Phase::Held(lease) => self.holder_due(lease, node, cx),
             // These releases also find out when the nodes answer again (R2).
@@ -244,7 +262,7 @@ impl Request {
             let backoff = self
                 .ended()
                 .map_or(Duration::ZERO, |_| last.at.since(self.moved).min(LONGEST_RETRY));
-            last.at.plus(cx.timing.retry(self.ttl).max(backoff))
+            last.at.plus(cx.timing.retry(self.place(node, cx)).max(backoff))
         });
         let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
         Some(due.max(free_from))
@@ -253,7 +271,7 @@ impl Request {
     fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Time {
         let (vote, timing) = (&self.votes[node], cx.timing);
         let Some(last) = vote.last() else { return AT_ONCE };
-        let keep_alive = about(last.at, timing.refresh(timing.place(self.ttl)));
+        let keep_alive = about(last.at, timing.keep_alive(last.place.min(self.place(node, cx))));
         let poll = match cx.nodes.pushes() {
             true => timing.poll(self.ttl),
             false => {
@@ -333,13 +351,21 @@ impl Request {
         }
     }
 
-    /// If the next command to a node keeps a lease or a place alive, the time by which it must arrive.
-    pub(crate) fn keeps_alive_by(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
-        let last = self.votes[node].last()?;
-        match &self.phase {
-            Phase::Held(_) => self.trusted_until(cx.now),
-            Phase::Waiting { .. } => self.number.and(Some(last.at.plus(cx.timing.place(self.ttl)))),
-            Phase::Aside(_) | Phase::Ended(_) => None,
+    /// How long the request's place on a node is to last. The place of a waiter far from the front lasts longer (R13).
+    fn place(&self, node: NodeIndex, cx: Cx<'_>) -> Duration {
+        let ahead = self.votes[node].ahead().filter(|_| self.waits());
+        cx.timing.place_behind(self.ttl, ahead.unwrap_or(0))
+    }
+
+    /// What the next command to a node is for.
+    pub(crate) fn purpose(&self, node: NodeIndex, cx: Cx<'_>) -> Purpose {
+        match (&self.phase, self.votes[node].last()) {
+            (Phase::Held(_), _) => Purpose::Renewal(self.trusted_until(cx.now).unwrap_or(AT_ONCE)),
+            (Phase::Aside(_) | Phase::Ended(_), _) => Purpose::Release,
+            (Phase::Waiting { .. }, Some(last)) if self.number.is_some() => {
+                Purpose::KeepAlive(last.at.plus(last.place.min(self.place(node, cx))))
+            }
+            (Phase::Waiting { .. }, _) => Purpose::FirstRound,
         }
     }
 
@@ -349,7 +375,7 @@ impl Request {
         let Cx { now, nodes, timing, .. } = cx;
         self.due(node, cx).filter(|due| *due <= now)?;
         let (link, op) = (nodes.link(node).ok()?, self.op(node));
-        let (grace_end, place) = (nodes.grace_end(node), timing.place(self.ttl));
+        let (grace_end, place) = (nodes.grace_end(node), self.place(node, cx));
 
         let (mut ttl, mut timeout, mut since) = (self.id.span(), timing.timeout(self.ttl), None);
         match &mut self.phase {
@@ -372,7 +398,7 @@ impl Request {
         let (floor, vote) = (self.floor(now), &mut self.votes[node]);
         // No drift allowance here: after an idle time, it could use up a short place before the command arrives (F2).
         let place_end = link.clock.at(now.plus(place), 0.0) / 1000;
-        let stamp = vote.next_stamp(place_end, link.pushes);
+        let stamp = vote.next_stamp(place_end, link.pushes, place > timing.place(self.ttl));
         let ends = now.plus(timing.by_a_slow_clock(timeout));
         let lasts = match op {
             Op::Release => None,
@@ -387,7 +413,7 @@ impl Request {
         }
         let (round, epoch, expires_before) = (self.round, link.epoch, vote.expires);
         vote.send(
-            Sent { op, at: now, ttl, stamp, round, epoch, grace_end, ends, expires_before },
+            Sent { op, at: now, ttl, place, stamp, round, epoch, grace_end, ends, expires_before },
             expires,
         );
         let (resource, id, number) = (self.resource.clone(), self.id.clone(), self.number);
@@ -638,7 +664,8 @@ impl Request {
             return None;
         }
         let heard = self.quorum().reached(self.votes.iter().map(|vote| vote.answered_at))?;
-        Some(heard.max(self.moved).plus(cx.timing.place(self.ttl)))
+        let ahead = self.votes.iter().filter_map(Vote::ahead).min().unwrap_or(0);
+        Some(heard.max(self.moved).plus(cx.timing.place_behind(self.ttl, ahead)))
     }
 
     fn stand_aside(&mut self, why: Aside, event: EventKind) {
@@ -691,13 +718,10 @@ impl Request {
     // ---- A caller that waits
 
     /// Notes that the caller is polled. A request that stood aside for lack of that comes back with its number (C4).
-    /// Returns whether it has just come back.
-    pub(crate) fn attend(&mut self, now: Time) -> bool {
-        let comes_back = self.phase == Phase::Aside(Aside::Unpolled);
-        if comes_back {
+    pub(crate) fn attend(&mut self, now: Time) {
+        if self.phase == Phase::Aside(Aside::Unpolled) {
             (self.phase, self.moved) = (WAITING, now);
         }
-        comes_back
     }
 
     /// Makes the request the holder if its turn has come, and returns the fencing token. Without `hold`, no guard gets the
@@ -812,17 +836,53 @@ impl Request {
         })
     }
 
-    /// When the request last made progress. A grace does not count, nor does a first round that is still open: it ends
-    /// by itself, provided that the driver runs.
-    pub(crate) fn progress(&self, cx: Cx<'_>) -> Time {
-        let is_open = self.number.is_none() && !self.is_cut_off(cx);
-        let excused = if is_open { Some(cx.driver_ran) } else { cx.nodes.quorum_grace_end() };
-        self.moved.max(excused.unwrap_or(Time::ORIGIN))
+    /// When a caller gives up that waits for `patience` without moving up. A try has a limit of its own (R11). The
+    /// result is a verdict once it has passed; until then, the caller asks again at that time and after each change.
+    ///
+    /// No verdict rests on information that is older than the limit that it judges (R2). A request that reaches its limit
+    /// therefore asks all nodes again, and gives up if their answers show that it is still stuck. Without a quorum, it
+    /// gives up once the outage itself has lasted as long as the limit.
+    pub(crate) fn gives_up_at(&mut self, patience: Duration, cx: Cx<'_>) -> Time {
+        let Cx { now, nodes, timing, driver_ran } = cx;
+        let (is_cut_off, known_as_of) = (self.is_cut_off(cx), self.known_as_of());
+        if is_cut_off && self.outage.is_none_or(|began| began < known_as_of) {
+            // A silent node is found out only after a timeout.
+            self.outage = Some(now.minus(timing.timeout(self.ttl)).max(known_as_of));
+        }
+        let limit = if self.is_try { timing.try_limit() } else { patience };
+        // A waiter sits out a grace. A try does not wait for a rival that does so.
+        let paused_until = if self.is_try { AT_ONCE } else { nodes.paused_until() };
+        let end = self.moved.max(paused_until).plus(limit);
+        if now < end {
+            return end;
+        }
+        if self.checked < Some(end) {
+            self.checked = Some(now);
+            self.votes.iter_mut().for_each(|vote| vote.is_prompted |= vote.failure.is_none());
+        }
+        match self.outage {
+            _ if self.is_stuck() => end,
+            Some(began) if is_cut_off => began.plus(limit),
+            // The answers will come or time out, provided that the driver runs.
+            _ => self.checked.unwrap_or(now).max(driver_ran).plus(patience.max(timing.try_limit())),
+        }
     }
 
-    /// When a try gives up, once its first round is over (R11).
-    pub(crate) fn try_limit(&self, cx: Cx<'_>) -> Option<Time> {
-        (self.is_try && self.number.is_some()).then(|| self.moved.plus(cx.timing.try_limit()))
+    /// Whether a quorum has answered since the request reached its limit, and another request is still in the way.
+    fn is_stuck(&self) -> bool {
+        self.checked.is_some_and(|at| self.known_as_of() >= at && self.has_seen_rival_since(at))
+    }
+
+    /// Whether an answer to a command sent at `time` or later has shown another request in the way.
+    pub(crate) fn has_seen_rival_since(&self, time: Time) -> bool {
+        let shows_rival = |vote: &Vote| vote.is_denied() && vote.known_as_of >= time;
+        self.votes.iter().any(shows_rival)
+            || matches!(&self.phase, Phase::Waiting { scan: Some(scan), .. } if scan.is_full(self.listed()))
+    }
+
+    /// The time as of which the request knows the line on a quorum of the nodes.
+    fn known_as_of(&self) -> Time {
+        self.quorum().reached(self.votes.iter().map(|vote| vote.known_as_of)).unwrap_or_default()
     }
 
     /// The time left on whatever is in the way, as the nodes last reported it.
@@ -1021,11 +1081,6 @@ impl Request {
         self.waits() && !self.is_granted() && self.position.is_some()
     }
 
-    /// Whether nothing has been sent to a node yet.
-    pub(crate) fn is_new_to(&self, node: NodeIndex) -> bool {
-        self.votes[node].last().is_none()
-    }
-
     /// Whether the request counts a node's vote.
     pub(crate) fn counts(&self, node: NodeIndex, now: Time) -> bool {
         self.votes[node].trust(now).is_some()
@@ -1046,6 +1101,7 @@ impl Request {
             Phase::Waiting { .. } => Stage::Waiting {
                 can_take: self.fresh_grant(cx).is_some(),
                 is_recorded: self.recorded().is_some(),
+                is_stuck: self.is_stuck(),
                 heard: self.is_try.then(|| self.count(|vote| vote.standing != Standing::Unknown)),
                 position: self.position.filter(|_| self.is_followed),
             },
@@ -1105,9 +1161,10 @@ impl Request {
         self.votes.iter().filter_map(since).min()
     }
 
-    /// Why a node is of no use at present: it has no connection, or the last call failed.
+    /// Why a node is of no use at present: it has no connection, a waiter avoids its clock, or the last call failed.
     fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a NodeError> {
-        cx.nodes.link(node).err().or(self.votes[node].failure.as_ref())
+        let clock = cx.nodes.clock_error(node).filter(|_| self.waits());
+        cx.nodes.link(node).err().or(clock).or(self.votes[node].failure.as_ref())
     }
 
     fn failing(&self, cx: Cx<'_>) -> usize {
@@ -1152,9 +1209,10 @@ fn confirmed_in(vote: &Vote, lease: &Lease, cx: Cx<'_>) -> Option<u32> {
 }
 
 /// When to ask a node because what is in the way expires. An expiry runs no script, so it sends no push (L2, F3).
+/// Waiters behind the front leave this to those in it.
 fn when_unblocked(vote: &Vote) -> Time {
     match vote.standing {
-        Standing::Waiting { blocked_until, .. } => {
+        Standing::Waiting { blocked_until, ahead, .. } if ahead < Some(FRONT) => {
             blocked_until.plus(PAUSE).max(vote.answered_at.plus(LEAST_INTERVAL))
         }
         _ => Time::NEVER,

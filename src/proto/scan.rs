@@ -69,6 +69,11 @@ impl Scan {
         self.suspects = Some(suspects);
     }
 
+    /// Whether the scan has found other requests that leave no room for `own`.
+    pub(crate) fn is_full(&self, own: Listed) -> bool {
+        self.suspects.is_some() && !self.has_room(own)
+    }
+
     /// Whether the scan has shown that there is room for `own`.
     pub(crate) fn has_room(&self, own: Listed) -> bool {
         self.suspects.as_ref().is_some_and(|suspects| {

@@ -64,6 +64,14 @@ pub(crate) const PAUSE: Duration = millis(1);
 /// The length of such a burst, as the sum of the pauses that it skips.
 pub(crate) const BURST: Duration = millis(32);
 
+/// A waiter with fewer waiters than this ahead of it is at the front of the line.
+pub(crate) const FRONT: u64 = 64;
+
+/// Behind the front, a place lasts this long for each further waiter ahead, up to [`LONGEST_FAR_PLACE`]. The keep-alives
+/// of a long line then cost the same for any ttl (R13).
+const PLACE_PER_WAITER: Duration = millis(25);
+const LONGEST_FAR_PLACE: Duration = millis(60_000);
+
 /// The settings that the protocol depends on. The builder documents them for users.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Timing {
@@ -101,6 +109,11 @@ impl Timing {
         self.fifo_ephemeral_ttl.min(self.span(ttl))
     }
 
+    /// The same for a waiter that has `ahead` waiters in front of it (R13).
+    pub(crate) fn place_behind(&self, ttl: Duration, ahead: u64) -> Duration {
+        self.place(ttl).max(far_place(ahead))
+    }
+
     /// How long a node has to answer a command. Answers that take much more than a third of the validity never leave
     /// the least validity, so the request would keep its votes without ever taking the lock (L1).
     pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
@@ -123,14 +136,19 @@ impl Timing {
         self.validity(ttl) / 2
     }
 
-    /// How often a holder confirms a vote, or a waiter its place, that lasts for `ttl`.
+    /// How often a holder confirms a vote that lasts for `ttl`.
     pub(crate) fn refresh(&self, ttl: Duration) -> Duration {
         self.validity(ttl) / 3
     }
 
+    /// How often a waiter refreshes a place that lasts for `place`.
+    pub(crate) fn keep_alive(&self, place: Duration) -> Duration {
+        place.saturating_sub(self.drift(place)) / 3
+    }
+
     /// How often a waiter asks that cannot rely on a push.
     pub(crate) fn poll(&self, ttl: Duration) -> Duration {
-        self.fifo_retry_delay.max(PAUSE).min(self.refresh(self.place(ttl)))
+        self.fifo_retry_delay.max(PAUSE).min(self.keep_alive(self.place(ttl)))
     }
 
     /// How often a waiter asks nodes that never push. It asks sooner the nearer its turn is, and less often the longer the
@@ -142,12 +160,13 @@ impl Timing {
         stood: Duration,
     ) -> Duration {
         let turns = u32::try_from(position).unwrap_or(u32::MAX).saturating_add(1);
-        (LEAST_INTERVAL * turns).max(stood / 4).min(self.poll(ttl))
+        let near = (LEAST_INTERVAL * turns).max(stood / 4).min(self.poll(ttl));
+        near.max(self.keep_alive(far_place(position)))
     }
 
-    /// The pause before a node that failed is asked again.
-    pub(crate) fn retry(&self, ttl: Duration) -> Duration {
-        self.retry_delay.max(LEAST_RETRY).min(self.refresh(self.place(ttl)) / 2)
+    /// The pause before a node that failed is asked again, by a request whose place lasts for `place`.
+    pub(crate) fn retry(&self, place: Duration) -> Duration {
+        self.retry_delay.max(LEAST_RETRY).min(self.keep_alive(place) / 2)
     }
 
     /// How long a try goes on when the nodes disagree (R11).
@@ -163,6 +182,12 @@ impl Timing {
     /// How long a restarted node's fresh votes do not count (R5).
     pub(crate) fn grace(&self) -> Duration {
         self.by_a_slow_clock(self.restart_grace)
+    }
+
+    /// How far a node's clock may be ahead of a quorum's. After a grace, the other clocks must be above every token that
+    /// came from this one (R8).
+    pub(crate) fn longest_clock_lead(&self) -> Duration {
+        self.restart_grace.saturating_sub(MIN_GRACE).max(TOGETHER)
     }
 
     /// How long to wait until `duration` has surely passed on another clock.
@@ -181,6 +206,11 @@ impl Timing {
     fn drift(&self, duration: Duration) -> Duration {
         scaled(duration, self.clock_drift_factor).saturating_add(GRANULARITY)
     }
+}
+
+fn far_place(ahead: u64) -> Duration {
+    let behind_front = u32::try_from(ahead.saturating_sub(FRONT)).unwrap_or(u32::MAX);
+    (PLACE_PER_WAITER * behind_front).min(LONGEST_FAR_PLACE)
 }
 
 /// `duration * factor`. `Duration::mul_f64` is several times slower, and every answer comes through here.

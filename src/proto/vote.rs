@@ -49,6 +49,8 @@ pub(crate) struct Sent {
     pub(crate) at: Time,
     /// The length of the vote that the command asks for.
     pub(crate) ttl: Duration,
+    /// The length of the place that the command asks for, and its end on the node's clock.
+    pub(crate) place: Duration,
     pub(crate) stamp: u64,
     /// The request's round at that time.
     pub(crate) round: u32,
@@ -84,6 +86,11 @@ pub(crate) struct Vote {
     /// The round of the last command that was answered, and when the answer came.
     pub(crate) answered_round: u32,
     pub(crate) answered_at: Time,
+    /// When the last command was sent that the node answered with a vote or a ticket. What the request knows of the
+    /// line on this node is at least that recent.
+    pub(crate) known_as_of: Time,
+    /// The highest stamp that a push may repeat.
+    last_near_stamp: u64,
     /// Why the last call failed.
     pub(crate) failure: Option<NodeError>,
     /// Whether the last call arrived after its deadline.
@@ -120,10 +127,17 @@ impl Vote {
         }
     }
 
-    /// The stamp for a place that is to end at `millis`. It never repeats, and is odd if the client listens (R3, R4).
-    pub(crate) fn next_stamp(&self, millis: u64, listens: bool) -> u64 {
-        let stamp = millis.max(self.last.map_or(0, |last| last.stamp) + 1);
-        stamp + u64::from(stamp % 2 != u64::from(listens))
+    /// The stamp for a place that is to end at `millis`. Its two lowest bits tell the node whether the client listens
+    /// (R4), and whether the place is far from the front (R13).
+    ///
+    /// A push grants the vote by repeating a stamp, so a stamp near the front is never used twice (R3). No push repeats
+    /// a far one, which lets a place get shorter as its waiter moves up.
+    pub(crate) fn next_stamp(&mut self, millis: u64, listens: bool, is_far: bool) -> u64 {
+        if is_far {
+            return millis.next_multiple_of(4) + 2 + u64::from(listens);
+        }
+        self.last_near_stamp = millis.max(self.last_near_stamp + 1).next_multiple_of(4);
+        self.last_near_stamp + u64::from(listens)
     }
 
     /// Whether the node's last answer was that the request has no vote.
@@ -196,6 +210,9 @@ impl Vote {
         let was_pushed = std::mem::take(&mut self.call) == Call::Pushed;
         (self.answered_round, self.answered_at) = (last.round, now);
         (self.failure, self.was_late) = (None, false);
+        if matches!(reply, Reply::Waiting { .. }) {
+            self.known_as_of = last.at;
+        }
         self.standing = match *reply {
             Reply::Voted { counter, .. } => return self.on_voted(counter, last.ttl, now, timing),
             // The push came later than this answer, and overtook it.
@@ -257,7 +274,13 @@ impl Vote {
         now: Time,
         timing: &Timing,
     ) {
-        self.is_prompted |= push.stamp == 0;
+        if push.stamp == 0 {
+            self.is_prompted = true;
+            // A node prompts only the first waiter, and requests that have its vote.
+            if let Standing::Waiting { ahead: Some(ahead), .. } = &mut self.standing {
+                *ahead = 0;
+            }
+        }
         // Any other push concerns an earlier command, and the answer to the last one tells more.
         let is_answer = |last: &Sent| (last.stamp, last.epoch) == (push.stamp, epoch);
         let Some(last) = self.last.filter(is_answer) else { return };
@@ -276,7 +299,7 @@ impl Vote {
             Standing::Voted { since, .. } => since,
             _ => now,
         };
-        self.standing = Standing::Voted { counter, since, ttl };
+        (self.standing, self.known_as_of) = (Standing::Voted { counter, since, ttl }, last.at);
         // A vote counts if it continues one that still counts, or if it was asked for after the grace (R6).
         let until = last.at.plus(timing.validity(ttl));
         self.trust = match self.trust(now) {

@@ -18,7 +18,7 @@
 --           {'released', 1 if the request had a vote or a place or else 0}
 --           {'error', message}; the other commands still run
 --         A list names the owners of the votes. It is 0 if there is none, or n for the list of the nth answer.
--- pushes  '<stamp> <counter> <id>' announces a vote (R3). '0 0 <id>' prompts the request to ask.
+-- pushes  '<stamp> <counter> <id>' announces a vote (R3). '0 <counter> <id>' prompts the request to ask.
 
 local COMMANDS = {
   enqueue = enqueue, try = enqueue, ['give back'] = enqueue, confirm = confirm, repair = confirm, release = release,

@@ -11,8 +11,10 @@
 --   counter  the source of ticket numbers and fencing tokens
 --
 -- An id is <uuid>:<client>:<span>:<client name>:<unix ms>. A reader's id goes on with ':shared', and a permit's with
--- ':<weight>/<limit>'. The client's channel is 'redlock-fifo:<client>'. An odd stamp says that the client listens to
--- that channel on this node (R4).
+-- ':<weight>/<limit>'. The client's channel is 'redlock-fifo:<client>'.
+--
+-- The two lowest bits of a stamp are flags. 1 says that the client listens to its channel on this node (R4). 2 says that
+-- the waiter was far from the front, so it seldom asks and must be prompted (R13).
 --
 -- Redis skips its memory check once a script has written. Whatever keeps an existing lease or place alive therefore
 -- begins with a write that needs no memory, so that it still works on a full server (L6, F2).
@@ -134,20 +136,27 @@ local function has_gone(id, stamp)
   return stamp <= now or stamp % 2 == 1 and redis.pcall('PUBSUB', 'NUMSUB', channel_of(id))[2] == 0
 end
 
+local function is_far(stamp) return stamp % 4 >= 2 end
+
 -- Serves the line in order while there is room: each waiter gets a vote of its span, and a push. It never skips a
 -- waiter that is still there (F1). `caller` gets no push, and counts as there. Returns whether `caller` was served.
 local function hand_off(lock, hint, caller)
   local counter, has_served_caller = nil, false
   for _ = 1, line_budget() do
-    local head = lock.kind.is_open(lock) and head_of(lock)
-    if not head or not lock.kind.has_room(lock, head) then return has_served_caller end
-    budget = budget - 1
+    local head = head_of(lock)
+    if not head then return has_served_caller end
     local stamp = stamp_of(lock, head)
+    if not lock.kind.has_room(lock, head) then
+      -- The first waiter must know that it is, because it polls in case the holder dies (L2).
+      if is_far(stamp) and head ~= caller then push(lock, head, 0, 0) end
+      return has_served_caller
+    end
+    budget = budget - 1
     remove_place(lock, head)
     if head == caller or not has_gone(head, stamp) then
       counter = counter or count(lock, hint)
       lock.kind.give(lock, head, tonumber(string.match(head, '^[%x-]+:%x+:(%d+):')))
-      if head == caller then has_served_caller = true else push(lock, head, stamp, counter) end
+      if head == caller then has_served_caller = true else push(lock, head, is_far(stamp) and 0 or stamp, counter) end
     end
   end
   -- The budget is used up. The next waiter's own call goes on from here.

@@ -15,9 +15,6 @@ function locks.load(lock)
   if lock.owner == SHARED and last_shared_end(lock) <= now then lock.owner = 'unknown readers' end
 end
 
--- Whether there may be room for some request.
-function locks.is_open(lock) return not lock.owner or lock.owner == SHARED end
-
 function locks.has_room(lock, id) return not lock.owner or lock.owner == SHARED and is_reader(id) end
 
 -- Gives `id` a vote for `ttl` ms. There must be room for it.

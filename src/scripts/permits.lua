@@ -30,8 +30,6 @@ function permits.load(lock)
   redis.call('ZREMRANGEBYSCORE', lock.waiters, -now, -1)
 end
 
-function permits.is_open() return true end
-
 function permits.has_room(lock, id)
   local weight, limit = weight_and_limit(id)
   return lock.used + weight <= limit

@@ -218,8 +218,7 @@ async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
             guard.release().await.unwrap();
             cluster.node(0).reconnect();
             sleep(Duration::from_secs(idle)).await;
-            // A minority hangs.
-            cluster.node(1).pause();
+            cluster.node(1).stop();
             let guard = redlock.lock("r", ttl).await.unwrap();
             assert!(guard.fencing_token() > first, "{ahead} s ahead, idle for {idle} s");
         }

@@ -1,13 +1,13 @@
 //! Several locks at once: what they cost, and callers that give up or are seldom polled.
 
 use futures::FutureExt;
-use redlock_fifo::{ErrorKind, testing::MemoryCluster};
-use tokio::time::{sleep, timeout};
+use redlock_fifo::{ErrorKind, admin::Handoff, testing::MemoryCluster};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     cluster::Outcome,
     memory::RawKeys,
-    rig::{TTL, assert_invalid, client, millis, nodes, with_defaults},
+    rig::{TTL, assert_invalid, client, millis, nodes, secs, with_defaults},
 };
 
 /// The calls to one node while `count` names are waited for, and while they are held. The last name is taken at first.
@@ -78,4 +78,55 @@ async fn l1_a_call_that_has_to_start_again_and_again_ends_with_its_patience() {
     }
     let outcome = all.now_or_never().expect("it has ended").unwrap();
     assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_try_ends_within_a_few_round_trips_if_a_later_name_is_held() {
+    let redlock = client(&nodes(&[2; 3])).await;
+    let (_held, asked) = (redlock.lock("b", TTL).await.unwrap(), Instant::now());
+    assert!(redlock.lock_all(["a", "b"], TTL).try_acquire().await.unwrap().is_none());
+    assert!(asked.elapsed() <= millis(10), "{:?}", asked.elapsed());
+    assert!(redlock.try_lock("a", TTL).await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn f6_a_call_keeps_its_leases_if_the_node_hangs_while_it_raises_its_token() {
+    let cluster = nodes(&[10]);
+    let (redlock, other) = (client(&cluster).await, client(&cluster).await);
+    let held = other.lock("b", TTL).await.unwrap();
+    let all = tokio::spawn(redlock.lock_all(["a", "b"], TTL));
+    sleep(secs(1)).await;
+    let later = tokio::spawn(other.lock("a", TTL));
+    sleep(secs(1)).await;
+    // The handoff of "b" arrives with the release's answer, and the raise is sent then.
+    held.release().await.unwrap();
+    cluster.node(0).pause();
+    sleep(millis(600)).await;
+    cluster.node(0).resume();
+    let guard = timeout(secs(1), all).await.unwrap().unwrap().unwrap();
+    assert!(!later.is_finished());
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_names_take_a_few_round_trips_after_the_first_is_free() {
+    let cluster = nodes(&[10]);
+    let (redlock, asked) = (client(&cluster).await, Instant::now());
+    assert!(cluster.node(0).set_nx("r000", "other", millis(30)));
+    let _all = redlock.lock_all((0..500).map(|name| format!("r{name:03}")), TTL).await.unwrap();
+    assert!(asked.elapsed() <= millis(120), "{:?}", asked.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_that_has_lost_one_name_renews_no_other() {
+    let redlock = client(&nodes(&[2; 3])).await;
+    let guard = redlock.lock_all(["a", "b"], TTL).await.unwrap();
+    let seen = redlock.admin().inspect("a").await.unwrap();
+    redlock.admin().revoke("a", seen.holders()[0].id(), Handoff::AfterTtl).await.unwrap();
+    sleep(TTL / 2).await;
+    assert!(!guard.is_held());
+    guard.set_auto_extend(true);
+    guard.extend(10 * TTL).await.unwrap_err();
+    sleep(TTL).await;
+    assert!(redlock.try_lock("b", TTL).await.unwrap().is_some());
 }

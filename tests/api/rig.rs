@@ -111,16 +111,16 @@ pub(crate) async fn settle() {
     }
 }
 
-/// Puts the counter of "r" on node 1 half a minute ahead of the others'. No client is left that hints at it.
+/// Puts the counter of "r" on node 1 twenty seconds ahead of the others'. No client is left that hints at it.
 pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryCluster) {
     cluster.node(0).pause();
     cluster.node(2).pause();
-    cluster.node(1).step_clock(30.0);
+    cluster.node(1).step_clock(20.0);
     assert!(
         client(cluster).await.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue().await.is_err()
     );
     tokio::time::sleep(secs(1)).await;
-    cluster.node(1).step_clock(-30.0);
+    cluster.node(1).step_clock(-20.0);
     cluster.nodes().for_each(|node| node.resume());
     tokio::time::sleep(secs(4)).await;
 }

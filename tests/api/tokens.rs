@@ -147,3 +147,19 @@ async fn l1_a_clock_that_is_centuries_ahead_rules_no_counter() {
     let lock = timeout(secs(100), lock).await;
     assert!(matches!(lock, Ok(Ok(_))), "{lock:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn s2_tokens_do_not_follow_one_clock_that_is_far_ahead() {
+    let cluster = crate::rig::nodes(&[1, 4, 8]);
+    let redlock = client(&cluster).await;
+    let token = async || redlock.lock("r", TTL).await.unwrap().fencing_token();
+    let first = token().await;
+    cluster.node(0).step_clock(3600.0);
+    let second = token().await;
+    assert!(second - first < 1_000_000, "{first}, then {second}");
+    assert!(redlock.health().to_string().contains("clock is far ahead"), "{}", redlock.health());
+
+    // Without a majority of other clocks, nobody can tell which one is wrong.
+    cluster.node(2).stop();
+    assert!(token().await > second);
+}

@@ -303,3 +303,11 @@ async fn c5_a_shutdown_releases_the_names_that_a_call_has_got_so_far() {
     assert!(other.try_lock("a", TTL).await.unwrap().is_some());
     assert_eq!(ticket.acquire().await.unwrap_err().kind(), &ErrorKind::ShutDown);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lasting_refusal_ends_an_election() {
+    let cluster = MemoryCluster::new(1);
+    cluster.node(0).command(&["SET", "r", "another program's"]).unwrap();
+    let election = client(&cluster).await.lock("r", TTL).lead(async |_| ());
+    assert!(!timeout(TTL, election).await.unwrap().unwrap_err().is_retryable());
+}

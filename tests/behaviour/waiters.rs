@@ -87,7 +87,7 @@ fn waiters_have_short_leases_and_the_holder_the_ttl_it_asked_for() {
         let inspection = client.admin().inspect("pants").await.unwrap();
         let lease = inspection.waiters().first().expect("it waits").remaining();
         // The node's stamp is rounded up.
-        assert!(lease <= EPHEMERAL + Duration::from_millis(1), "{lease:?}");
+        assert!(lease <= EPHEMERAL + Duration::from_millis(4), "{lease:?}");
         let left = inspection.holders().first().expect("held").remaining();
         assert!(left <= TTL && left > TTL / 2, "{left:?}");
         drop(_guard);

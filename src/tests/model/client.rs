@@ -8,6 +8,8 @@ use super::{
     scenario::{Ask, TIMING, TTL},
     server::Call,
 };
+use std::time::Duration;
+
 use crate::{
     error::NodeError,
     proto::{
@@ -107,7 +109,7 @@ impl Client {
 
     pub(super) fn update_nodes(&mut self, cold_start_grace: bool) {
         let status = self.lines.iter().map(|line| line.status.clone()).collect();
-        self.nodes.update(status, &Timing { cold_start_grace, ..TIMING });
+        self.nodes.update(status, Time::ORIGIN, &Timing { cold_start_grace, ..TIMING });
     }
 
     /// Ends the open call without an answer. Returns its command if that has yet to arrive.
@@ -124,7 +126,7 @@ impl Client {
             request.attend(now);
             request.advance(cx);
             let token = request.take(Some(Hold { auto_extend: true, max_hold: None }), cx);
-            if is_try && request.waits() && request.try_limit(cx).is_some_and(|it| it <= now) {
+            if is_try && request.waits() && request.gives_up_at(Duration::ZERO, cx) <= now {
                 request.end(End::Done, cx);
             }
             token
@@ -155,7 +157,9 @@ impl Client {
         let cx = cx(&self.nodes, now);
         let commands = self.nodes.indices().filter_map(|node| request.due(node, cx));
         let timeouts = self.lines.iter().filter_map(|line| Some(line.open.as_ref()?.1));
-        let limit = request.try_limit(cx).filter(|it| is_try && request.waits() && *it > now);
+        let limit = (is_try && request.waits())
+            .then(|| request.clone().gives_up_at(Duration::ZERO, cx))
+            .filter(|limit| *limit > now);
         commands.chain(timeouts).chain(request.timer(cx)).chain(limit).min()
     }
 

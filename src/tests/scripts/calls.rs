@@ -60,9 +60,9 @@ fn the_usual_steps_run_few_commands() {
     let mut subject = Subject::new();
     for (step, most) in [
         ("enqueue a", 6),
-        ("enqueue b", 13),
-        ("enqueue b #1", 12),
-        ("release a", 12),
+        ("enqueue b", 15),
+        ("enqueue b #1", 14),
+        ("release a", 13),
         ("confirm b", 7),
         ("release b", 4),
     ] {

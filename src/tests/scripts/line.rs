@@ -181,6 +181,19 @@ fn l2_a_push_carries_the_last_stamp_and_the_counter() {
 }
 
 #[test]
+fn l2_a_far_waiter_is_prompted_when_it_is_first_and_when_it_gets_the_vote() {
+    play(
+        "
+        enqueue a       => voted
+        enqueue b       => 0 ahead for 10
+        enqueue c far   => 1 ahead for 10
+        release a       => released, push b, prompt c
+        release b       => released, prompt c
+        enqueue c #     => voted",
+    );
+}
+
+#[test]
 fn f3_waiters_that_no_longer_listen_lose_their_turn() {
     play(
         "

@@ -14,7 +14,7 @@
 //! The ids are `a` for a writer, `a:shared` for a reader, and `a:2/3` for two of three permits. Ids in capitals belong
 //! to a client that has gone. `a*100` is a batch of a hundred requests, and the result is that of the last. The options
 //! are `#7` for a ticket number, `#` for the number that the node has proposed, `ttl=`, `place=`, `since=` for a scan
-//! that began so long ago, and `polls` for a client that does not claim to listen.
+//! that began so long ago, `polls` for a client that does not claim to listen, and `far` for a place behind the front.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -129,7 +129,9 @@ impl Subject {
             floor: 0,
             hint: 0,
             ttl: Duration::from_millis(option("ttl=").map_or(TTL * MINUTE, millis)),
-            stamp: ((now + place) | 1) + u64::from(words.contains(&"polls")),
+            stamp: (now + place).next_multiple_of(4)
+                + u64::from(!words.contains(&"polls"))
+                + 2 * u64::from(words.contains(&"far")),
             since: option("since=").map(|ago| now - millis(ago)),
             timeout: Duration::ZERO,
         }

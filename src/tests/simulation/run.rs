@@ -9,7 +9,7 @@ use super::{
     chaos,
     count::{self, Counts},
     faults::{self, ONE_MORE, OTHER_LISTS, RATE},
-    history::{History, Ms, Settings, Violation, What},
+    history::{History, Ms, Note, Settings, Violation, What},
     life::{self, Life, Part},
     promises, scenarios,
     server::Server,
@@ -225,8 +225,10 @@ async fn play(
         stage.tell_starved();
     }
     workers.iter().for_each(|worker| worker.abort());
-    // Those have every client on all nodes, and need a minority.
-    if beyond.is_none() && lists.is_none() && spares {
+    // The scenarios need a minority to spare, and waiters that use all nodes.
+    let moved = |note: &Note| matches!(note.what, What::ClockMoved(_));
+    let has_far_clock = sim.with(|world| world.history.notes.iter().any(moved));
+    if beyond.is_none() && lists.is_none() && spares && !has_far_clock {
         scenarios::run(&stage, &mut chance, &mut parties).await;
     }
 
@@ -417,8 +419,10 @@ impl Stage {
                 }
                 left.retain(|call, (on, reached)| {
                     let it = world.history.call(*call);
-                    let Settings { nodes, quorum, .. } = world.history.settings_of(*call);
-                    let waited_for = *reached || nodes - *on < *quorum;
+                    let own @ Settings { nodes, quorum, .. } = world.history.settings_of(*call);
+                    // A release that reaches a node after its deadline does nothing there.
+                    let waited_for =
+                        *reached && own.answers_in_time(it.first) || nodes - *on < *quorum;
                     it.client == client && !held.contains(call) && waited_for
                 });
                 for call in left.into_keys() {

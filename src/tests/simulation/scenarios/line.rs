@@ -44,7 +44,14 @@ impl Scenario<'_> {
         let what =
             format!("{workers} workers, {limit:?} permits, turns {counts:?}; the widest gap");
         let calls = turns.iter().take(12).map(|(_, call)| *call).collect();
-        self.tell("equal turns", calls, 0, (turns.len() >= all).then_some(gap), 1, &what);
+        // F1 does not order a request that is made before another is recorded. If two such swap, one gains a turn.
+        let asked = |call: u16| self.stage.sim.with(|world| world.history.call(call).asked);
+        let has_swapped = |pair: &[(usize, u16)]| {
+            (1..=self.round_trips(2)).contains(&asked(pair[0].1).saturating_sub(asked(pair[1].1)))
+        };
+        let most =
+            1 + Ms::from(matches!(limit, None | Some(1)) && turns.windows(2).any(has_swapped));
+        self.tell("equal turns", calls, 0, (turns.len() >= all).then_some(gap), most, &what);
     }
 
     /// L3: a split vote resolves in a few round trips.
@@ -375,7 +382,12 @@ impl Scenario<'_> {
         let span = self.span(4000) * 101 / 100 + settings.node_timeout;
         // Answers that come too late cost the connections as well. A new one stands after four round trips, and what
         // was given over the old one is released over that.
-        let bound = span + self.poll() + self.round_trips(10) + 10 * way;
+        let mut bound = span + self.poll() + self.round_trips(10) + 10 * way;
+        // A waiter whose commands arrive, but whose answers come too late, prolongs its vote until it stands aside (F3).
+        let own = self.stage.sim.with(|world| world.history.own[party].clone());
+        if own.node_timeout < 2 * way {
+            bound += own.place(4000);
+        }
         self.tell("L1", vec![call, second], free, served, bound, what);
         drop(over);
     }

@@ -1,0 +1,107 @@
+//! A request gives up only for a reason that is true.
+
+use futures::future::join_all;
+use redlock_fifo::{ErrorKind, FifoRedlock, LockRequest, testing::MemoryCluster};
+use tokio::time::{Instant, advance, sleep};
+use tokio_test::{assert_pending, task};
+
+use crate::{
+    cluster::Outcome,
+    rig::{GRACE, TTL, client, millis, nodes, secs, with_defaults},
+};
+
+/// A request of each kind for the name "r".
+fn kinds(redlock: &FifoRedlock) -> [LockRequest; 4] {
+    [
+        redlock.lock("r", secs(1)),
+        redlock.lock("r", secs(1)).shared(),
+        redlock.lock_all(["q", "r"], secs(1)),
+        redlock.semaphore("r", 3).acquire_many(2, secs(1)),
+    ]
+}
+
+/// The limit of 1.2 s is shorter than the interval between a waiter's keep-alives.
+#[tokio::test(start_paused = true)]
+async fn f2_nobody_gives_up_in_a_moving_line() {
+    for latencies in [&[2][..], &[1, 3, 8]] {
+        let builder = FifoRedlock::builder().memory(&nodes(latencies));
+        let builder = builder.retry_delay(millis(20)).fifo_retry_delay(millis(20));
+        let redlock = builder.connect().await.unwrap();
+        let callers = (0..60).map(|_| redlock.lock("r", TTL).run(|_| sleep(millis(50))));
+        join_all(callers).await.into_iter().for_each(Result::unwrap);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn f2_a_waiter_still_gives_up_in_a_line_that_stands() {
+    let redlock = with_defaults(&nodes(&[2; 3])).await;
+    let (_holder, asked) = (redlock.lock("r", TTL).await.unwrap(), Instant::now());
+    for outcome in join_all((0..300).map(|_| redlock.lock("r", secs(1)))).await {
+        assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    }
+    assert!(asked.elapsed() < secs(13), "{:?}", asked.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_the_time_in_a_grace_does_not_count_when_the_connection_ends() {
+    let cluster = MemoryCluster::new(1);
+    let (redlock, node) = (with_defaults(&cluster).await, cluster.node(0));
+    node.restart();
+    let waiter = tokio::spawn(redlock.lock("r", TTL));
+    sleep(GRACE / 2).await;
+    node.stop();
+    sleep(millis(100)).await;
+    node.restart();
+    drop(waiter.await.unwrap().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_short_outage_at_the_time_limit_fails_nobody() {
+    let cluster = nodes(&[2]);
+    let redlock = with_defaults(&cluster).await;
+    let callers = (0..1000).map(|_| redlock.lock("r", TTL).run(|_| sleep(millis(20))));
+    let outage = async {
+        sleep(millis(11_500)).await;
+        cluster.node(0).pause();
+        sleep(millis(1500)).await;
+        cluster.node(0).resume();
+    };
+    let (outcomes, ()) = tokio::join!(join_all(callers.map(tokio::spawn)), outage);
+    outcomes.into_iter().for_each(|outcome| outcome.unwrap().unwrap());
+}
+
+/// Nothing else runs while the clock advances, as in a process that is stopped.
+#[tokio::test(start_paused = true)]
+async fn a_stall_does_not_make_a_free_lock_look_taken() {
+    for (stall, after) in [(1100, 0), (1100, 1), (1100, 3), (20_000, 0), (20_000, 1), (20_000, 3)] {
+        for request in kinds(&with_defaults(&nodes(&[4; 3])).await) {
+            let mut attempt = task::spawn(request.try_acquire());
+            assert_pending!(attempt.poll());
+            sleep(millis(after)).await;
+            advance(millis(stall)).await;
+            let outcome = attempt.await;
+            assert!(!matches!(outcome, Ok(None)), "a stall of {stall} ms after {after} ms");
+            if let Ok(Some(guard)) = outcome {
+                guard.release().await.unwrap();
+            }
+            sleep(TTL).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stall_beyond_the_time_limit_does_not_fail_a_request_for_a_free_lock() {
+    for request in kinds(&with_defaults(&nodes(&[4; 3])).await) {
+        let mut request = task::spawn(request);
+        assert_pending!(request.poll());
+        advance(secs(20)).await;
+        request.await.unwrap().release().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limit_that_ends_before_the_answers_blames_no_node() {
+    let redlock = client(&nodes(&[20; 3])).await;
+    let outcome = redlock.lock("r", TTL).wait_timeout(millis(5)).enqueue().await;
+    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+}
