@@ -54,9 +54,10 @@ pub(crate) struct Acquisition {
 impl Acquisition {
     /// Validates the options, and starts the time limit. Nothing is sent yet.
     pub(crate) async fn start(options: &Options) -> Result<Self, Error> {
-        options.wait_for_start().await?;
+        let resources = options.resources()?;
+        options.wait_for_start().await;
         Ok(Self {
-            resources: options.resources()?,
+            resources,
             limit: options.limit(),
             options: options.clone(),
             window: options.names.len(),

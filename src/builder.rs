@@ -218,8 +218,8 @@ impl Builder {
     /// How long a server's vote is ignored after a restart or an unplanned failover: zero, or above one second. Use the
     /// same value in all clients. A lease with a longer ttl is trusted for this long at a time, so a longer outage ends the lease.
     ///
-    /// Defaults to 30 s, which covers the usual ttls. Zero turns the grace off, for servers that lose nothing
-    /// (`appendfsync always`).
+    /// Defaults to 30 s, which covers the usual ttls. Zero turns the grace off. That is safe only for servers
+    /// that have no replicas and lose nothing in a crash (`appendfsync always`).
     pub fn restart_grace(mut self, grace: Duration) -> Self {
         self.settings.timing.restart_grace = grace;
         self

@@ -21,13 +21,11 @@ use crate::{
     driver::{Entry, Step, Watch},
     error::{Error, ErrorKind, LeaseLost},
     proto::{
-        request::{Cx, End, Release, Request},
+        request::{AT_ONCE, Cx, End, Release, Request},
         time::Time,
         timing::valid_ttl,
     },
 };
-
-const AT_ONCE: Time = Time::ORIGIN;
 
 tokio::task_local! {
     /// Set while work runs under a lease.
@@ -92,7 +90,8 @@ impl LockGuard {
     /// Send the token with every write, and have the store refuse a write whose token is below one that it has seen.
     /// Then a holder that was paused past its lease can do no harm. If a write depends on what was read under the lock,
     /// send the token with the read, too, and have the store remember it; otherwise a late write gets in between the
-    /// next holder's read and write. Tokens keep rising when nodes crash or are wiped, but they are not consecutive.
+    /// next holder's read and write. Tokens keep rising across restarts and failovers, under the
+    /// [assumptions](crate::docs::guarantees#assumptions), but they are not consecutive.
     ///
     /// [Readers](crate::LockRequest::shared) hold a lock together, so a store should refuse a reader only if its token
     /// is below that of a writer. The same goes for permits: a store must not refuse one for its lower token.

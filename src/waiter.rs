@@ -110,15 +110,13 @@ impl Options {
     }
 
     /// If the call is a single attempt, gives a client that has only just been made the time to connect.
-    pub(crate) async fn wait_for_start(&self) -> Result<(), Error> {
+    pub(crate) async fn wait_for_start(&self) {
         if self.wait() == Wait::ONE_ATTEMPT {
-            self.resources()?;
             let slots: Vec<_> = self.names.iter().map(|name| self.client.slot_of(name)).collect();
             for slot in slots {
                 slot.table.started().await;
             }
         }
-        Ok(())
     }
 
     /// Runs `attempt` once if the call waits anyway. Otherwise makes up to `retry_count` attempts, as long as too few nodes

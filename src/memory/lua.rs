@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use mlua::{Function, Lua, Variadic};
-use redis::{Arg, Value};
+use redis::Value;
 
 use super::store::{Outcome, Store, bulk, count};
-use crate::node::wire::{Invocation, Script};
+use crate::node::wire::{self, Invocation, Script};
 
 /// Prepares an interpreter, and returns the function that runs one script in it.
 const SANDBOX: &str = r#"
@@ -96,11 +96,8 @@ impl Interpreter {
         invocation: &Invocation,
         command: &mut dyn FnMut(&[&str]) -> Outcome,
     ) -> mlua::Result<Value> {
-        let words = invocation.cmd.args_iter().filter_map(|word| match word {
-            Arg::Simple(word) => Some(word),
-            _ => None,
-        });
-        let words: Vec<&[u8]> = words.collect();
+        let call = invocation.encode(invocation.script.hash(), None);
+        let words = wire::words(&call);
         let parsed = self.parse(&words);
         let (script, keys, args) = parsed.ok_or_else(|| mlua::Error::runtime("not an EVALSHA"))?;
         let (keys, args) = (self.strings(keys)?, self.strings(args)?);

@@ -109,6 +109,15 @@ pub(super) fn not_redis() -> NodeError {
     unsupported("this is not a Redis server")
 }
 
+/// The error for a node that is down because of `problem`, with the failure behind that.
+pub(super) fn down(problem: &str, cause: Option<&NodeError>) -> NodeError {
+    NodeError::Down(match cause {
+        Some(NodeError::Down(cause)) => format!("{problem}; {cause}"),
+        Some(cause) => format!("{problem}; {cause}"),
+        None => problem.to_owned(),
+    })
+}
+
 /// The host is up, but no server runs at the address.
 pub(super) fn not_listening() -> NodeError {
     NodeError::Down("connection refused".to_owned())

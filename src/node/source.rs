@@ -370,9 +370,7 @@ where
     let disagree = format!("no majority of the {who} names the same primary");
     Err(match failures.into_iter().next() {
         Some(error) if reached - lasting < quorum.size() => error,
-        Some(NodeError::Down(cause)) => NodeError::Down(format!("{disagree}; {cause}")),
-        Some(error) => NodeError::Down(format!("{disagree}; {error}")),
-        None => NodeError::Down(disagree),
+        cause => fault::down(&disagree, cause.as_ref()),
     })
 }
 

@@ -21,7 +21,7 @@ use redis::Value;
 use tokio::sync::{Notify, watch};
 
 use super::{
-    Context, HEARTBEAT,
+    Context, HEARTBEAT, fault,
     wire::{self, Invocation, Mark, Marker},
 };
 use crate::{
@@ -174,7 +174,7 @@ impl Term {
             joined: 0,
             seen: BTreeMap::new(),
         };
-        term.mark(primary, Mark::Join { overlap, uptime: now.since(run.latest_start) }, 0).await?;
+        term.mark(primary, Mark::Join { overlap, uptime: now.since(run.latest_start) }).await?;
         term.joined = term.replication.offset;
         Ok(term)
     }
@@ -199,12 +199,12 @@ impl Term {
                 // `time_of` deducts the drift from a span in the past, which would lengthen the pause by a part of the grace.
                 let (grace, rate) = (self.timing().grace(), 1.0 - self.timing().clock_drift_factor);
                 let served = scaled(grace.saturating_sub(pause), 1.0 / rate);
-                self.mark(primary, Mark::Vouch { served }, 0).await?;
+                self.mark(primary, Mark::Vouch { served }).await?;
             }
             // Testimony does not shorten the predecessor's own overlap, so the wait may go on after it.
             if self.marker.now < self.marker.begins {
                 clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
-                self.mark(primary, Mark::Beat, 0).await?;
+                self.mark(primary, Mark::Beat { confirmed: 0 }).await?;
             }
         }
         Ok(())
@@ -293,7 +293,7 @@ impl Term {
         }
     }
 
-    /// Writes the marker, which exchanges this client's confirmation for the latest of any client. Returns the age of that.
+    /// Shares this client's confirmation through the marker, adopts the latest of any client, and returns its age.
     async fn beat(
         &mut self,
         primary: &impl Primary,
@@ -302,7 +302,7 @@ impl Term {
         let (sent, drift) = (belief.clock.now(), self.timing().clock_drift_factor);
         let server_clock = NodeClock { micros: self.marker.now * 1000, at: self.heard };
         let confirmed = server_clock.at(belief.state.borrow().confirmed, drift) / 1000;
-        self.mark(primary, Mark::Beat, confirmed).await?;
+        self.mark(primary, Mark::Beat { confirmed }).await?;
         let age = Duration::from_millis(self.marker.now.saturating_sub(self.marker.confirmed));
         // The server measured the age after the beat was sent, however long the answer took.
         belief.confirm(sent.minus(self.timing().by_a_slow_clock(age)));
@@ -310,22 +310,15 @@ impl Term {
         Ok(age)
     }
 
-    /// Runs the marker's script, and records that a look-up began at `confirmed` on the server's clock or later. Fails if
-    /// the server is no longer in this term.
-    async fn mark(
-        &mut self,
-        primary: &impl Primary,
-        mark: Mark,
-        confirmed: u64,
-    ) -> Result<(), NodeError> {
+    /// Runs the marker's script. Fails if the server is no longer in this term.
+    async fn mark(&mut self, primary: &impl Primary, mark: Mark) -> Result<(), NodeError> {
         let (key, heard) = (marker_key(&self.context.settings.key_prefix), self.heard);
         self.seen
             .extend(self.replication.replicas.iter().map(|it| ((it.host.clone(), it.port), heard)));
         self.seen.retain(|_, seen| heard.since(*seen) < REPLICA_MEMORY);
         // Behind a service mesh or NAT, several replicas have one address.
         let replicas = self.seen.len().max(self.replication.replicas.len());
-        let script =
-            Invocation::term(&key, mark, &self.run_id, &self.replication, replicas, confirmed);
+        let script = Invocation::term(&key, mark, &self.run_id, &self.replication, replicas);
         let (reply, replication) = primary.mark(script).await?;
         let is_same = replication.is_primary && replication.id == self.replication.id;
         self.marker = wire::marker(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
@@ -447,11 +440,7 @@ impl Belief {
     /// The error for an answer that no confirmation covers.
     pub(crate) fn doubt(&self) -> NodeError {
         let doubt = "no look-up confirms that the server is still the primary";
-        NodeError::Down(match &self.state.borrow().failure {
-            Some(NodeError::Down(cause)) => format!("{doubt}: {cause}"),
-            Some(error) => format!("{doubt}: {error}"),
-            None => doubt.to_owned(),
-        })
+        fault::down(doubt, self.state.borrow().failure.as_ref())
     }
 
     fn confirm(&self, as_of: Time) {

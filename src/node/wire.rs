@@ -128,7 +128,8 @@ fn load(code: &str) -> Cmd {
 #[derive(Clone, Debug)]
 pub(crate) struct Invocation {
     pub(crate) script: Script,
-    pub(crate) cmd: Cmd,
+    /// The keys, and then the arguments.
+    words: Cmd,
     /// How many keys it has, and how many answers must come back.
     keys: usize,
     answers: usize,
@@ -138,17 +139,17 @@ impl Invocation {
     /// A call with these keys; its arguments are still to come.
     fn new(script: Script, keys: &[&str], answers: usize) -> Self {
         // Room for the keys and the arguments, so that the buffers rarely grow.
-        let words = 6 + 3 * keys.len();
-        let mut cmd = Cmd::with_capacity(words, 32 * words);
-        cmd.arg("EVALSHA").arg(script.hash()).arg(keys.len()).arg(keys);
-        Self { script, cmd, keys: keys.len(), answers }
+        let count = 3 + 3 * keys.len();
+        let mut words = Cmd::with_capacity(count, 32 * count);
+        words.arg(keys);
+        Self { script, words, keys: keys.len(), answers }
     }
 
     /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock.
     pub(crate) fn batch(commands: &[Command], deadline: u64) -> Self {
         let keys: Vec<&str> = commands.iter().flat_map(|command| command.resource.keys()).collect();
         let mut call = Self::new(Script::Batch, &keys, commands.len());
-        call.cmd.arg(deadline);
+        call.words.arg(deadline);
         for command in commands {
             let name = match command.op {
                 Op::Enqueue => "enqueue",
@@ -158,34 +159,34 @@ impl Invocation {
                 Op::Repair => "repair",
                 Op::Release => "release",
             };
-            optional(call.cmd.arg(name).arg(&**command.id.text()), command.number);
-            call.cmd.arg(&[command.floor, command.hint, as_millis(command.ttl), command.stamp]);
-            optional(&mut call.cmd, command.since);
+            optional(call.words.arg(name).arg(&**command.id.text()), command.number);
+            call.words.arg(&[command.floor, command.hint, as_millis(command.ttl), command.stamp]);
+            optional(&mut call.words, command.since);
         }
         call
     }
 
     pub(crate) fn inspect(resource: &Resource) -> Self {
         let mut call = Self::new(Script::Inspect, &resource.keys(), 1);
-        call.cmd.arg(MOST_REPORTED).arg(u8::from(resource.is_semaphore()));
+        call.words.arg(MOST_REPORTED).arg(u8::from(resource.is_semaphore()));
         call
     }
 
     pub(crate) fn revoke(resource: &Resource, id: &str, at_once: bool) -> Self {
         let mut call = Self::new(Script::Revoke, &resource.keys(), 1);
-        call.cmd.arg(id).arg(u8::from(at_once)).arg(u8::from(resource.is_semaphore()));
+        call.words.arg(id).arg(u8::from(at_once)).arg(u8::from(resource.is_semaphore()));
         call
     }
 
     pub(crate) fn list(prefix: &str, cursor: u64) -> Self {
         let mut call = Self::new(Script::List, &[], 1);
-        call.cmd.arg(cursor).arg(prefix);
+        call.words.arg(cursor).arg(prefix);
         call
     }
 
     pub(super) fn handshake(keys: [&str; 2], channel: &str) -> Self {
         let mut call = Self::new(Script::Handshake, &keys, 1);
-        call.cmd.arg(channel);
+        call.words.arg(channel);
         call
     }
 
@@ -196,18 +197,17 @@ impl Invocation {
         run_id: &str,
         replication: &Replication,
         replicas: usize,
-        confirmed: u64,
     ) -> Self {
-        let (action, span, uptime) = match mark {
-            Mark::Join { overlap, uptime } => ("join", overlap, uptime),
-            Mark::Beat => ("beat", Duration::ZERO, Duration::ZERO),
-            Mark::Vouch { served } => ("vouch", served, Duration::ZERO),
+        let (action, span, uptime, confirmed) = match mark {
+            Mark::Join { overlap, uptime } => ("join", overlap, uptime, 0),
+            Mark::Beat { confirmed } => ("beat", Duration::ZERO, Duration::ZERO, confirmed),
+            Mark::Vouch { served } => ("vouch", served, Duration::ZERO, 0),
         };
         let mut call = Self::new(Script::Term, &[key], 1);
-        call.cmd
+        call.words
             .arg(&[action, run_id, &replication.id])
             .arg(u8::from(replication.former_id.is_some()));
-        call.cmd.arg(replicas).arg(&[as_millis(span), as_millis(uptime), confirmed]);
+        call.words.arg(replicas).arg(&[as_millis(span), as_millis(uptime), confirmed]);
         call
     }
 
@@ -217,12 +217,8 @@ impl Invocation {
     /// While its slot is being moved, a server runs a script whose keys all exist, but aborts it at the first use of a key
     /// that the script has emptied. Votes and totals would then disagree (S8). One more key, which never exists, makes the
     /// server refuse the whole call instead.
-    pub(super) fn encode(&self, hash: &str, tag: Option<&str>) -> Cmd {
-        let words = self.cmd.args_iter().skip(3).filter_map(|word| match word {
-            Arg::Simple(word) => Some(word),
-            _ => None,
-        });
-        let words: Vec<_> = words.collect();
+    pub(crate) fn encode(&self, hash: &str, tag: Option<&str>) -> Cmd {
+        let words = words(&self.words);
         let (keys, arguments) = words.split_at(self.keys);
         let mut call = Cmd::with_capacity(words.len() + 5, 32 * (words.len() + 5));
         call.arg("EVALSHA").arg(hash);
@@ -255,6 +251,12 @@ impl Invocation {
         clock.learn(millis, sent, received);
         if answers.is_empty() { Err(NodeError::Late) } else { Ok(answers) }
     }
+}
+
+/// The words of a command.
+pub(crate) fn words(cmd: &Cmd) -> Vec<&[u8]> {
+    let word = |word| if let Arg::Simple(word) = word { Some(word) } else { None };
+    cmd.args_iter().filter_map(word).collect()
 }
 
 fn optional(cmd: &mut Cmd, value: Option<u64>) {
@@ -423,9 +425,17 @@ pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
 /// What a call of `term.lua` does.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Mark {
-    Join { overlap: Duration, uptime: Duration },
-    Beat,
-    Vouch { served: Duration },
+    Join {
+        overlap: Duration,
+        uptime: Duration,
+    },
+    /// A look-up that reached the server began when its clock read `confirmed` or more.
+    Beat {
+        confirmed: u64,
+    },
+    Vouch {
+        served: Duration,
+    },
 }
 
 /// The marker of a term; see `term.lua`. Times are in milliseconds of the server's clock.
@@ -768,11 +778,7 @@ mod tests {
     #[test]
     fn a_tag_goes_before_each_key_and_before_nothing_else() {
         let words = |cmd: &Cmd| -> Vec<String> {
-            let word = |word| match word {
-                Arg::Simple(word) => String::from_utf8_lossy(word).into_owned(),
-                _ => unreachable!(),
-            };
-            cmd.args_iter().map(word).collect()
+            words(cmd).into_iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect()
         };
         let handshake = Invocation::handshake(["a", "{b}"], "channel");
         let hash = Script::Handshake.hash();

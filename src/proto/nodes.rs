@@ -95,8 +95,6 @@ pub(crate) struct Nodes {
     clocks_ahead: PerNode<NodeIndex>,
 }
 
-static CLOCK_AHEAD: NodeError = NodeError::ClockAhead;
-
 impl Nodes {
     pub(crate) fn new(status: Vec<Status>, timing: &Timing) -> Self {
         let (first, grace_ends) = (vec![None; status.len()], vec![Time::ORIGIN; status.len()]);
@@ -177,7 +175,7 @@ impl Nodes {
 
     /// Why a connected node is not asked for a ticket or a first vote, if its clock is the reason.
     pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&NodeError> {
-        self.clocks_ahead.contains(&index).then_some(&CLOCK_AHEAD)
+        self.clocks_ahead.contains(&index).then_some(&NodeError::ClockAhead)
     }
 
     /// The connection to a node, or why there is none.

@@ -40,7 +40,7 @@ use super::{
 };
 use crate::error::{LeaseLost, NodeError};
 
-const AT_ONCE: Time = Time::ORIGIN;
+pub(crate) const AT_ONCE: Time = Time::ORIGIN;
 
 /// The number with which a holder stands in line for a vote that it lacks.
 const REPAIR_TICKET: u64 = 0;
@@ -271,7 +271,7 @@ impl Request {
     fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Time {
         let (vote, timing) = (&self.votes[node], cx.timing);
         let Some(last) = vote.last() else { return AT_ONCE };
-        let keep_alive = about(last.at, timing.keep_alive(last.place.min(self.place(node, cx))));
+        let keep_alive = about(last.at, timing.keep_alive(self.shorter_place(last, node, cx)));
         let poll = match cx.nodes.pushes() {
             true => timing.poll(self.ttl),
             false => {
@@ -357,13 +357,18 @@ impl Request {
         cx.timing.place_behind(self.ttl, ahead.unwrap_or(0))
     }
 
+    /// A waiter that has moved up since its `last` command refreshes as for its new, shorter place.
+    fn shorter_place(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
+        last.place.min(self.place(node, cx))
+    }
+
     /// What the next command to a node is for.
     pub(crate) fn purpose(&self, node: NodeIndex, cx: Cx<'_>) -> Purpose {
         match (&self.phase, self.votes[node].last()) {
             (Phase::Held(_), _) => Purpose::Renewal(self.trusted_until(cx.now).unwrap_or(AT_ONCE)),
             (Phase::Aside(_) | Phase::Ended(_), _) => Purpose::Release,
             (Phase::Waiting { .. }, Some(last)) if self.number.is_some() => {
-                Purpose::KeepAlive(last.at.plus(last.place.min(self.place(node, cx))))
+                Purpose::KeepAlive(last.at.plus(self.shorter_place(last, node, cx)))
             }
             (Phase::Waiting { .. }, _) => Purpose::FirstRound,
         }
@@ -839,9 +844,9 @@ impl Request {
     /// When a caller gives up that waits for `patience` without moving up. A try has a limit of its own (R11). The
     /// result is a verdict once it has passed; until then, the caller asks again at that time and after each change.
     ///
-    /// No verdict rests on information that is older than the limit that it judges (R2). A request that reaches its limit
-    /// therefore asks all nodes again, and gives up if their answers show that it is still stuck. Without a quorum, it
-    /// gives up once the outage itself has lasted as long as the limit.
+    /// What the request knows of the line may be older than its limit. On reaching the limit it therefore asks all nodes
+    /// again, and gives up if their answers show that it is still stuck (R2). Without a quorum, it gives up once the
+    /// outage itself has lasted as long as the limit.
     pub(crate) fn gives_up_at(&mut self, patience: Duration, cx: Cx<'_>) -> Time {
         let Cx { now, nodes, timing, driver_ran } = cx;
         let (is_cut_off, known_as_of) = (self.is_cut_off(cx), self.known_as_of());
@@ -851,7 +856,7 @@ impl Request {
         }
         let limit = if self.is_try { timing.try_limit() } else { patience };
         // A waiter sits out a grace. A try does not wait for a rival that does so.
-        let paused_until = if self.is_try { AT_ONCE } else { nodes.paused_until() };
+        let paused_until = if self.is_try { Time::ORIGIN } else { nodes.paused_until() };
         let end = self.moved.max(paused_until).plus(limit);
         if now < end {
             return end;

@@ -138,7 +138,7 @@ impl Timing {
 
     /// How often a holder confirms a vote that lasts for `ttl`.
     pub(crate) fn refresh(&self, ttl: Duration) -> Duration {
-        self.validity(ttl) / 3
+        self.keep_alive(self.span(ttl))
     }
 
     /// How often a waiter refreshes a place that lasts for `place`.

@@ -12,7 +12,7 @@
 --         replicas  how many the client has seen within an hour
 --         span      in ms; join: the overlap; vouch: how much of the grace may count as served
 --         uptime    in ms, at least
---         confirmed a time at or before which a look-up began that led to this server; or 0
+--         confirmed a look-up that led to this server began at this time or later; 0 if none
 -- answer  {clock in ms, {'term', begins, since, confirmed, replicas, previous run, previous id, ms from its last beat to the join}}
 --           begins    the term's first moment; 0 if it has no predecessor
 --           since     the moment from which the restart grace runs

@@ -396,7 +396,7 @@ async fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
     let error = late.try_lock("a", TTL).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains(cause), "{error}");
     assert_eq!(group.primary.connections("name=redlock-fifo:").len(), 1);
-    reports(&connected[0], &format!("still the primary: {cause}")).await;
+    reports(&connected[0], &format!("still the primary; {cause}")).await;
     connected[0].try_lock("free", TTL).await.unwrap_err();
 
     group.sentinels[1].server.resume();

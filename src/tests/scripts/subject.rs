@@ -78,7 +78,10 @@ impl Subject {
 
     /// Returns the server's clock and the answers.
     pub(super) fn call(&mut self, invocation: &Invocation) -> (u64, Vec<Value>) {
-        let packed = invocation.cmd.query(&mut self.connection).expect("no script fails");
+        let packed = invocation
+            .encode(invocation.script.hash(), None)
+            .query(&mut self.connection)
+            .expect("no script fails");
         wire::envelope(packed).expect("a clock and answers")
     }
 

@@ -24,6 +24,8 @@ const UPTIME: u64 = 20 * MINUTE;
 const JOIN: Mark =
     Mark::Join { overlap: Duration::from_millis(OVERLAP), uptime: Duration::from_millis(UPTIME) };
 
+const BEAT: Mark = Mark::Beat { confirmed: 0 };
+
 fn vouch(served: u64) -> Mark {
     Mark::Vouch { served: Duration::from_millis(served) }
 }
@@ -47,19 +49,17 @@ fn previous(marker: &Marker) -> Option<(&str, &str)> {
 struct Group {
     real: Subject,
     fake: Store,
-    /// What the next call says of its client's last look-up.
-    confirmed: u64,
 }
 
 impl Group {
     fn new() -> Self {
-        Self { real: Subject::new(), fake: Store::default(), confirmed: 0 }
+        Self { real: Subject::new(), fake: Store::default() }
     }
 
     /// `None` if the term is over.
     fn mark(&mut self, mark: Mark, run_id: &str, replication: &Replication) -> Option<Marker> {
         let replicas = replication.replicas.len();
-        let invocation = Invocation::term(KEY, mark, run_id, replication, replicas, self.confirmed);
+        let invocation = Invocation::term(KEY, mark, run_id, replication, replicas);
         let (now, answers) = self.real.call(&invocation);
         let (reply, _) = lua::run(&invocation, &mut self.fake, now * 1000, |_| 0);
         assert_eq!(wire::envelope(reply.clone()), Some((now, answers)));
@@ -94,7 +94,7 @@ fn the_first_term_of_an_original_primary_runs_since_its_start() {
     let first = group.join("a", &original("1", 1));
     assert_eq!((first.begins, first.since), (0, first.now - UPTIME));
     assert_eq!((first.replicas, previous(&first)), (1, None));
-    for mark in [JOIN, Mark::Beat, vouch(MINUTE)] {
+    for mark in [JOIN, BEAT, vouch(MINUTE)] {
         let again = group.mark(mark, "a", &original("1", 1)).expect("its term");
         assert_eq!(Marker { now: first.now, ..again }, first, "{mark:?}");
     }
@@ -106,13 +106,9 @@ fn s9_a_term_keeps_the_latest_look_up_that_is_not_in_the_future_and_inherits_non
     let mut group = Group::new();
     let now = group.join("a", &original("1", 1)).now;
     for (confirmed, kept) in [(now - 5, now - 5), (now - 9, now - 5), (now + UPTIME, now - 5)] {
-        group.confirmed = confirmed;
-        assert_eq!(
-            group.mark(Mark::Beat, "a", &original("1", 1)).expect("its term").confirmed,
-            kept
-        );
+        let beat = Mark::Beat { confirmed };
+        assert_eq!(group.mark(beat, "a", &original("1", 1)).expect("its term").confirmed, kept);
     }
-    group.confirmed = 0;
     assert_eq!(group.join("b", &promoted("2", 0)).confirmed, 0);
 }
 
@@ -128,7 +124,7 @@ fn s1_another_run_begins_a_term_at_its_first_join() {
     for successor in [promoted("2", 0), original("2", 0), original("1", 0)] {
         let mut group = Group::new();
         group.join("a", &original("1", 1));
-        let last = group.mark(Mark::Beat, "a", &original("1", 1)).expect("its term");
+        let last = group.mark(BEAT, "a", &original("1", 1)).expect("its term");
         group.later(3 * MINUTE);
         let term = group.join("b", &successor);
         assert_eq!((term.begins, term.since), (term.now + OVERLAP, term.now + OVERLAP));
@@ -145,13 +141,13 @@ fn s1_another_run_begins_a_term_at_its_first_join() {
 #[test]
 fn s1_only_a_join_begins_a_term() {
     let mut group = Group::new();
-    for mark in [Mark::Beat, vouch(MINUTE)] {
+    for mark in [BEAT, vouch(MINUTE)] {
         assert_eq!(group.mark(mark, "a", &original("1", 1)), None);
         assert_eq!(group.stored(), None);
     }
     group.join("b", &promoted("2", 1));
     let stored = group.stored();
-    for mark in [Mark::Beat, vouch(MINUTE)] {
+    for mark in [BEAT, vouch(MINUTE)] {
         for (run_id, id) in [("a", "1"), ("a", "2"), ("b", "1")] {
             assert_eq!(group.mark(mark, run_id, &promoted(id, 1)), None, "{run_id} {id}");
             assert_eq!(group.stored(), stored);
@@ -165,7 +161,7 @@ fn s1_a_new_replication_id_begins_a_term_only_after_a_promotion() {
     let first = group.join("a", &original("1", 0));
     let attached = group.join("a", &original("2", 1));
     assert_eq!((attached.begins, attached.since, previous(&attached)), (0, first.since, None));
-    assert!(group.mark(Mark::Beat, "a", &original("2", 1)).is_some());
+    assert!(group.mark(BEAT, "a", &original("2", 1)).is_some());
 
     let back = group.join("a", &promoted("3", 1));
     assert_eq!((back.begins, previous(&back)), (back.now + OVERLAP, Some(("a", "2"))));
@@ -203,12 +199,12 @@ fn s1_a_missing_replica_is_expected_for_an_hour_even_by_a_successor() {
     assert_eq!(group.join("a", &original("1", 1)).replicas, 1);
     for (minutes, attached, expected) in [(0, 2, 2), (50, 2, 2), (50, 1, 2)] {
         group.later(minutes * MINUTE);
-        let term = group.mark(Mark::Beat, "a", &original("1", attached)).expect("its term");
+        let term = group.mark(BEAT, "a", &original("1", attached)).expect("its term");
         assert_eq!(term.replicas, expected);
     }
     assert_eq!(group.join("b", &promoted("2", 0)).replicas, 2);
     group.later(11 * MINUTE);
-    assert_eq!(group.mark(Mark::Beat, "b", &promoted("2", 1)).expect("its term").replicas, 1);
+    assert_eq!(group.mark(BEAT, "b", &promoted("2", 1)).expect("its term").replicas, 1);
 }
 
 #[test]
@@ -220,8 +216,7 @@ fn a_full_server_keeps_its_marker_and_a_replica_refuses_it() {
 
     group.real.server.command(&["CONFIG", "SET", "maxmemory", "0"]);
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    let (now, answers) =
-        group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1), 1, 0));
+    let (now, answers) = group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1), 1));
     let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(answers).collect());
     assert_eq!(wire::marker(reply), Err(NodeError::deposed()));
 }

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use redis::{Arg, Value};
+use redis::{Cmd, Value};
 
 use super::{
     chaos::Memory,
@@ -35,14 +35,12 @@ struct Asked<'a> {
 }
 
 /// The commands of a call, as `scripts/batch.lua` reads them. The other scripts have none.
-fn commands(invocation: &Invocation) -> Vec<Asked<'_>> {
+fn commands<'a>(invocation: &Invocation, call: &'a Cmd) -> Vec<Asked<'a>> {
     if invocation.script != Script::Batch {
         return Vec::new();
     }
-    let words = invocation.cmd.args_iter().skip(2).map(|word| match word {
-        Arg::Simple(word) => std::str::from_utf8(word).unwrap(),
-        _ => unreachable!("no script takes a cursor"),
-    });
+    let words =
+        wire::words(call).into_iter().skip(2).map(|word| std::str::from_utf8(word).unwrap());
     let words: Vec<&str> = words.collect();
     let (keys, args) = words[1..].split_at(words[0].parse().unwrap());
     let each = keys.chunks(4).zip(args[1..].chunks(8));
@@ -57,7 +55,7 @@ fn commands(invocation: &Invocation) -> Vec<Asked<'_>> {
 
 /// How many commands a call carries.
 pub(super) fn size(invocation: &Invocation) -> u64 {
-    commands(invocation).len().max(1) as u64
+    commands(invocation, &invocation.encode("", None)).len().max(1) as u64
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -299,7 +297,8 @@ impl World {
             1 => {}
             _ => count("batch of several"),
         }
-        let (asked, replies) = (commands(invocation), wire::replies(&answers));
+        let call = invocation.encode("", None);
+        let (asked, replies) = (commands(invocation, &call), wire::replies(&answers));
         // By resource: the calls that have asked, and whether each is a newcomer.
         let mut callers: BTreeMap<usize, BTreeMap<u16, bool>> = BTreeMap::new();
         for (Asked { key, name, id, is_first }, reply) in asked.into_iter().zip(replies) {
