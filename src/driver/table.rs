@@ -30,6 +30,7 @@ use crate::{
         nodes::Nodes,
         quorum::{NodeIndex, PerNode, Quorum},
         request::{Cx, End, Outlook, Purpose, Request, Tally},
+        resource::Resource,
         time::Time,
         timing::{PAUSE, as_millis},
     },
@@ -74,6 +75,8 @@ struct State {
     keys: HashMap<Uuid, Key>,
     last_key: Key,
     timers: BTreeSet<(Time, Key)>,
+    /// The requests that are in a line.
+    in_line: BTreeSet<(Arc<Resource>, Key)>,
     queues: Vec<Queues>,
     /// When the driver last ran, and until when it sleeps; `None` while it is awake.
     driver_ran: Time,
@@ -160,6 +163,7 @@ impl Table {
             keys: HashMap::new(),
             last_key: 0,
             timers: BTreeSet::new(),
+            in_line: BTreeSet::new(),
             queues: nodes.iter().map(|_| Queues::default()).collect(),
             driver_ran: Time::ORIGIN,
             asleep_until: None,
@@ -588,6 +592,7 @@ impl State {
             effects.signals.push(row.signal.clone());
         }
         let gauges = [request.is_in_line(), request.is_on_bare_quorum(cx)];
+        let line = (gauges[0] != row.gauges[0]).then(|| request.resource().clone());
         let sums = &mut effects.gauges[telemetry::mode(request.id().kind())];
         for ((sum, old), new) in sums.iter_mut().zip(&mut row.gauges).zip(gauges) {
             *sum += i32::from(new) - i32::from(std::mem::replace(old, new));
@@ -597,7 +602,21 @@ impl State {
         if is_over {
             self.remove(key);
         }
+        if let Some(line) = line {
+            self.enter_or_leave(line, key);
+        }
         Some(changed)
+    }
+
+    /// Records that a request has entered or left a line, and tells the client's foremost request in that line.
+    fn enter_or_leave(&mut self, line: Arc<Resource>, key: Key) {
+        if !self.in_line.remove(&(line.clone(), key)) {
+            self.in_line.insert((line.clone(), key));
+        }
+        let foremost = self.in_line.range((line.clone(), 0)..=(line, Key::MAX)).next();
+        if let Some(&(_, foremost)) = foremost {
+            self.change(foremost, |request, _| request.become_foremost());
+        }
     }
 
     /// Like `change`, but applies the time first. A lease that has expired thus counts as lost, not as released.

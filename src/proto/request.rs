@@ -82,6 +82,8 @@ pub(crate) struct Request {
     position: Option<u64>,
     /// Whether a caller watches the position.
     is_followed: bool,
+    /// Whether no earlier request of this client is in the same line.
+    is_foremost: bool,
     events: Vec<EventKind>,
 }
 
@@ -237,6 +239,7 @@ impl Request {
             outage: None,
             position: None,
             is_followed: false,
+            is_foremost: false,
             events: Vec::new(),
         }
     }
@@ -297,7 +300,7 @@ impl Request {
                     None if polls => about(last.at, poll),
                     None => keep_alive,
                 };
-                next_poll.min(keep_alive).min(when_unblocked(vote))
+                next_poll.min(keep_alive).min(self.when_unblocked(vote))
             }
             // Carry the number or the token to a counter that is behind (R9).
             Standing::Voted { counter, .. } if counter < self.floor(cx.now) => AT_ONCE,
@@ -308,6 +311,19 @@ impl Request {
             }
             Standing::Voted { .. } => keep_alive.min(when_counted(vote, node, cx)),
             _ => AT_ONCE,
+        }
+    }
+
+    /// When to ask a node because what is in the way expires. An expiry runs no script, so it sends no push (L2, F3).
+    /// Behind the front, only each client's foremost waiter does this, since all those ahead of it may be dead (R13).
+    fn when_unblocked(&self, vote: &Vote) -> Time {
+        match vote.standing {
+            Standing::Waiting { blocked_until, ahead, .. }
+                if self.is_foremost || ahead < Some(FRONT) =>
+            {
+                blocked_until.plus(PAUSE).max(vote.answered_at.plus(LEAST_INTERVAL))
+            }
+            _ => Time::NEVER,
         }
     }
 
@@ -330,7 +346,7 @@ impl Request {
                 about(last.at, cx.timing.refresh(lease.ttl)).min(when_counted(vote, node, cx))
             }
             Standing::Waiting { number: REPAIR_TICKET, .. } => {
-                about(last.at, cx.timing.poll(self.ttl)).min(when_unblocked(vote))
+                about(last.at, cx.timing.poll(self.ttl)).min(self.when_unblocked(vote))
             }
             // This node's push is probably on its way.
             Standing::Waiting { ahead: Some(_), .. } => lease.since.plus(PUSH_WAIT),
@@ -904,6 +920,11 @@ impl Request {
         self.is_followed = true;
     }
 
+    /// Notes that the client's earlier requests have all left the line.
+    pub(crate) fn become_foremost(&mut self) {
+        self.is_foremost = true;
+    }
+
     // ---- A caller that holds
 
     /// Gives the lease to a guard, whose options apply from `now` on. Returns false if the request is not the holder.
@@ -1211,17 +1232,6 @@ impl Lease {
 fn confirmed_in(vote: &Vote, lease: &Lease, cx: Cx<'_>) -> Option<u32> {
     let is_whole = matches!(vote.standing, Standing::Voted { ttl, .. } if ttl >= lease.wanted(cx));
     (is_whole && vote.trust(cx.now).is_some()).then_some(vote.answered_round)
-}
-
-/// When to ask a node because what is in the way expires. An expiry runs no script, so it sends no push (L2, F3).
-/// Waiters behind the front leave this to those in it.
-fn when_unblocked(vote: &Vote) -> Time {
-    match vote.standing {
-        Standing::Waiting { blocked_until, ahead, .. } if ahead < Some(FRONT) => {
-            blocked_until.plus(PAUSE).max(vote.answered_at.plus(LEAST_INTERVAL))
-        }
-        _ => Time::NEVER,
-    }
 }
 
 /// When to ask a node again whose vote does not count: at the end of its grace (R6).

@@ -6,7 +6,10 @@ use futures::future::{join_all, try_join_all};
 use redlock_fifo::{FifoRedlock, Ticket};
 use tokio::time::{Instant, sleep};
 
-use crate::rig::{TTL, millis, nodes, secs, unbounded};
+use crate::{
+    cluster::Cluster,
+    rig::{TTL, millis, nodes, secs, unbounded},
+};
 
 async fn line_up(redlock: &FifoRedlock, waiters: usize, ttl: Duration) -> Vec<Ticket> {
     let tickets = (0..waiters).map(|_| tokio::spawn(redlock.lock("r", ttl).enqueue()));
@@ -52,4 +55,22 @@ async fn l2_a_waiter_from_far_back_notices_a_holder_that_stops_renewing() {
     let stopped = Instant::now();
     drop(last.acquire().await.unwrap());
     assert!(stopped.elapsed() < millis(350), "{:?}", stopped.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn f3_the_waiters_of_a_process_that_has_ended_delay_nobody_however_many() {
+    let cluster = Cluster::start(1);
+    let survivor = cluster.client().await;
+    cluster
+        .dies(
+            |builder| builder.fifo_queue_length(None),
+            async |doomed| {
+                let holder = doomed.lock("r", secs(1)).await.unwrap();
+                (holder, line_up(&doomed, 1500, secs(1)).await)
+            },
+        )
+        .await;
+    let died = Instant::now();
+    drop(survivor.lock("r", secs(1)).await.unwrap());
+    assert!(died.elapsed() < millis(1200), "{:?}", died.elapsed());
 }
