@@ -183,14 +183,16 @@ impl Acquisition {
         self.asked.clear();
         self.window = self.window.div_ceil(2);
         let ((held_before, sent), now) = (self.last_tries, self.clock().now());
+        let pause = 2 * now.since(sent);
+        let is_short = pause <= self.options.client.table.settings.timing.node_timeout;
         match error.kind() {
             ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !self.limit.is_attempt => {
                 self.ask_next()
             }
             // A simultaneous attempt may have got this name but not an earlier one. It learns that about as quickly as
             // we did, and then lets go. Without a second try, both attempts would fail (L3).
-            ErrorKind::TimedOut { .. } if held_before < self.held.len() => {
-                self.clock().sleep_until(now.plus(2 * now.since(sent))).await;
+            ErrorKind::TimedOut { .. } if held_before < self.held.len() && is_short => {
+                self.clock().sleep_until(now.plus(pause)).await;
                 Ok(())
             }
             _ => Err(error),
@@ -220,8 +222,9 @@ impl Acquisition {
         let (clock, now) = (self.clock(), self.clock().now());
         let gives_up = if self.limit.is_attempt { now } else { self.limit.end(now) };
         let rounds = self.held.iter().zip(&self.rounds);
-        let raised =
-            rounds.filter_map(|((entry, _), round)| Some(confirmed(entry, (*round)?, gives_up)));
+        let raised = rounds.filter_map(|((entry, _), round)| {
+            round.map(|it| self.options.attempts(entry, move || confirmed(entry, it, gives_up)))
+        });
         let raised = tokio::select! {
             biased;
             raised = try_join_all(raised) => raised,

@@ -130,3 +130,13 @@ async fn a_guard_that_has_lost_one_name_renews_no_other() {
     sleep(TTL).await;
     assert!(redlock.try_lock("b", TTL).await.unwrap().is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_try_that_was_slow_does_not_keep_its_names_for_a_second_one() {
+    let redlock = client(&nodes(&[2; 3])).await;
+    let _held = redlock.lock("b", TTL).await.unwrap();
+    let mut attempt = Box::pin(redlock.lock_all(["a", "b"], TTL).try_acquire());
+    assert!((&mut attempt).now_or_never().is_none());
+    sleep(secs(4)).await;
+    assert!(timeout(millis(10), attempt).await.unwrap().unwrap().is_none());
+}
