@@ -59,6 +59,17 @@ impl Error {
             | ErrorKind::InvalidArgument(_) => false,
         }
     }
+
+    /// Whether a node led to a server that cannot be used. That may pass, as while sentinels are being reconfigured.
+    pub(crate) fn is_unsuitable_server(&self) -> bool {
+        let ErrorKind::NoQuorum { failures, .. } = &self.kind else { return false };
+        failures.iter().any(|(_, error)| {
+            matches!(
+                error,
+                NodeError::WrongServer(WrongServer::Tls(_) | WrongServer::Unsupported(_))
+            )
+        })
+    }
 }
 
 impl From<ErrorKind> for Error {

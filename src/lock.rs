@@ -316,9 +316,16 @@ impl LockRequest {
         work: impl FnOnce(Lease) -> F + Clone,
     ) -> Result<F::Output, Error> {
         let mut options = self.into_options()?;
-        options.wait.get_or_insert(Wait::FOREVER);
+        let is_patient = *options.wait.get_or_insert(Wait::FOREVER) == Wait::FOREVER;
+        let table = &options.client.table;
         loop {
-            let guard = lock(&options).await?;
+            let guard = match lock(&options).await {
+                Err(error) if is_patient && error.is_unsuitable_server() => {
+                    table.pause(table.settings.timing.retry(options.ttl), options.is_nested).await;
+                    continue;
+                }
+                outcome => outcome?,
+            };
             let (work, mut has_returned) = (work.clone(), false);
             let term = guard.run(|lease| async {
                 let value = work(lease).await;
