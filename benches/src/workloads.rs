@@ -217,7 +217,7 @@ async fn long_queue(waiters: usize, ttl: Duration) -> Result<String> {
         async move {
             while timeout(Duration::from_millis(10), other.lost()).await.is_err() {
                 let asked = Instant::now();
-                client.try_lock("free", TTL).await?.ok_or("a free lock was refused")?;
+                drop(client.try_lock("free", TTL).await?.ok_or("a free lock was refused")?);
                 slowest = slowest.max(asked.elapsed());
             }
             Result::Ok(slowest)
