@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-#[cfg(feature = "test-util")]
-use crate::memory::MemoryCluster;
 #[cfg(feature = "tls")]
 use crate::node::tls;
+#[cfg(feature = "test-util")]
+use crate::testing::MemoryCluster;
 use crate::{
     client::FifoRedlock,
     driver::Driver,

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 #[cfg(feature = "test-util")]
-use crate::memory::MemoryCluster;
+use crate::testing::MemoryCluster;
 use crate::{
     admin::Admin,
     builder::Builder,

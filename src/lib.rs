@@ -92,8 +92,6 @@ mod error;
 mod guard;
 mod health;
 mod lock;
-#[cfg(feature = "test-util")]
-mod memory;
 mod node;
 mod proto;
 mod runtime;
@@ -101,6 +99,8 @@ mod semaphore;
 mod settings;
 mod slots;
 mod telemetry;
+#[cfg(feature = "test-util")]
+pub mod testing;
 mod ticket;
 mod waiter;
 
@@ -120,12 +120,6 @@ pub use lock::LockRequest;
 pub use node::probe;
 pub use semaphore::Semaphore;
 pub use ticket::{Positions, Ticket};
-
-/// Nodes in this process and their faults, for your tests. See the [manual](docs::testing).
-#[cfg(feature = "test-util")]
-pub mod testing {
-    pub use crate::memory::{MemoryCluster, MemoryNode};
-}
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file links at the end of
 // the page, which are for reading the repository.

@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["waiter"],
     &["slots"],
     &["guard"],
-    &["driver", "memory"],
+    &["driver", "testing"],
     &["node"],
     &["health", "settings", "telemetry"],
     &["runtime"],
@@ -105,7 +105,7 @@ fn imports_run_downward_only() {
 fn only_the_nodes_name_the_redis_crate() {
     for (file, text) in sources() {
         let allowed =
-            file.starts_with("node/") || file.starts_with("memory/") || file == "builder.rs";
+            file.starts_with("node/") || file.starts_with("testing/") || file == "builder.rs";
         let names = text.contains("use redis::") || text.contains("redis::aio");
         assert!(allowed || !names, "{file} names the redis crate");
     }
@@ -131,7 +131,7 @@ fn few_files_spawn() {
         "acquisition.rs",
         "admin.rs",
         "driver/mod.rs",
-        "memory/server.rs",
+        "testing/server.rs",
         "node/redis.rs",
         "node/source.rs",
     ];

@@ -9,7 +9,6 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    memory::{lua, store::Store},
     node::wire::{self, Invocation},
     proto::{
         id::Kind,
@@ -18,6 +17,7 @@ use crate::{
         request::Request,
         time::Time,
     },
+    testing::{lua, store::Store},
 };
 
 /// What is wrong with all servers, on purpose.

@@ -9,9 +9,9 @@ use redis::Value;
 
 use super::subject::{MINUTE, Subject, age, all_keys, client_of, id, resource_of};
 use crate::{
-    memory::{lua, store::Store},
     node::wire::{self, Invocation},
     proto::message::Command,
+    testing::{lua, store::Store},
 };
 
 /// The commands as the scripts use them. A word with `|` stands for one of its alternatives.

@@ -8,11 +8,11 @@ use redis::{Value, from_redis_value};
 use super::subject::{MINUTE, Subject};
 use crate::{
     error::NodeError,
-    memory::{lua, store::Store},
     node::{
         term::{Replica, Replication},
         wire::{self, Invocation, Mark, Marker},
     },
+    testing::{lua, store::Store},
 };
 
 const KEY: &str = "marker";

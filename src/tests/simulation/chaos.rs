@@ -17,7 +17,7 @@ use super::{
     way::Weather,
     world::{Sim, World},
 };
-use crate::memory::store::Store;
+use crate::testing::store::Store;
 
 /// How many states of each node are kept.
 const SNAPSHOTS: usize = 24;

@@ -14,9 +14,9 @@ use super::{
     world::World,
 };
 use crate::{
-    memory::{lua, store::Store},
     node::wire::{self, Invocation, Script},
     proto::resource::Resource,
+    testing::{lua, store::Store},
     tests::SHARED,
 };
 

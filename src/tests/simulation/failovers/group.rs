@@ -10,11 +10,11 @@ use redis::Value;
 use super::node::Session;
 use crate::{
     error::NodeError,
-    memory::{lua, store::Store},
     node::{
         term::{Replica, Replication},
         wire::{self, Invocation},
     },
+    testing::{lua, store::Store},
     tests::simulation::{
         count::count,
         history::Ms,
