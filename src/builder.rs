@@ -12,10 +12,7 @@ use crate::{
     client::FifoRedlock,
     driver::Driver,
     error::{BuildError, NodeError},
-    node::{
-        Context, Inbox, Node, Pushed, Source, address, label,
-        redis::{RedisNode, Roster},
-    },
+    node::{Context, Inbox, Node, Pushed, Source, address, label, redis::Roster},
     proto::{
         id::ClientId,
         nodes::{Nodes, Status},
@@ -53,6 +50,9 @@ pub struct Builder {
     refused: Option<BuildError>,
     #[cfg(feature = "test-util")]
     memory: Option<MemoryCluster>,
+    /// A host of the simulation's network.
+    #[cfg(test)]
+    pub(crate) transport: Option<Arc<dyn crate::node::Transport>>,
     settings: Settings,
 }
 
@@ -104,7 +104,7 @@ impl Builder {
     #[cfg(feature = "test-util")]
     pub fn memory(mut self, cluster: &MemoryCluster) -> Self {
         self.memory = Some(cluster.clone());
-        self
+        self.nodes(cluster.urls())
     }
 
     /// The name of this client in [`inspect`](crate::admin::Admin::inspect), 1 to 128 bytes.
@@ -374,7 +374,7 @@ impl Builder {
         self.validate()?;
         let mut probes = Vec::new();
         for slot in 0..self.settings.slots {
-            let Opened { context, .. } = Opened::new(&self.settings, slot, Clock::Boot, "doctor");
+            let Opened { context, .. } = Opened::new(&self.settings, slot, "doctor");
             probes.extend(self.sources.iter().cloned().enumerate().map(|(index, source)| {
                 crate::node::probe::probe(source, Context { index, ..context.clone() })
             }));
@@ -399,16 +399,11 @@ impl Builder {
         refuse_twins(&self.sources)?;
         #[cfg(feature = "tls")]
         tls::validate(&self.settings.tls, self.sources.iter().any(Source::is_encrypted))?;
-        let nodes = self.sources.len();
         #[cfg(feature = "test-util")]
-        let nodes = match &self.memory {
-            Some(_) if nodes > 0 => {
-                return Err(BuildError::invalid("memory", "cannot be mixed with real nodes"));
-            }
-            Some(cluster) => cluster.nodes().len(),
-            None => nodes,
-        };
-        if nodes == 0 {
+        if self.memory.as_ref().is_some_and(|it| it.urls().len() != self.sources.len()) {
+            return Err(BuildError::invalid("memory", "cannot be mixed with other nodes"));
+        }
+        if self.sources.is_empty() {
             return Err(BuildError::invalid("nodes", "is empty"));
         }
         Ok(())
@@ -436,32 +431,27 @@ impl Builder {
 
     /// Begins to connect to the nodes of a slot.
     fn open(&self, slot: usize, roster: &Arc<Roster>) -> Opened {
+        let mut opened = Opened::new(&self.settings, slot, &self.label());
         #[cfg(feature = "test-util")]
-        if let Some(cluster) = &self.memory {
-            let mut opened = Opened::new(&self.settings, slot, cluster.clock(), "");
-            cluster.nodes().for_each(|node| opened.add(|context| node.link(context)));
-            return opened;
+        if let Some(transport) = self.transport() {
+            opened.context.clock = transport.clock();
+            opened.context.transport = Some(transport);
         }
-        let mut opened = Opened::new(&self.settings, slot, Clock::Boot, &self.label());
-        let now = Clock::Boot.now();
-        for source in self.sources.iter().cloned() {
-            opened.add(|context| Arc::new(RedisNode::open(source, context, roster.clone(), now)));
+        let now = opened.context.clock.now();
+        for (index, source) in self.sources.iter().cloned().enumerate() {
+            let context = Context { index, ..opened.context.clone() };
+            opened.nodes.push(Node::open(source, context, roster.clone(), now));
         }
         opened
     }
 
-    /// Builds a client of one slot on arbitrary nodes, for the simulation.
-    #[cfg(test)]
-    pub(crate) fn on_nodes(
-        self,
-        clock: Clock,
-        nodes: usize,
-        open: impl Fn(usize, Context) -> Arc<dyn Node>,
-    ) -> FifoRedlock {
-        self.settings.validate().expect("valid settings");
-        let mut opened = Opened::new(&self.settings, 0, clock, "");
-        (0..nodes).for_each(|index| opened.add(|context| open(index, context)));
-        self.client(opened.start_lazily(), Arc::default())
+    #[cfg(feature = "test-util")]
+    fn transport(&self) -> Option<Arc<dyn crate::node::Transport>> {
+        #[cfg(test)]
+        if self.transport.is_some() {
+            return self.transport.clone();
+        }
+        Some(self.memory.as_ref()?.transport(&self.settings.key_prefix))
     }
 }
 
@@ -477,24 +467,30 @@ impl fmt::Debug for Builder {
 
 /// A slot whose nodes are opened, but whose driver does not run yet.
 struct Opened {
-    nodes: Vec<Arc<dyn Node>>,
+    nodes: Vec<Node>,
     context: Context,
     id: ClientId,
     pushes: mpsc::Receiver<Pushed>,
 }
 
 impl Opened {
-    fn new(settings: &Settings, slot: usize, clock: Clock, label: &str) -> Self {
+    fn new(settings: &Settings, slot: usize, label: &str) -> Self {
         let name = settings.client_name.clone().unwrap_or_else(default_name);
         let (id, (inbox, pushes)) = (ClientId::new(Rng.uuid(), &name), Inbox::new());
         let (settings, channel, label) =
             (Arc::new(settings.clone()), id.channel().into(), label.into());
-        let context = Context { index: 0, slot, clock, settings, channel, label, inbox };
+        let context = Context {
+            index: 0,
+            slot,
+            clock: Clock::Boot,
+            settings,
+            channel,
+            label,
+            inbox,
+            #[cfg(feature = "test-util")]
+            transport: None,
+        };
         Self { nodes: Vec::new(), context, id, pushes }
-    }
-
-    fn add(&mut self, open: impl FnOnce(Context) -> Arc<dyn Node>) {
-        self.nodes.push(open(Context { index: self.nodes.len(), ..self.context.clone() }));
     }
 
     fn status(&self) -> Vec<Status> {

@@ -34,9 +34,15 @@ impl Clock {
             Self::Boot => Time::ORIGIN.plus(boot_time()),
             #[cfg(feature = "test-util")]
             Self::Tokio { origin } => {
-                Time::ORIGIN.plus(instant_now().saturating_duration_since(*origin))
+                Time::ORIGIN.plus(BEFORE_BOOT + instant_now().saturating_duration_since(*origin))
             }
         }
+    }
+
+    /// The time since the boot, or since a clock for memory nodes was made.
+    #[cfg(feature = "test-util")]
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.now().since(Time::ORIGIN.plus(BEFORE_BOOT))
     }
 
     /// Sleeps until `deadline`, using the timer of the runtime that polls this future.
@@ -54,9 +60,7 @@ impl Clock {
         match self {
             Self::Boot => unix_millis(),
             #[cfg(feature = "test-util")]
-            Self::Tokio { .. } => {
-                MEMORY_EPOCH_MILLIS + as_millis(self.now().since(Time::default()))
-            }
+            Self::Tokio { .. } => MEMORY_EPOCH_MILLIS + as_millis(self.elapsed()),
         }
     }
 }
@@ -118,6 +122,9 @@ impl Rng {
 
     /// A span between zero and `most`.
     pub(crate) fn up_to(self, most: Duration) -> Duration {
+        if most.is_zero() {
+            return most;
+        }
         let draw = self.uuid().as_fields().0;
         most.mul_f64(f64::from(draw) / f64::from(u32::MAX))
     }

@@ -62,7 +62,7 @@ pub(crate) struct Driver {
 impl Driver {
     /// Starts the driver on the current runtime. `known` is the state of `nodes` so far.
     pub(crate) fn start(
-        nodes: Vec<Arc<dyn Node>>,
+        nodes: Vec<Node>,
         known: Nodes,
         context: Context,
         id: ClientId,

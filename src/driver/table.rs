@@ -48,7 +48,7 @@ const CROWD: usize = 4;
 
 /// All requests of a client, and the nodes that they go to.
 pub(crate) struct Table {
-    pub(crate) nodes: Vec<Arc<dyn Node>>,
+    pub(crate) nodes: Vec<Node>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) clock: Clock,
     pub(crate) limits: Arc<Limits>,
@@ -148,7 +148,7 @@ struct Effects {
 
 impl Table {
     pub(super) fn new(
-        nodes: Vec<Arc<dyn Node>>,
+        nodes: Vec<Node>,
         known: Nodes,
         settings: Arc<Settings>,
         clock: Clock,
@@ -374,7 +374,7 @@ impl Table {
     pub(crate) fn health(&self) -> Vec<NodeHealth> {
         self.with_state(|state| {
             state.sync(&self.nodes);
-            let node = |(index, node): (NodeIndex, &Arc<dyn Node>)| NodeHealth {
+            let node = |(index, node): (NodeIndex, &Node)| NodeHealth {
                 name: node.name().to_owned(),
                 problem: (state
                     .known
@@ -641,7 +641,7 @@ impl State {
     }
 
     /// Reads the state of the nodes. A connection that has come or gone concerns every request.
-    fn sync(&mut self, nodes: &[Arc<dyn Node>]) {
+    fn sync(&mut self, nodes: &[Node]) {
         if nodes
             .iter()
             .enumerate()

@@ -20,7 +20,7 @@ use super::{
     term::Belief,
     wire::Invocation,
 };
-use crate::{error::NodeError, proto::time::Time};
+use crate::{error::NodeError, proto::time::Time, runtime::Owned};
 
 /// A connection that many calls share.
 #[derive(Clone)]
@@ -30,6 +30,7 @@ pub(super) enum Connection {
         own: MultiplexedConnection,
         /// Set in a cluster: what each key begins with, so that all are in one hash slot.
         tag: Option<Arc<str>>,
+        _task: Option<Arc<Owned>>,
     },
     /// Supplied by the user. The manager reconnects without a word, perhaps to a server that has restarted.
     Supplied {

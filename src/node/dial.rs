@@ -1,6 +1,6 @@
 //! Opening a connection.
 
-use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
+use std::{future::ready, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use redis::{
     AsyncConnectionConfig, Client, ProtocolVersion, PushInfo, PushKind, RedisFuture, RedisResult,
@@ -17,7 +17,13 @@ use super::{
     connection::{Connection, Liveness},
     fault, wire,
 };
-use crate::error::NodeError;
+use crate::{error::NodeError, runtime::Owned};
+#[cfg(feature = "test-util")]
+use {
+    crate::runtime::{Clock, spawn},
+    futures::future::BoxFuture,
+    tokio::io::DuplexStream,
+};
 
 /// More than redis-rs's 50 slots: concurrent calls that wait for a slot lose their order.
 const SLOTS: usize = 8192;
@@ -28,6 +34,16 @@ const USER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum timeout for a connection attempt.
 pub(super) const CONNECT: Duration = Duration::from_secs(1);
+
+/// Name resolution and byte streams, which are all that tests replace.
+#[cfg(feature = "test-util")]
+pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
+    fn clock(&self) -> Clock;
+
+    fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
+
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<DuplexStream>>;
+}
 
 /// The server that a look-up has found.
 #[derive(Clone)]
@@ -81,7 +97,7 @@ impl Endpoint {
 
     /// Opens a connection for a few questions, without pushes or a handshake.
     pub(super) async fn open(&self, context: &Context) -> Result<Connection, NodeError> {
-        let resolved = self.resolve().await?;
+        let resolved = self.resolve(context).await?;
         let dialled =
             timeout(self.patience(context), self.dial(context, resolved.as_ref(), 0, false)).await;
         Ok(dialled.unwrap_or(Err(NodeError::TimedOut))?.ok_or(NodeError::Broken)?.connection)
@@ -89,10 +105,10 @@ impl Endpoint {
 
     /// Looks the host name up, if there is one. This is apart from dialling, whose timeout is made for round trips: a
     /// resolver may take seconds, and has timeouts of its own.
-    pub(super) async fn resolve(&self) -> Result<Option<Resolved>, NodeError> {
+    pub(super) async fn resolve(&self, context: &Context) -> Result<Option<Resolved>, NodeError> {
         let Some(host) = self.address().and_then(Address::host_name) else { return Ok(None) };
-        match lookup_host(host).await {
-            Ok(found) => Ok(Some(Resolved(found.collect()))),
+        match resolve(host, context).await {
+            Ok(found) => Ok(Some(Resolved(found))),
             Err(error) => Err(NodeError::Down(format!("DNS: {error}"))),
         }
     }
@@ -132,8 +148,8 @@ impl Endpoint {
         let listens = protocol.supports_resp3();
         let liveness = Arc::default();
         match open(address, resolved, protocol, context, epoch, &liveness).await? {
-            Ok(own) => Ok(Some(Dialled {
-                connection: Connection::Own { own, tag: tag.clone() },
+            Ok((own, task)) => Ok(Some(Dialled {
+                connection: Connection::Own { own, tag: tag.clone(), _task: task.map(Arc::new) },
                 liveness,
                 listens,
             })),
@@ -143,7 +159,17 @@ impl Endpoint {
     }
 }
 
-/// Connects once. The inner error is redis-rs's, and connecting with another protocol version may avoid it.
+#[cfg_attr(not(feature = "test-util"), allow(unused_variables))]
+async fn resolve(host: (&str, u16), context: &Context) -> io::Result<Vec<SocketAddr>> {
+    #[cfg(feature = "test-util")]
+    if let Some(transport) = &context.transport {
+        return transport.resolve(host.0).await;
+    }
+    Ok(lookup_host(host).await?.collect())
+}
+
+/// Connects once. Returns the connection and, unless redis-rs owns it, its task. The inner error is redis-rs's, and
+/// connecting with another protocol version may avoid it.
 async fn open(
     address: &Address,
     resolved: Option<&Resolved>,
@@ -151,7 +177,7 @@ async fn open(
     context: &Context,
     epoch: u64,
     liveness: &Arc<Liveness>,
-) -> Result<RedisResult<MultiplexedConnection>, NodeError> {
+) -> Result<RedisResult<(MultiplexedConnection, Option<Owned>)>, NodeError> {
     // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection attempt.
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
@@ -167,12 +193,22 @@ async fn open(
         None => config,
     };
     let client = client(address, protocol, context)?;
+    #[cfg(feature = "test-util")]
+    if let Some((transport, Resolved(found))) = context.transport.as_ref().zip(resolved) {
+        let open = async {
+            let stream = transport.connect(found[0]).await?;
+            let login = client.get_connection_info().redis_settings();
+            let (own, task) = MultiplexedConnection::new_with_config(login, stream, config).await?;
+            Ok((own, Some(Owned(spawn(task)))))
+        };
+        return Ok(open.await);
+    }
     let opened = client.get_multiplexed_async_connection_with_config(&config).await;
     #[cfg(feature = "tls")]
     if let Some(problem) = opened.as_ref().err().and_then(tls::problem) {
         return Err(problem);
     }
-    Ok(opened)
+    Ok(opened.map(|own| (own, None)))
 }
 
 /// A redis-rs client for one attempt, so that each attempt uses the current password and certificate.

@@ -1,7 +1,6 @@
 //! A node: one independent server, or one replicated group ([`term`]), that has one vote.
 //!
-//! Two kinds of node implement [`Node`], and run the same scripts: a Redis server ([`redis`]) and, for tests, a store in
-//! this process (`memory`). Only these two modules know the types of redis-rs.
+//! Only this module and the fake server in `testing` know the types of redis-rs.
 
 pub(crate) mod address;
 mod connection;
@@ -33,16 +32,16 @@ use tokio::{
     sync::{Notify, mpsc},
     time::timeout,
 };
+#[cfg(feature = "test-util")]
+pub(crate) use {
+    dial::Transport,
+    source::{HASH_SLOTS, hash_slot},
+};
 
-use self::wire::Invocation;
+pub(crate) use self::redis::Node;
 use crate::{
     error::NodeError,
-    proto::{
-        message::Push,
-        nodes::{NodeClock, Status},
-        quorum::NodeIndex,
-        time::Time,
-    },
+    proto::{message::Push, nodes::NodeClock, quorum::NodeIndex, time::Time},
     runtime::Clock,
     settings::Settings,
 };
@@ -53,22 +52,6 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 /// A call in flight, which yields one answer for each command. A dropped call sends nothing more, but commands that
 /// were sent may still run.
 pub(crate) type Call = BoxFuture<'static, Result<Vec<Value>, NodeError>>;
-
-/// One server, or the primary of one replicated group.
-pub(crate) trait Node: Send + Sync {
-    /// The node's address, without credentials.
-    fn name(&self) -> &str;
-
-    /// The state of the connection. The node calls [`Inbox::changed`] when a connection or an attempt begins or ends.
-    fn status(&self) -> Status;
-
-    /// Why a connected node does not accept writes, as its last heartbeat found.
-    fn refusal(&self) -> Option<NodeError>;
-
-    /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it is first polled, and
-    /// fails with [`NodeError::TimedOut`] at `deadline`.
-    fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call;
-}
 
 /// What a node needs to know of its client.
 #[derive(Clone, Debug)]
@@ -84,6 +67,9 @@ pub(crate) struct Context {
     /// The name of the client's connections; see [`label()`].
     pub(crate) label: Arc<str>,
     pub(crate) inbox: Inbox,
+    /// What takes the place of DNS and TCP in a test.
+    #[cfg(feature = "test-util")]
+    pub(crate) transport: Option<Arc<dyn Transport>>,
 }
 
 /// A push, after the node and the connection that it came from.

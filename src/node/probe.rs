@@ -83,7 +83,7 @@ pub(crate) async fn probe(source: Source, context: Context) -> Probe {
 
 async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError> {
     let endpoint = finder.find().await?;
-    let resolved = endpoint.resolve().await?;
+    let resolved = endpoint.resolve(context).await?;
     let greet = async {
         let (connection, listens) = match endpoint.dial(context, resolved.as_ref(), 0, true).await?
         {
@@ -94,7 +94,7 @@ async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError>
     };
     let greeted = timeout(endpoint.patience(context), greet).await;
     let (found, connection) = greeted.unwrap_or(Err(NodeError::TimedOut))?;
-    let (Connection::Own { own, tag }, Some(address)) = (connection, endpoint.address()) else {
+    let (Connection::Own { own, tag, .. }, Some(address)) = (connection, endpoint.address()) else {
         return Err(fault::unsupported("a supplied connection cannot be examined"));
     };
     let trial = async |_| {

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    Call, Context, HEARTBEAT, Node,
+    Call, Context, HEARTBEAT,
     dial::{CONNECT, Endpoint, Resolved},
     fault,
     handshake::shake,
@@ -77,7 +77,7 @@ const UNITS: u32 = 12;
 const MOVED: &str = "its address leads to another server";
 
 /// One Redis server. Dropping it ends its supervisor; the connection closes after its last call.
-pub(crate) struct RedisNode {
+pub(crate) struct Node {
     name: Arc<str>,
     state: watch::Receiver<State>,
     _supervisor: Owned,
@@ -92,7 +92,7 @@ struct State {
     resumes: Option<Time>,
 }
 
-impl RedisNode {
+impl Node {
     /// Connects to `source` and stays connected. The first attempts of a client's nodes all count as begun at
     /// `started` (R5). Needs a runtime.
     pub(crate) fn open(
@@ -137,12 +137,14 @@ impl State {
     }
 }
 
-impl Node for RedisNode {
-    fn name(&self) -> &str {
+impl Node {
+    /// The node's address, without credentials.
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    fn status(&self) -> Status {
+    /// The state of the connection. The node calls [`Inbox::changed`](super::Inbox::changed) when that changes.
+    pub(crate) fn status(&self) -> Status {
         let state = self.state.borrow();
         Status {
             link: state.live().map(|session| session.link()),
@@ -151,11 +153,14 @@ impl Node for RedisNode {
         }
     }
 
-    fn refusal(&self) -> Option<NodeError> {
+    /// Why a connected node does not accept writes, as its last heartbeat found.
+    pub(crate) fn refusal(&self) -> Option<NodeError> {
         self.state.borrow().live().ok()?.refusal()
     }
 
-    fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call {
+    /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it is first polled, and
+    /// fails with [`NodeError::TimedOut`] at `deadline`.
+    pub(crate) fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call {
         let session = self.state.borrow().live().cloned();
         Box::pin(async move {
             match session? {
@@ -284,7 +289,7 @@ impl Supervisor {
 
     /// Looks the host name up. While that takes long, it is the reason why the node is down.
     async fn resolve(&self, endpoint: &Endpoint) -> Result<Option<Resolved>, NodeError> {
-        let mut lookup = pin!(endpoint.resolve());
+        let mut lookup = pin!(endpoint.resolve(&self.context));
         if let Ok(found) = timeout(self.context.settings.timing.node_timeout, &mut lookup).await {
             return found;
         }

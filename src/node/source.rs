@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// How many hash slots a cluster has.
-const HASH_SLOTS: usize = 16_384;
+pub(crate) const HASH_SLOTS: usize = 16_384;
 
 /// With fewer shards than this, a majority of them would not outlast the failure of one.
 const LEAST_SHARDS: usize = 3;
@@ -333,7 +333,7 @@ impl Slot {
 }
 
 /// The hash slot of a key that has a hash tag (redis.io, "Redis cluster specification").
-fn hash_slot(key: &str) -> usize {
+pub(crate) fn hash_slot(key: &str) -> usize {
     let tag = resource::tag(key).unwrap_or(key);
     usize::from(crc16::State::<crc16::XMODEM>::calculate(tag.as_bytes())) % HASH_SLOTS
 }

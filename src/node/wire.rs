@@ -51,7 +51,12 @@ impl Script {
 
     /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
     /// connection on anything longer, instead of saying what it wants.
-    pub(crate) fn code(self) -> String {
+    pub(crate) fn code(self) -> &'static str {
+        static CODES: LazyLock<[String; 6]> = LazyLock::new(|| Script::ALL.map(Script::assemble));
+        &CODES[self as usize]
+    }
+
+    fn assemble(self) -> String {
         const COMMON: &str = include_str!("../scripts/common.lua");
         const LOCKS: &str = include_str!("../scripts/locks.lua");
         const PERMITS: &str = include_str!("../scripts/permits.lua");
@@ -78,13 +83,13 @@ impl Script {
     /// The name by which a server knows the script.
     pub(crate) fn hash(self) -> &'static str {
         static HASHES: LazyLock<[String; 6]> =
-            LazyLock::new(|| Script::ALL.map(|script| sha1(&script.code())));
+            LazyLock::new(|| Script::ALL.map(|script| sha1(script.code())));
         &HASHES[self as usize]
     }
 
     /// The command that loads the script.
     pub(crate) fn load(self) -> Cmd {
-        load(&self.code())
+        load(self.code())
     }
 }
 
@@ -114,7 +119,7 @@ impl Edition {
     }
 }
 
-fn sha1(code: &str) -> String {
+pub(crate) fn sha1(code: &str) -> String {
     sha1_smol::Sha1::from(code).digest().to_string()
 }
 

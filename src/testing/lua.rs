@@ -1,15 +1,16 @@
-//! Runs the crate's scripts on a [`Store`], in the Lua 5.1 that Redis embeds.
+//! Runs the crate's scripts in the Lua 5.1 that Redis embeds.
 //!
 //! The scripts keep no state in Lua, so all nodes on a thread share one interpreter. Values are converted as Redis
 //! converts them (redis.io, "Lua API reference").
 
-use std::collections::BTreeMap;
-
 use mlua::{Function, Lua, Variadic};
 use redis::Value;
 
-use super::store::{Outcome, Store, bulk, count};
-use crate::node::wire::{self, Invocation, Script};
+use super::{
+    resp::{Reply, bulk, count},
+    store::Outcome,
+};
+use crate::node::wire::Script;
 
 /// Prepares an interpreter, and returns the function that runs one script in it.
 const SANDBOX: &str = r#"
@@ -42,17 +43,18 @@ pub(crate) struct Message {
     pub(crate) payload: String,
 }
 
-/// Runs a script on a node whose clock reads `micros`. Returns the reply and the published messages. `subscribers`
-/// tells how many clients listen on a channel.
+/// Runs a script on a server whose clock reads `micros`. `call` is what follows the hash in `EVALSHA`. `subscribers`
+/// tells how many clients listen on a channel, and `access` runs a command on the keys.
 pub(crate) fn run(
-    invocation: &Invocation,
-    store: &mut Store,
+    script: Script,
+    call: &[&str],
     micros: u64,
     subscribers: impl Fn(&str) -> usize,
-) -> (Value, Vec<Message>) {
+    mut access: impl FnMut(&[&str]) -> Outcome,
+) -> (Reply, Vec<Message>) {
     let mut messages = Vec::new();
     let mut command = |words: &[&str]| match *words {
-        ["TIME"] => Ok(Value::Array(vec![bulk(micros / 1_000_000), bulk(micros % 1_000_000)])),
+        ["TIME"] => Ok(time(micros)),
         ["PUBSUB", "NUMSUB", channel] => {
             Ok(Value::Array(vec![bulk(channel), count(subscribers(channel))]))
         }
@@ -60,47 +62,49 @@ pub(crate) fn run(
             messages.push(Message { channel: channel.to_owned(), payload: payload.to_owned() });
             Ok(count(subscribers(channel)))
         }
-        _ => store.command((micros / 1000) as i64, words),
+        _ => access(words),
     };
     let reply =
-        INTERPRETER.with(|lua| lua.as_ref().map_err(Clone::clone)?.run(invocation, &mut command));
-    // No script returns plain text, so the caller takes this for an answer that it cannot parse.
-    (reply.unwrap_or_else(bulk), messages)
+        INTERPRETER.with(|lua| lua.as_ref().map_err(Clone::clone)?.run(script, call, &mut command));
+    let message = |error| match error {
+        mlua::Error::RuntimeError(message) => message,
+        error => format!("ERR {error}"),
+    };
+    (reply.map_err(message), messages)
 }
 
-type Words<'a> = &'a [&'a [u8]];
+/// The reply to `TIME`.
+pub(super) fn time(micros: u64) -> Value {
+    Value::Array(vec![bulk(micros / 1_000_000), bulk(micros % 1_000_000)])
+}
 
 struct Interpreter {
     lua: Lua,
     sandbox: Function,
-    /// The scripts by their hashes.
-    scripts: BTreeMap<&'static [u8], Function>,
+    /// In the order of [`Script::ALL`].
+    scripts: Vec<Function>,
 }
 
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new();
         let sandbox = lua.load(SANDBOX).eval()?;
-        let compile = |script: Script| {
-            Ok((
-                script.hash().as_bytes(),
-                lua.load(script.code()).set_name("script").into_function()?,
-            ))
-        };
+        let compile = |script: Script| lua.load(script.code()).set_name("script").into_function();
         let scripts = Script::ALL.into_iter().map(compile).collect::<mlua::Result<_>>()?;
         Ok(Self { lua, sandbox, scripts })
     }
 
     fn run(
         &self,
-        invocation: &Invocation,
+        script: Script,
+        call: &[&str],
         command: &mut dyn FnMut(&[&str]) -> Outcome,
     ) -> mlua::Result<Value> {
-        let call = invocation.encode(invocation.script.hash(), None);
-        let words = wire::words(&call);
-        let parsed = self.parse(&words);
-        let (script, keys, args) = parsed.ok_or_else(|| mlua::Error::runtime("not an EVALSHA"))?;
-        let (keys, args) = (self.strings(keys)?, self.strings(args)?);
+        let split =
+            call.split_first().and_then(|(keys, rest)| rest.split_at_checked(keys.parse().ok()?));
+        let (keys, args) = split.ok_or_else(|| mlua::Error::runtime("ERR bad number of keys"))?;
+        let list = |words: &[&str]| self.lua.create_sequence_from(words.iter().copied());
+        let (script, keys, args) = (&self.scripts[script as usize], list(keys)?, list(args)?);
         self.lua.scope(|scope| {
             let command = scope.create_function_mut(|lua, words: Variadic<mlua::Value>| {
                 let words = words.iter().map(word).collect::<Result<Vec<_>, _>>()?;
@@ -113,19 +117,6 @@ impl Interpreter {
             })?;
             self.sandbox.call((script, command, keys, args)).map(from_lua)
         })
-    }
-
-    /// Splits `EVALSHA hash count keys… args…` into the script, its keys and its arguments.
-    fn parse<'a>(&self, words: Words<'a>) -> Option<(&Function, Words<'a>, Words<'a>)> {
-        let [b"EVALSHA", hash, count, rest @ ..] = words else {
-            return None;
-        };
-        let (keys, args) = rest.split_at_checked(str::from_utf8(count).ok()?.parse().ok()?)?;
-        Some((self.scripts.get(*hash)?, keys, args))
-    }
-
-    fn strings(&self, words: Words<'_>) -> mlua::Result<mlua::Table> {
-        self.lua.create_sequence_from(words.iter().copied().map(mlua::BString::from))
     }
 }
 

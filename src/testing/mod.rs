@@ -1,28 +1,38 @@
-//! Memory nodes: servers that live in this process.
+//! Servers in this process, for your tests. See the [manual](crate::docs::testing).
 //!
-//! A memory node runs the crate's own scripts ([`lua`]) on keys in a plain map ([`store`]), so it follows the same rules
-//! as a real server. It can also fail like one: it can be stopped, restarted empty, paused, slowed, flushed or made to
-//! lose pushes, and its clock can be stepped.
+//! A memory node speaks the Redis protocol and runs the crate's own scripts, and clients connect to it as they would to a
+//! real server. It can also fail like one: it can be stopped, restarted empty, paused, slowed, or replaced by its replica.
 
+pub(crate) mod deployment;
 pub(crate) mod lua;
-mod server;
+pub(crate) mod network;
+pub(crate) mod replication;
+pub(crate) mod resp;
+pub(crate) mod server;
 pub(crate) mod store;
 
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
+pub use self::deployment::Topology;
 use self::{
-    server::{Condition, MemoryLink, Server},
+    deployment::Deployment,
+    network::{Link, Network, State},
+    server::{Condition, Mode, Server, ServerId, host_name},
     store::Store,
 };
 use crate::{
-    node::{Context, Node, wire},
-    proto::resource::{self, Resource, SEMAPHORE},
-    runtime::Clock,
+    node::{Transport, wire},
+    proto::resource::{self, Resource, SEMAPHORE, marker_key},
 };
 
 /// A set of servers in this process, which several clients can share.
 ///
-/// The nodes are independent, as a quorum requires. They follow tokio's clock, so a test under `tokio::time::pause`
+/// The nodes are independent, as a quorum requires, unless they are [replicated](Self::replicated). They follow tokio's clock, so a test under `tokio::time::pause`
 /// runs instantly. Clones are handles on the same nodes.
 ///
 /// # Examples
@@ -48,16 +58,94 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct MemoryCluster {
-    clock: Clock,
-    servers: Arc<[Arc<Server>]>,
+    pub(crate) network: Network,
+    setup: Arc<Mutex<Setup>>,
+}
+
+#[derive(Debug, Default)]
+struct Setup {
+    /// `None` if the servers are independent.
+    deployment: Option<Deployment>,
+    /// The key prefixes of the clients so far.
+    prefixes: BTreeSet<String>,
 }
 
 impl MemoryCluster {
     /// A cluster of `nodes` fresh nodes. Any odd number makes sense; 3 survives one failure, 5 two.
     pub fn new(nodes: usize) -> Self {
-        let clock = Clock::tokio();
-        let server = |index| Arc::new(Server::new(index, clock));
-        Self { clock, servers: (0..nodes).map(server).collect() }
+        let network = Network::new();
+        for _ in 0..nodes {
+            network.state().fleet.add(Mode::Standalone);
+        }
+        Self { network, setup: Arc::default() }
+    }
+
+    /// Primaries with one replica each, which clients take for a single node.
+    ///
+    /// [`nodes`](Self::nodes) lists the first primaries, then their replicas, then any sentinels.
+    ///
+    /// # Examples
+    ///
+    /// A lease survives a planned failover:
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use redlock_fifo::{FifoRedlock, testing::{MemoryCluster, Topology}};
+    ///
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let cluster = MemoryCluster::replicated(Topology::Sentinel);
+    /// let redlock = FifoRedlock::builder().memory(&cluster).connect().await?;
+    /// let guard = redlock.lock("report", Duration::from_secs(10)).await?;
+    /// cluster.switch_over();
+    /// tokio::time::sleep(Duration::from_secs(60)).await;
+    /// assert!(guard.is_held());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn replicated(topology: Topology) -> Self {
+        let cluster = Self::new(0);
+        let deployment = Deployment::start(&mut cluster.network.state(), topology, 1);
+        cluster.setup().deployment = Some(deployment);
+        cluster
+    }
+
+    /// Crashes each primary and promotes its replica. The old primary comes back empty, as the new one's replica.
+    ///
+    /// # Panics
+    ///
+    /// If the cluster is not [replicated](Self::replicated).
+    pub fn fail_over(&self) {
+        self.replace_primaries(|state, primary, _| {
+            state.stop(primary);
+            state.fleet.start(primary);
+        });
+    }
+
+    /// Lets each primary hand over to its replica without losing a write, as `FAILOVER` does.
+    ///
+    /// # Panics
+    ///
+    /// If the cluster is not [replicated](Self::replicated).
+    pub fn switch_over(&self) {
+        self.replace_primaries(|state, _, replica| state.fleet.catch_up(replica));
+    }
+
+    fn replace_primaries(&self, prepare: impl Fn(&mut State, ServerId, ServerId)) {
+        let Some(deployment) = &mut self.setup().deployment else {
+            panic!("only a replicated cluster can fail over");
+        };
+        self.network.change(|state| {
+            let shards = deployment.shards.len();
+            for shard in 0..shards {
+                let primary = deployment.shards[shard].primary;
+                let replica = (primary + shards) % (2 * shards);
+                prepare(state, primary, replica);
+                deployment.promote(state, shard, replica);
+                state.fleet.follow(primary, replica);
+            }
+            deployment.announce(state);
+        });
     }
 
     /// A handle on the node `index`, from 0.
@@ -66,16 +154,32 @@ impl MemoryCluster {
     ///
     /// If there is no such node.
     pub fn node(&self, index: usize) -> MemoryNode {
-        MemoryNode(self.servers[index].clone())
+        assert!(index < self.nodes().len(), "there is no node {index}");
+        MemoryNode { cluster: self.clone(), index }
     }
 
     /// Handles on all nodes.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = MemoryNode> + '_ {
-        self.servers.iter().cloned().map(MemoryNode)
+        let count = self.network.state().fleet.servers.len();
+        (0..count).map(|index| MemoryNode { cluster: self.clone(), index })
     }
 
-    pub(crate) fn clock(&self) -> Clock {
-        self.clock
+    /// The URLs of the nodes.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        match &self.setup().deployment {
+            Some(deployment) => vec![deployment.url.clone()],
+            None => self.nodes().map(|it| format!("redis://{}", host_name(it.index))).collect(),
+        }
+    }
+
+    /// The network for a client whose keys begin with `prefix`.
+    pub(crate) fn transport(&self, prefix: &str) -> Arc<dyn Transport> {
+        self.setup().prefixes.insert(prefix.to_owned());
+        self.network.transport(0)
+    }
+
+    fn setup(&self) -> MutexGuard<'_, Setup> {
+        self.setup.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -100,90 +204,70 @@ impl MemoryCluster {
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct MemoryNode(Arc<Server>);
+pub struct MemoryNode {
+    cluster: MemoryCluster,
+    index: ServerId,
+}
 
 impl MemoryNode {
-    /// A client's connection to this node.
-    pub(crate) fn link(&self, context: Context) -> Arc<dyn Node> {
-        Arc::new(MemoryLink::open(self.0.clone(), context))
-    }
-
-    /// Stops the node: every call fails at once, as on a refused connection.
+    /// Stops the node: its connections are reset, and new ones are refused.
     pub fn stop(&self) {
-        let mut state = self.0.state();
-        state.condition = Condition::Stopped;
-        state.held_back.clear();
-        state.tell_clients();
+        self.cluster.network.change(|state| state.stop(self.index));
     }
 
-    /// Restarts the node with no data, like a server without persistence. The node need not be stopped first.
+    /// Restarts the node with no data, like a server without persistence. The node need not be stopped first. Clients
+    /// reconnect within 250 ms.
     pub fn restart(&self) {
-        let mut state = self.0.state();
-        state.held_back.clear();
-        state.store = Store::default();
-        state.run += 1;
-        state.started = self.0.clock.now();
-        state.connect();
-    }
-
-    /// Makes the node answer on new connections, while calls on the old ones keep hanging.
-    #[cfg(test)]
-    pub(crate) fn reconnect(&self) {
-        self.0.state().connect();
+        self.stop();
+        self.cluster.network.change(|state| state.fleet.start(self.index));
     }
 
     /// Hangs the node, as SIGSTOP does: requests are kept and nothing is answered.
     pub fn pause(&self) {
-        let mut state = self.0.state();
-        if state.condition == Condition::Running {
-            state.condition = Condition::Paused;
-        }
+        self.turn(Condition::Running, Condition::Paused);
     }
 
     /// Ends a [`pause`](Self::pause), and runs the pending requests in order.
     pub fn resume(&self) {
-        let mut state = self.0.state();
-        if state.condition == Condition::Paused {
-            state.condition = Condition::Running;
-            for job in std::mem::take(&mut state.held_back) {
-                job(&mut state);
-            }
-        }
+        self.turn(Condition::Paused, Condition::Running);
+        self.cluster.network.serve(self.index);
     }
 
     /// Forgets the holders and the waiters of the lock and the semaphore `name`, as an eviction would. A lease is lost once
     /// a quorum of the nodes has forgotten it. `name` is the lock's name, without a client's `key_prefix`.
     pub fn forget(&self, name: &str) {
-        let state = &mut *self.0.state();
-        for prefix in state.clients.iter().map(|client| &client.settings.key_prefix) {
-            let resources = [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
-            resources
-                .iter()
-                .flatten()
-                .flat_map(Resource::keys)
-                .for_each(|key| state.store.delete(key));
-        }
+        let prefixes = self.cluster.setup().prefixes.clone();
+        let kinds =
+            |prefix: &String| [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
+        let resources: Vec<Resource> = prefixes.iter().flat_map(kinds).flatten().collect();
+        let is_its = |key: &&str| resources.iter().any(|it| it.keys().contains(&untagged(key)));
+        self.with_server(|server, now| {
+            let keys: Vec<String> =
+                server.store.keys(now).filter(is_its).map(str::to_owned).collect();
+            keys.iter().for_each(|key| server.store.delete(key));
+        });
     }
 
     /// Whether the node refuses all writes, as a server does whose disk is full. Defaults to false.
     pub fn refuse_writes(&self, refuse: bool) {
-        self.0.state().refuses_writes = refuse;
+        self.with_server(|server, _| server.refuses_writes = refuse);
     }
 
-    /// Makes each call take `latency`, half of it on the way to the node. Defaults to none.
+    /// Makes each round trip take `latency`, half of it on the way to the node. Defaults to none.
     pub fn set_latency(&self, latency: Duration) {
-        self.0.state().latency = latency;
+        self.change_link(|link| link.delay = latency / 2..=latency / 2);
     }
 
     /// Whether the node loses the messages that notify waiters of their turn. Defaults to false.
     pub fn lose_pushes(&self, lose: bool) {
-        self.0.state().deaf = lose;
+        self.change_link(|link| link.push_loss = if lose { 100 } else { 0 });
     }
 
     /// Moves the node's clock by `seconds`, back if negative.
     pub fn step_clock(&self, seconds: f64) {
-        let mut state = self.0.state();
-        state.step = state.step.saturating_add((seconds * 1e6) as i64);
+        self.with_server(|server, _| {
+            server.step = server.step.saturating_add((seconds * 1e6) as i64)
+        });
     }
 
     /// Runs a command on the node's keys, as another program would: `FLUSHALL`, `GET`, `DEL`, `PTTL`, or `SET` with `PX`.
@@ -193,7 +277,7 @@ impl MemoryNode {
     ///
     /// The message of the error reply, also for a command that memory nodes do not support.
     pub fn command(&self, words: &[&str]) -> Result<Option<String>, &'static str> {
-        self.with_store(|store, now| store.command(now, words)).map(|reply| match reply {
+        self.with_server(|server, now| server.store.command(now, words)).map(|reply| match reply {
             redis::Value::Okay => Some("OK".to_owned()),
             redis::Value::Int(number) => Some(number.to_string()),
             reply => wire::text(&reply).map(str::to_owned),
@@ -202,31 +286,50 @@ impl MemoryNode {
 
     /// The keys of the locks and semaphores that are held or waited for on this node. Empty if nothing was left behind.
     pub fn used(&self) -> Vec<String> {
-        self.with_store(|store, now| locks_in_use(store, now))
+        self.with_server(|server, now| locks_in_use(&server.store, now))
     }
 
-    /// How many calls this node has handled, including those rejected as late.
+    /// How many calls this node has handled, including those rejected as late. Handshakes and heartbeats do not count.
     pub fn calls(&self) -> u64 {
-        self.0.state().calls
+        self.with_server(|server, _| server.calls)
     }
 
-    /// Runs `act` on the node's keys, with the node's clock in milliseconds.
-    fn with_store<T>(&self, act: impl FnOnce(&mut Store, i64) -> T) -> T {
-        let mut state = self.0.state();
-        let now = state.micros(self.0.clock) / 1000;
-        act(&mut state.store, now as i64)
+    fn turn(&self, from: Condition, to: Condition) {
+        self.with_server(|server, _| {
+            server.condition = if server.condition == from { to } else { server.condition }
+        });
+    }
+
+    fn change_link(&self, change: impl FnOnce(&mut Link)) {
+        self.cluster.network.change(|state| change(state.link(0, self.index)));
+    }
+
+    /// Runs `act` on the server, with the server's clock in milliseconds.
+    fn with_server<T>(&self, act: impl FnOnce(&mut Server, i64) -> T) -> T {
+        self.cluster.network.change(|state| {
+            state.fleet.replicate();
+            let (now, server) = (state.fleet.now(), &mut state.fleet.servers[self.index]);
+            act(server, server.millis(now))
+        })
     }
 }
 
 impl fmt::Debug for MemoryNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MemoryNode").field(&self.0.name).finish()
+        f.debug_tuple("MemoryNode").field(&host_name(self.index)).finish()
     }
 }
 
+/// A key without the hash tag that clients put in front of it in a Redis Cluster.
+fn untagged(key: &str) -> &str {
+    let tagged = key.split_once('}').filter(|(tag, _)| tag.contains("redlock-fifo:"));
+    tagged.map_or(key, |(_, key)| key)
+}
+
 /// The first keys of the locks and semaphores that have a holder or a line, in order.
-pub(crate) fn locks_in_use(store: &Store, now: i64) -> Vec<String> {
-    let in_use = |key| match resource::owner_of(key) {
+fn locks_in_use(store: &Store, now: i64) -> Vec<String> {
+    let in_use = |key| match resource::owner_of(untagged(key)) {
+        _ if key.ends_with(&marker_key("")) => None,
         // A semaphore's totals outlive its votes, and so does every counter.
         (owner, 0) if !owner.ends_with(SEMAPHORE) => Some(owner),
         (owner, 1) => Some(owner),

@@ -1,275 +1,273 @@
-//! One in-process server, and a client's connection to it, with simulated latency.
+//! The fake server: a lone server, a primary or a replica, a sentinel, or a member of a cluster.
+//!
+//! It knows the commands that this crate sends. Sentinels and clusters hold no elections: whoever
+//! runs the test promotes a replica, and then tells each server when it is to know.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use redis::Value;
-use tokio::sync::oneshot;
 
-use super::{lua, store::Store};
+use super::{
+    lua::{self, Message},
+    replication::Replication,
+    resp::{Reply, bulk, count},
+    store::{Outcome, Store},
+};
 use crate::{
-    error::NodeError,
     node::{
-        Call, Context, HEARTBEAT, Node, SharedClock, timeout_at,
-        wire::{self, Invocation, Script},
+        hash_slot,
+        wire::{Script, sha1},
     },
-    proto::{
-        nodes::{Link, NodeClock, Run, Status},
-        time::Time,
-    },
-    runtime::{Clock, MEMORY_EPOCH_MILLIS, spawn},
+    runtime::{Clock, MEMORY_EPOCH_MILLIS, Rng},
 };
 
-pub(super) struct Server {
-    pub(super) name: Arc<str>,
-    pub(super) clock: Clock,
-    pub(super) state: Mutex<State>,
+/// A server's index in its [`Fleet`].
+pub(crate) type ServerId = usize;
+
+/// The port of every server.
+pub(crate) const PORT: u16 = 6379;
+
+/// The name under which sentinels know their primary.
+pub(crate) const SERVICE: &str = "locks";
+
+/// The name that always resolves to this server.
+pub(crate) fn host_name(server: ServerId) -> String {
+    format!("memory-{server}")
 }
 
-pub(super) struct State {
-    pub(super) condition: Condition,
-    pub(super) store: Store,
-    epoch: u64,
-    pub(super) run: u64,
-    pub(super) started: Time,
-    /// How far the clock was stepped, in microseconds.
-    pub(super) step: i64,
-    pub(super) latency: Duration,
-    pub(super) deaf: bool,
-    pub(super) refuses_writes: bool,
-    pub(super) calls: u64,
-    pub(super) clients: Vec<Context>,
-    /// The calls that came while the node was paused.
-    pub(super) held_back: Vec<Job>,
+/// All servers of one network.
+pub(crate) struct Fleet {
+    pub(crate) clock: Clock,
+    pub(crate) servers: Vec<Server>,
 }
 
-/// Runs a call, and sends its answer.
-pub(super) type Job = Box<dyn FnOnce(&mut State) + Send>;
+pub(crate) struct Server {
+    pub(crate) mode: Mode,
+    pub(crate) condition: Condition,
+    pub(crate) store: Store,
+    pub(crate) replication: Replication,
+    /// What a sentinel or a member of a cluster takes for the primaries. A sentinel knows one.
+    pub(crate) view: Vec<Shard>,
+    /// How far the clock has been stepped, in microseconds, and how fast it runs, in millionths.
+    pub(crate) step: i64,
+    pub(crate) drift: i64,
+    /// The clock's reading when the server started, in seconds.
+    pub(crate) started: u64,
+    /// Until then the server is busy with the last command.
+    pub(crate) busy_until: Duration,
+    pub(crate) refuses_writes: bool,
+    /// How many scripts the server has run for locks and for operators.
+    pub(crate) calls: u64,
+    run_id: u128,
+    scripts: BTreeMap<String, Script>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Condition {
+pub(crate) enum Mode {
+    Standalone,
+    Sentinel,
+    Cluster,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
     Running,
     Paused,
     Stopped,
 }
 
+/// The primary of some hash slots.
+#[derive(Clone, Debug)]
+pub(crate) struct Shard {
+    pub(crate) slots: Range<usize>,
+    pub(crate) primary: ServerId,
+    /// Rises with each failover.
+    pub(crate) epoch: u64,
+}
+
 impl Server {
-    pub(super) fn new(index: usize, clock: Clock) -> Self {
-        Self {
-            name: format!("memory node {index}").into(),
-            clock,
-            state: Mutex::new(State {
-                condition: Condition::Running,
-                store: Store::default(),
-                epoch: 1,
-                run: (index as u64) << 32 | 1,
-                started: clock.now(),
-                step: 0,
-                latency: Duration::ZERO,
-                deaf: false,
-                refuses_writes: false,
-                calls: 0,
-                clients: Vec::new(),
-                held_back: Vec::new(),
-            }),
-        }
+    /// The server's clock at the network's time `now`.
+    pub(crate) fn micros(&self, now: Duration) -> u64 {
+        let elapsed = now.as_micros() as i128 * (1_000_000 + i128::from(self.drift)) / 1_000_000;
+        (i128::from(MEMORY_EPOCH_MILLIS) * 1000 + elapsed + i128::from(self.step)).max(0) as u64
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        // Ignore poisoning, which would only hide the original panic of a test.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Runs a call that has arrived, or keeps it while the node is paused. A call to an earlier `run` is dropped.
-    fn receive(&self, invocation: Arc<Invocation>, run: u64, answer: oneshot::Sender<Value>) {
-        let (mut state, clock) = (self.state(), self.clock);
-        // The caller may be gone, so a failure to send is ignored.
-        let job = move |state: &mut State| drop(answer.send(state.eval(&invocation, clock)));
-        match state.condition {
-            Condition::Running if state.run == run => job(&mut state),
-            Condition::Paused if state.run == run => state.held_back.push(Box::new(job)),
-            _ => {}
-        }
+    pub(crate) fn millis(&self, now: Duration) -> i64 {
+        (self.micros(now) / 1000) as i64
     }
 }
 
-impl fmt::Debug for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
-    }
-}
-
-impl State {
-    pub(super) fn connect(&mut self) {
-        self.condition = Condition::Running;
-        self.epoch += 1;
-        self.tell_clients();
+impl Fleet {
+    /// The time since the network was made.
+    pub(crate) fn now(&self) -> Duration {
+        self.clock.elapsed()
     }
 
-    pub(super) fn tell_clients(&self) {
-        self.clients.iter().for_each(|client| client.inbox.changed());
-    }
-
-    pub(super) fn micros(&self, clock: Clock) -> u64 {
-        let elapsed = clock.now().since(Time::ORIGIN).as_micros() as i64;
-        (MEMORY_EPOCH_MILLIS as i64 * 1000).saturating_add(self.step).saturating_add(elapsed).max(0)
-            as u64
-    }
-
-    /// Runs a script, and delivers the messages that it publishes.
-    fn eval(&mut self, invocation: &Invocation, clock: Clock) -> Value {
-        self.calls += 1;
-        let (micros, clients) = (self.micros(clock), &self.clients);
-        let listener = |channel: &str| clients.iter().find(|client| *client.channel == *channel);
-        let subscribers = |channel: &str| listener(channel).iter().count();
-        let (reply, messages) = lua::run(invocation, &mut self.store, micros, subscribers);
-        for message in messages.iter().filter(|_| !self.deaf) {
-            if let Some((client, push)) =
-                listener(&message.channel).zip(wire::push(&message.payload))
-            {
-                client.inbox.push((client.index, self.epoch, push));
-            }
-        }
-        reply
-    }
-}
-
-/// One client's connection to a memory node.
-pub(super) struct MemoryLink {
-    server: Arc<Server>,
-    context: Context,
-    node_clock: Arc<SharedClock>,
-    wire: Arc<Wire>,
-}
-
-impl MemoryLink {
-    pub(super) fn open(server: Arc<Server>, context: Context) -> Self {
-        let mut state = server.state();
-        state.clients.push(context.clone());
-        let reading = NodeClock { micros: state.micros(server.clock), at: context.clock.now() };
-        drop(state);
-        let node_clock = Arc::new(SharedClock::new(reading, &context.settings));
-        Self { server, context, node_clock, wire: Arc::default() }
-    }
-}
-
-impl Node for MemoryLink {
-    fn name(&self) -> &str {
-        &self.server.name
-    }
-
-    fn status(&self) -> Status {
-        let state = self.server.state();
-        if state.condition == Condition::Stopped {
-            // An attempt to connect would fail whenever it was made.
-            return Status { link: Err(stopped()), attempt: Some(Time::NEVER), resumes: None };
-        }
-        // A real client reads the clock with each heartbeat.
-        let now = self.context.clock.now();
-        if state.condition == Condition::Running && now.since(self.node_clock.get().at) > HEARTBEAT
-        {
-            self.node_clock.learn(state.micros(self.server.clock) / 1000, now, now);
-        }
-        let started = state.started;
-        let run = Run {
-            id: state.run,
-            earliest_start: started,
-            latest_start: started,
-            is_successor: false,
-        };
-        let link = Link { epoch: state.epoch, run, clock: self.node_clock.get(), pushes: true };
-        Status { link: Ok(link), attempt: Some(started), resumes: None }
-    }
-
-    fn refusal(&self) -> Option<NodeError> {
-        let state = self.server.state();
-        let hangs = (state.condition == Condition::Paused).then_some(NodeError::TimedOut);
-        hangs.or_else(|| state.refuses_writes.then(refused))
-    }
-
-    fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> Call {
-        let (server, node_clock) = (self.server.clone(), self.node_clock.clone());
-        // An operator's call may come from a runtime that is no longer driven, so it must not block the others.
-        let wire =
-            if invocation.script == Script::Batch { self.wire.clone() } else { Arc::default() };
-        let clock = self.context.clock;
-        Box::pin(timeout_at(clock, deadline, async move {
-            let (sent, invocation) = (clock.now(), Arc::new(invocation));
-            let (run, latency) = match &*server.state() {
-                state if state.epoch != epoch => return Err(NodeError::Broken),
-                state
-                    if state.refuses_writes
-                        && matches!(invocation.script, Script::Batch | Script::Revoke) =>
-                {
-                    return Err(refused());
-                }
-                state => (state.run, state.latency),
-            };
-            let (answer, answered) = oneshot::channel();
-            let call = invocation.clone();
-            wire.send(clock, epoch, latency / 2, move || server.receive(call, run, answer));
-            let reply = answered.await.map_err(|_| NodeError::Broken)?;
-            clock.sleep_until(clock.now().plus(latency / 2)).await;
-            invocation.answers(reply, &node_clock, sent, clock.now())
-        }))
-    }
-}
-
-impl Drop for MemoryLink {
-    fn drop(&mut self) {
-        self.server.state().clients.retain(|client| client.channel != self.context.channel);
-    }
-}
-
-/// Delivers requests to the node in order, even if the caller no longer waits for the answer.
-#[derive(Debug, Default)]
-struct Wire {
-    /// The connection epoch of the latest request, and a receiver that completes when that request arrives.
-    last: Mutex<Option<(u64, oneshot::Receiver<()>)>>,
-}
-
-impl Wire {
-    /// Runs `arrive` after `span`, and after all earlier requests on the same connection. Runs it inline if there is
-    /// nothing to wait for.
-    fn send(
-        &self,
-        clock: Clock,
-        epoch: u64,
-        span: Duration,
-        arrive: impl FnOnce() + Send + 'static,
-    ) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = last
-            .take()
-            .filter(|(over, _)| *over == epoch)
-            .map(|(_, before)| before)
-            .filter(|before| before.is_empty() && !before.is_terminated());
-        if span.is_zero() && before.is_none() {
-            return arrive();
-        }
-        let (arrived, arrival) = oneshot::channel();
-        *last = Some((epoch, arrival));
-        drop(last);
-        let due = clock.now().plus(span);
-        spawn(async move {
-            clock.sleep_until(due).await;
-            if let Some(before) = before {
-                // The previous task may have been dropped with its runtime.
-                let _ = before.await;
-            }
-            arrive();
-            let _ = arrived.send(());
+    /// Starts another server.
+    pub(crate) fn add(&mut self, mode: Mode) -> ServerId {
+        self.servers.push(Server {
+            mode,
+            condition: Condition::Stopped,
+            store: Store::default(),
+            replication: Replication::new(),
+            view: Vec::new(),
+            step: 0,
+            drift: 0,
+            started: 0,
+            busy_until: Duration::ZERO,
+            refuses_writes: false,
+            calls: 0,
+            run_id: 0,
+            scripts: BTreeMap::new(),
         });
+        self.start(self.servers.len() - 1);
+        self.servers.len() - 1
+    }
+
+    /// Starts a new process for a stopped server. It is empty, and replicates nobody.
+    pub(crate) fn start(&mut self, index: ServerId) {
+        let now = self.now();
+        let server = &mut self.servers[index];
+        (server.store, server.replication) = (Store::default(), Replication::new());
+        (server.run_id, server.started) = (Rng.uuid().as_u128(), server.micros(now) / 1_000_000);
+        (server.condition, server.busy_until) = (Condition::Running, Duration::ZERO);
+        server.scripts.clear();
+    }
+
+    /// Runs a client's command. Returns the reply, and the messages that a script has published.
+    pub(super) fn execute(
+        &mut self,
+        index: ServerId,
+        words: &[&str],
+        subscribers: impl Fn(&str) -> usize,
+    ) -> (Reply, Vec<Message>) {
+        self.replicate();
+        let now = self.now();
+        let server = &mut self.servers[index];
+        let reply = match (server.mode, words) {
+            (_, ["HELLO" | "AUTH" | "CLIENT", ..]) => Ok(Value::Okay),
+            (_, ["INFO", section]) => Ok(bulk(server.info(section, now))),
+            (Mode::Sentinel, ["SENTINEL", words @ ..]) => self.sentinel(index, words),
+            (Mode::Sentinel, _) => Err("ERR unknown command".to_owned()),
+            (Mode::Cluster, ["CLUSTER", "SLOTS"]) => Ok(self.cluster_slots(index)),
+            (_, ["TIME"]) => Ok(lua::time(server.micros(now))),
+            (_, ["SCRIPT", "LOAD", code]) => server.load(code),
+            (_, ["SCRIPT", "FLUSH"]) => {
+                server.scripts.clear();
+                Ok(Value::Okay)
+            }
+            (_, ["EVALSHA", hash, call @ ..]) => match self.script(index, hash, call) {
+                Ok(script) => {
+                    let micros = self.servers[index].micros(now);
+                    let command = |words: &[&str]| self.access(index, now, words);
+                    return lua::run(script, call, micros, subscribers, command);
+                }
+                Err(error) => Err(error),
+            },
+            (_, [_, key, ..]) => self
+                .route(index, key)
+                .and_then(|()| self.access(index, now, words).map_err(str::to_owned)),
+            _ => self.access(index, now, words).map_err(str::to_owned),
+        };
+        (reply, Vec::new())
+    }
+
+    /// The script that `EVALSHA hash call…` runs, if this server may run it.
+    fn script(&mut self, index: ServerId, hash: &str, call: &[&str]) -> Result<Script, String> {
+        if let [keys, key, ..] = call
+            && *keys != "0"
+        {
+            self.route(index, key)?;
+        }
+        let server = &mut self.servers[index];
+        let script = *server.scripts.get(hash).ok_or("NOSCRIPT No matching script")?;
+        server.calls += u64::from(!matches!(script, Script::Handshake | Script::Term));
+        Ok(script)
+    }
+
+    /// Runs a command on a server's keys, and replicates it if it has changed them.
+    fn access(&mut self, index: ServerId, now: Duration, words: &[&str]) -> Outcome {
+        let server = &mut self.servers[index];
+        let (is_write, millis) = (Store::is_write(words), server.millis(now));
+        if is_write && server.replication.primary.is_some() {
+            return Err("READONLY You can't write against a read only replica.");
+        }
+        if is_write && server.refuses_writes {
+            return Err("MISCONF Errors writing to the AOF file");
+        }
+        let reply = server.store.command(millis, words)?;
+        if is_write && (words[0] == "ZADD" || !matches!(reply, Value::Nil | Value::Int(0))) {
+            self.propagate(index, millis, words);
+        }
+        Ok(reply)
+    }
+
+    /// Redirects a command if the server is in a cluster, and does not serve the slot of `key`.
+    fn route(&self, index: ServerId, key: &str) -> Result<(), String> {
+        let server = &self.servers[index];
+        let mut view = server.view.iter().filter(|_| server.mode == Mode::Cluster);
+        match view.find(|shard| shard.primary != index && shard.slots.contains(&hash_slot(key))) {
+            Some(shard) => {
+                Err(format!("MOVED {} {}:{PORT}", hash_slot(key), host_name(shard.primary)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn sentinel(&self, index: ServerId, words: &[&str]) -> Reply {
+        let server = &self.servers[index];
+        let others = self.servers.iter().filter(|it| it.mode == Mode::Sentinel).count() - 1;
+        match (words, server.view.first()) {
+            (["myid"], _) => Ok(bulk(format!("{index:040x}"))),
+            (["get-master-addr-by-name", SERVICE], Some(shard)) => {
+                Ok(Value::Array(vec![bulk(host_name(shard.primary)), bulk(PORT)]))
+            }
+            (["get-master-addr-by-name", _], _) => Ok(Value::Nil),
+            (["master", SERVICE], Some(shard)) => {
+                let fields = [
+                    [bulk("ip"), bulk(host_name(shard.primary))],
+                    [bulk("port"), bulk(PORT)],
+                    [bulk("config-epoch"), bulk(shard.epoch)],
+                    [bulk("num-other-sentinels"), bulk(others)],
+                ];
+                Ok(Value::Array(fields.concat()))
+            }
+            _ => Err("ERR No such master with that name".to_owned()),
+        }
+    }
+
+    fn cluster_slots(&self, index: ServerId) -> Value {
+        let member = |server| Value::Array(vec![bulk(host_name(server)), count(PORT.into())]);
+        let range = |Shard { slots, primary, .. }: &Shard| {
+            let replicas = self.servers[*primary].replication.replicas.keys().copied();
+            let head = [count(slots.start), count(slots.end - 1), member(*primary)];
+            Value::Array(head.into_iter().chain(replicas.map(member)).collect())
+        };
+        Value::Array(self.servers[index].view.iter().map(range).collect())
     }
 }
 
-fn refused() -> NodeError {
-    NodeError::Refused("MISCONF".into())
-}
+impl Server {
+    fn info(&self, section: &str, now: Duration) -> String {
+        match section {
+            "server" => {
+                let (mode, run_id) = (format!("{:?}", self.mode).to_lowercase(), self.run_id);
+                let uptime = self.millis(now) / 1000 - self.started as i64;
+                format!(
+                    "redis_version:7.0.0\r\nredis_mode:{mode}\r\nrun_id:{run_id:040x}\r\n\
+                     uptime_in_seconds:{uptime}\r\n"
+                )
+            }
+            "replication" => self.replication.info(),
+            _ => String::new(),
+        }
+    }
 
-fn stopped() -> NodeError {
-    NodeError::Down("stopped".into())
+    fn load(&mut self, code: &str) -> Reply {
+        let script = Script::ALL.into_iter().find(|script| code.starts_with(script.code()));
+        let script = script.ok_or("ERR memory nodes run only the scripts of redlock-fifo")?;
+        let hash = if code == script.code() { script.hash().to_owned() } else { sha1(code) };
+        self.scripts.insert(hash.clone(), script);
+        Ok(bulk(hash))
+    }
 }

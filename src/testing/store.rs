@@ -8,6 +8,8 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use redis::Value;
 
+use super::resp::{bulk, count};
+
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 const BAD_EXPIRY: &str = "ERR invalid expire time";
@@ -106,6 +108,28 @@ impl Store {
             }
             _ => return Err(UNSUPPORTED),
         })
+    }
+
+    /// Whether a command may change keys.
+    pub(crate) fn is_write(words: &[&str]) -> bool {
+        matches!(
+            words,
+            ["SET" | "DEL" | "FLUSHALL" | "PEXPIRE" | "ZADD" | "ZREM" | "ZREMRANGEBYSCORE", ..]
+        )
+    }
+
+    /// Moves some keys to another store, as a cluster does with those of a hash slot.
+    #[cfg(test)]
+    pub(crate) fn take(&mut self, is_moved: impl Fn(&str) -> bool) -> Self {
+        let (moved, kept) =
+            std::mem::take(&mut self.keys).into_iter().partition(|(key, _)| is_moved(key));
+        self.keys = kept;
+        Self { keys: moved }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.keys.extend(other.keys.clone());
     }
 
     /// All keys that have not expired, in order.
@@ -259,12 +283,4 @@ fn integer(text: &str) -> Outcome<i64> {
 
 fn score(text: &str) -> Outcome<i64> {
     if text == "-inf" { Ok(i64::MIN) } else { integer(text) }
-}
-
-pub(super) fn bulk(text: impl ToString) -> Value {
-    Value::BulkString(text.to_string().into_bytes())
-}
-
-pub(super) fn count(count: usize) -> Value {
-    Value::Int(count as i64)
 }

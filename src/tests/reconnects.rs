@@ -8,7 +8,10 @@ use std::{future::IntoFuture, time::Duration};
 use futures::{FutureExt, future::select_all};
 use tokio::time::{Instant, sleep};
 
-use crate::{FifoRedlock, LockGuard, testing::MemoryCluster};
+use crate::{
+    FifoRedlock, LockGuard,
+    testing::{MemoryCluster, server::Condition},
+};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -24,10 +27,30 @@ async fn held(cluster: &MemoryCluster) -> LockGuard {
     redlock.unwrap().lock("r", TTL).await.unwrap()
 }
 
-/// Runs the commands that were stuck on the old connection.
+/// Breaks a node's connections and lets it answer on new ones. The commands that it has not run yet are stuck.
+fn reconnect(cluster: &MemoryCluster, node: usize) {
+    cluster.network.change(|state| {
+        let server = &mut state.fleet.servers[node];
+        let was_paused =
+            std::mem::replace(&mut server.condition, Condition::Running) == Condition::Paused;
+        for connection in state.connections.values_mut().filter(|it| it.server == node) {
+            connection
+                .commands
+                .iter_mut()
+                .filter(|_| was_paused)
+                .for_each(|(at, _)| *at = Duration::MAX);
+            (connection.replies, connection.channel) = ([(Duration::ZERO, None)].into(), None);
+        }
+    });
+}
+
+/// Runs the commands that were stuck on the way to node 0.
 fn carry_out(cluster: &MemoryCluster) {
-    cluster.node(0).pause();
-    cluster.node(0).resume();
+    cluster.network.change(|state| {
+        let commands = state.connections.values_mut().flat_map(|it| &mut it.commands);
+        commands.for_each(|(at, _)| *at = Duration::ZERO);
+    });
+    cluster.network.serve(0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -42,7 +65,7 @@ async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
     assert!(tokio::time::timeout(QUIET / 20, check).await.is_err());
     cluster.node(0).pause();
     sleep(QUIET / 5).await;
-    cluster.node(0).reconnect();
+    reconnect(&cluster, 0);
     (1..3).for_each(|node| cluster.node(node).set_latency(Duration::ZERO));
     cluster.node(2).stop();
     let release = tokio::spawn(guard.release());
@@ -60,7 +83,7 @@ async fn c3_a_node_that_may_yet_give_the_vote_has_not_confirmed() {
     cluster.node(0).pause();
     let guard = held(&cluster).await;
     // The first enqueue is still in flight on the old connection.
-    cluster.node(0).reconnect();
+    reconnect(&cluster, 0);
     cluster.node(2).stop();
     let release = tokio::spawn(guard.release());
     sleep(QUIET / 4).await;
@@ -83,7 +106,7 @@ async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
     drop(guard);
     let back = async {
         sleep(millis(400)).await;
-        away.reconnect();
+        reconnect(&cluster, 2);
     };
     tokio::join!(redlock.shutdown(Duration::MAX), back).0.unwrap();
     assert_eq!(away.command(&["GET", "r"]).unwrap(), None);
@@ -101,9 +124,9 @@ async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
         let mut first = Box::pin(one.lock("r", ttl).into_future());
         assert!((&mut first).now_or_never().is_none());
         sleep(millis(replaced)).await;
-        for node in cluster.nodes() {
-            node.reconnect();
-            node.set_latency(Duration::ZERO);
+        for node in 0..3 {
+            reconnect(&cluster, node);
+            cluster.node(node).set_latency(Duration::ZERO);
         }
         sleep(millis(1)).await;
         let taken = tokio::time::timeout(millis(20), &mut first).await;
@@ -127,7 +150,7 @@ async fn c4_whoever_comes_back_is_served_although_its_release_went_astray() {
         sleep(millis(4990)).await;
         cluster.nodes().for_each(|node| node.pause());
         sleep(millis(30)).await;
-        cluster.nodes().for_each(|node| node.reconnect());
+        (0..3).for_each(|node| reconnect(&cluster, node));
         sleep(millis(5)).await;
         let start = Instant::now();
         drop(first.await.unwrap());
@@ -154,7 +177,7 @@ async fn split(node_timeout: u64, after: u64) -> Duration {
     cluster.node(1).pause();
     let first = tokio::spawn(one.lock("r", TTL).into_future());
     sleep(millis(5)).await;
-    cluster.node(1).reconnect();
+    reconnect(&cluster, 1);
     let second = tokio::spawn(two.lock("r", TTL).into_future());
     let first_round = node_timeout.min(3333);
     sleep(millis(first_round - 20)).await;
@@ -162,7 +185,7 @@ async fn split(node_timeout: u64, after: u64) -> Duration {
     sleep(millis(after)).await;
     cluster.node(0).pause();
     sleep(millis(15)).await;
-    cluster.node(0).reconnect();
+    reconnect(&cluster, 0);
     let start = Instant::now();
     let (served, ..) = select_all([first, second]).await;
     drop(served.unwrap().unwrap());
@@ -216,7 +239,7 @@ async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
             let guard = redlock.lock("r", ttl).await.unwrap();
             let first = guard.fencing_token();
             guard.release().await.unwrap();
-            cluster.node(0).reconnect();
+            reconnect(&cluster, 0);
             sleep(Duration::from_secs(idle)).await;
             cluster.node(1).stop();
             let guard = redlock.lock("r", ttl).await.unwrap();

@@ -17,7 +17,8 @@ use crate::{
         request::Request,
         time::Time,
     },
-    testing::{lua, store::Store},
+    testing::store::Store,
+    tests::invoke,
 };
 
 /// What is wrong with all servers, on purpose.
@@ -167,7 +168,7 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
     let subscribers =
         |channel: &str| (0..8).filter(listens).filter(|it| channel_of(*it) == channel).count();
     let batch = Invocation::batch(slice::from_ref(&command), deadline);
-    let (reply, messages) = lua::run(&batch, store, micros, subscribers);
+    let (reply, messages) = invoke(&batch, store, micros, subscribers);
 
     let (_, answers) = wire::envelope(reply).expect("a clock and answers");
     let reply = wire::replies(&answers).pop().map(|reply| reply.expect("no command fails"));

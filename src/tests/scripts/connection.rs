@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    node::{Node, Source, wire::Invocation},
+    node::{Source, wire::Invocation},
     proto::message::{Op, Reply},
     settings::Settings,
 };

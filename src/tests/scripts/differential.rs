@@ -11,7 +11,8 @@ use super::subject::{MINUTE, Subject, age, all_keys, client_of, id, resource_of}
 use crate::{
     node::wire::{self, Invocation},
     proto::message::Command,
-    testing::{lua, store::Store},
+    testing::store::Store,
+    tests::invoke,
 };
 
 /// The commands as the scripts use them. A word with `|` stands for one of its alternatives.
@@ -153,7 +154,7 @@ impl Pair {
         self.now = now;
         let channel = client_of("a").channel();
         let (fake, messages) =
-            lua::run(invocation, &mut self.fake, now * 1000, |it| (it == channel).into());
+            invoke(invocation, &mut self.fake, now * 1000, |it| (it == channel).into());
         let (real, fake) =
             (Value::Array(real), Value::Array(wire::envelope(fake).expect("answers").1));
         assert!(is_alike(&real, &fake), "{real:?}, but {fake:?}, after {:#?}", self.past);

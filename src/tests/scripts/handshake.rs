@@ -13,7 +13,7 @@ use test_support::Server;
 use super::rig::{Rig, address, impatient, until};
 use crate::{
     error::{NodeError, WrongServer},
-    node::{Node, wire::Script},
+    node::wire::Script,
     proto::message::{Op, Reply},
     runtime::Clock,
     settings::Settings,

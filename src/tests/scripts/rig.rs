@@ -13,7 +13,7 @@ use crate::{
     node::{
         Call, Context, Inbox, Node, Pushed, Source,
         address::Address,
-        redis::{RedisNode, Roster},
+        redis::Roster,
         wire::{self, Invocation},
     },
     proto::{
@@ -36,7 +36,7 @@ pub(super) fn impatient() -> Settings {
 }
 
 pub(super) struct Rig {
-    pub(super) node: RedisNode,
+    pub(super) node: Node,
     pub(super) context: Context,
     pub(super) pushes: mpsc::Receiver<Pushed>,
 }
@@ -58,13 +58,17 @@ impl Rig {
     ) -> Self {
         let ((inbox, pushes), clock) = (Inbox::new(), Clock::Boot);
         let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
-        let context =
-            Context { index, slot: 0, clock, settings: Arc::new(settings), channel, label, inbox };
-        Self {
-            node: RedisNode::open(source, context.clone(), roster, clock.now()),
-            context,
-            pushes,
-        }
+        let context = Context {
+            index,
+            slot: 0,
+            clock,
+            settings: Arc::new(settings),
+            channel,
+            label,
+            inbox,
+            transport: None,
+        };
+        Self { node: Node::open(source, context.clone(), roster, clock.now()), context, pushes }
     }
 
     pub(super) fn link(&self) -> Result<Link, NodeError> {

@@ -12,7 +12,8 @@ use crate::{
         term::{Replica, Replication},
         wire::{self, Invocation, Mark, Marker},
     },
-    testing::{lua, store::Store},
+    testing::store::Store,
+    tests::invoke,
 };
 
 const KEY: &str = "marker";
@@ -61,7 +62,7 @@ impl Group {
         let replicas = replication.replicas.len();
         let invocation = Invocation::term(KEY, mark, run_id, replication, replicas);
         let (now, answers) = self.real.call(&invocation);
-        let (reply, _) = lua::run(&invocation, &mut self.fake, now * 1000, |_| 0);
+        let (reply, _) = invoke(&invocation, &mut self.fake, now * 1000, |_| 0);
         assert_eq!(wire::envelope(reply.clone()), Some((now, answers)));
         assert_eq!(self.stored().as_deref(), self.fake.get(now as i64, KEY).expect("a string"));
         wire::marker(reply).expect("an answer")

@@ -13,11 +13,9 @@ use super::{
     history::{Ms, What},
     life::Part,
     run::CLOCKS_APART,
-    server::Condition,
-    way::Weather,
     world::{Sim, World},
 };
-use crate::testing::store::Store;
+use crate::testing::{network::Link, server::Condition, store::Store};
 
 /// How many states of each node are kept.
 const SNAPSHOTS: usize = 24;
@@ -47,21 +45,21 @@ pub(super) async fn meddle(sim: Sim, mut chance: Chance, end: Ms) {
 /// Somebody deletes the lock key of a resource on a node.
 pub(super) fn delete(world: &mut World, node: usize, resource: usize) {
     world.fault(MEDDLED, format!("node {node}, the key of r{resource}"));
-    world.servers[node].store.delete(&format!("r{resource}"));
+    world.servers[node].change(|server| server.store.delete(&format!("r{resource}")));
     meddled(world, node);
 }
 
 /// Somebody flushes a node.
 fn flush(world: &mut World, node: usize) {
     world.fault(MEDDLED, format!("node {node}, all keys"));
-    world.servers[node].store = Store::default();
+    world.servers[node].change(|server| server.store = Store::default());
     meddled(world, node);
 }
 
 /// The clock of a node is stepped forward.
 pub(super) fn step(world: &mut World, node: usize, millis: Ms) {
     world.fault(MEDDLED, format!("node {node}, its clock by {millis} ms"));
-    world.servers[node].ahead += millis as i64 * 1000;
+    world.servers[node].change(|server| server.step += millis as i64 * 1000);
     world.note(What::ClockMoved(node));
     meddled(world, node);
 }
@@ -105,38 +103,37 @@ pub(super) async fn run(sim: Sim, mut chance: Chance, end: Ms, beyond: Option<&'
 
 fn befall(world: &mut World, chance: &mut Chance, lasts: Ms, sound_from: &mut [Ms]) {
     let node = chance.below(world.servers.len() as u64) as usize;
-    let client = chance.below(world.ways.len() as u64) as usize;
+    let client = chance.below(world.routes.len() as u64) as usize;
     let on = format!("client {client}, node {node}, {lasts} ms");
-    let mut now = world.ways[client][node].weather;
+    let mut now = world.routes[client][node].link.clone();
     match chance.below(23) {
         0 => {
-            now.delay = (0, chance.pick(&[20, 100, 400, 1500]));
-            weather(world, DELAY, (client, node), now, lasts);
+            now.delay = Duration::ZERO..=Duration::from_millis(chance.pick(&[20, 100, 400, 1500]));
+            impair(world, DELAY, (client, node), now, lasts);
         }
         1 => {
-            now.loses_requests = chance.pick(&[0, 30, 80]);
-            now.loses_answers = chance.pick(&[10, 30, 80]);
-            weather(world, LOSS, (client, node), now, lasts);
+            now.loss = chance.pick(&[10, 30, 80]);
+            impair(world, LOSS, (client, node), now, lasts);
         }
-        2 => weather(world, PARTITION, (client, node), cut(now), lasts),
+        2 => impair(world, PARTITION, (client, node), cut(now), lasts),
         3 => {
-            now.cut_there = chance.is(50);
-            now.cut_back = !now.cut_there;
-            weather(world, ONE_WAY, (client, node), now, lasts);
+            now.blocks_commands = chance.is(50);
+            now.blocks_replies = !now.blocks_commands;
+            impair(world, ONE_WAY, (client, node), now, lasts);
         }
         4 | 5 => {
-            now.loses_pushes = chance.pick(&[0, 0, 50, 100]);
-            now.doubles_pushes = chance.pick(&[0, 50]);
-            now.late_pushes = chance.pick(&[0, 50, 500, 3000]);
-            weather(world, PUSHES, (client, node), now, lasts);
+            now.push_loss = chance.pick(&[0, 0, 50, 100]);
+            now.push_repeats = chance.pick(&[0, 50]);
+            now.most_push_delay = Duration::from_millis(chance.pick(&[0, 50, 500, 3000]));
+            impair(world, PUSHES, (client, node), now, lasts);
         }
         6 => {
             for node in 0..world.servers.len() {
-                weather(
+                impair(
                     world,
                     ISLAND,
                     (client, node),
-                    cut(world.ways[client][node].weather),
+                    cut(world.routes[client][node].link.clone()),
                     lasts,
                 );
             }
@@ -179,7 +176,7 @@ fn may_forget(world: &World, node: usize, sound_from: &[Ms]) -> bool {
     let mut others = (0..).zip(&world.servers).filter(|(other, _)| *other != node);
     unsound + 1 < world.history.settings.quorum
         && unsound < world.servers.len() / 2
-        && world.servers[node].condition != Condition::Down
+        && world.servers[node].condition() != Condition::Stopped
         && !others.all(|(_, server)| young(server))
 }
 
@@ -187,42 +184,36 @@ fn living(world: &World) -> usize {
     world.lives.iter().filter(|life| !life.is_dead()).count()
 }
 
-fn cut(weather: Weather) -> Weather {
-    Weather { cut_there: true, cut_back: true, ..weather }
+fn cut(link: Link) -> Link {
+    Link { blocks_commands: true, blocks_replies: true, ..link }
 }
 
-fn weather(
+fn impair(
     world: &mut World,
     fault: &'static str,
     (client, node): (usize, usize),
-    bad: Weather,
+    bad: Link,
     lasts: Ms,
 ) {
     world.fault(fault, format!("client {client}, node {node}, {lasts} ms"));
-    world.set_weather(client, node, |weather| *weather = bad);
-    world.after(lasts, move |world| {
-        let fair = world.ways[client][node].fair;
-        world.set_weather(client, node, |weather| *weather = fair);
-    });
+    world.change_link(client, node, |link| *link = bad);
+    world.after(lasts, move |world| world.mend(client, node));
 }
 
 pub(super) fn hang(world: &mut World, node: usize, lasts: Ms, on: String) {
-    if world.servers[node].condition != Condition::Running {
+    if world.servers[node].condition() != Condition::Running {
         return;
     }
     world.fault(HUNG, on);
-    world.servers[node].condition = Condition::Hung;
+    world.servers[node].change(|server| server.condition = Condition::Paused);
     world.review_node(node);
     world.after(lasts, move |world| wake(world, node));
 }
 
 /// A hung node goes on: what it was asked is carried out now, in order.
 pub(super) fn wake(world: &mut World, node: usize) {
-    if world.servers[node].condition == Condition::Hung {
-        world.servers[node].condition = Condition::Running;
-        for act in std::mem::take(&mut world.servers[node].backlog) {
-            act(world);
-        }
+    if world.servers[node].condition() == Condition::Paused {
+        world.servers[node].change(|server| server.condition = Condition::Running);
         world.review_node(node);
     }
 }
@@ -254,20 +245,12 @@ pub(super) fn crash(world: &mut World, node: usize, down: Ms, memory: Memory, on
     let server = &mut world.servers[node];
     let store = snapshot.and_then(|place| server.snapshots.get(place));
     let store = store.cloned().unwrap_or_default();
-    server.condition = Condition::Down;
-    server.store = Store::default();
-    server.backlog.clear();
-    server.listeners.clear();
+    server.change(|server| server.store = Store::default());
+    world.network.change(|state| state.stop(node));
     if down > 0 {
         world.fault(CRASH, on.clone());
     }
     world.look_at_all(node);
-    for client in 0..world.ways.len() {
-        // Who is paused or cut off hears of it later.
-        if !world.lives[client].is_paused() && !world.ways[client][node].weather.cut_back {
-            world.reset(client, node);
-        }
-    }
     world.review_node(node);
     world.servers[node].left_behind = Some((store, memory));
     world.after(down, move |world| start(world, node));
@@ -285,7 +268,9 @@ fn start(world: &mut World, node: usize) {
     };
     world.fault(fault, format!("node {node}"));
     let now = world.now();
-    world.servers[node].start(store, now);
+    world.network.change(|state| state.fleet.start(node));
+    world.servers[node].change(|server| server.store = store);
+    world.servers[node].started = now;
     world.look_at_all(node);
     world.servers[node].restored = world.servers[node].standing(now).into_iter().collect();
     world.review_node(node);
@@ -307,10 +292,6 @@ pub(super) fn resume(world: &mut World, client: usize) {
         world.note(What::Resumed(client));
         world.lives[client].pause(false);
         world.review_client(client);
-        // By a task of the connection's, which has its turn after others.
-        for read in world.unread.remove(&client).unwrap_or_default() {
-            world.after(2, read);
-        }
     }
 }
 
@@ -336,19 +317,19 @@ fn exceed(world: &mut World, chance: &mut Chance, fault: &'static str) {
     match fault {
         FORWARD => {
             world.fault(fault, on);
-            world.servers[node].ahead += chance.between(100_000, 5_000_000) as i64;
+            world.servers[node].change(|it| it.step += chance.between(100_000, 5_000_000) as i64);
         }
         BACK
             // No more than that in all, or S2 goes, too.
-            if world.servers[node].ahead > -400_000 => {
+            if world.servers[node].read(|it| it.step) > -400_000 => {
                 world.fault(fault, on);
-                world.servers[node].ahead -= chance.between(10_000, 300_000) as i64;
+                world.servers[node].change(|it| it.step -= chance.between(10_000, 300_000) as i64);
             }
         FLUSH => {
             let all = chance.is(30);
             for node in (0..nodes as usize).filter(|other| all || *other == node) {
                 world.fault(fault, format!("node {node}"));
-                world.servers[node].store = Store::default();
+                world.servers[node].change(|server| server.store = Store::default());
                 world.look_at_all(node);
             }
         }
@@ -370,7 +351,7 @@ fn exceed(world: &mut World, chance: &mut Chance, fault: &'static str) {
             for node in 0..nodes as usize {
                 let server = &mut world.servers[node];
                 let set = ["SET", "r0", "foreign", "NX", "PX", "300"];
-                if server.condition == Condition::Running
+                if server.condition() == Condition::Running
                     && server.command(now, &set) == redis::Value::Okay
                 {
                     world.fault(fault, format!("node {node}"));
@@ -387,12 +368,12 @@ pub(super) fn heal(world: &mut World) {
     for node in 0..world.servers.len() {
         wake(world, node);
         start(world, node);
-        for client in 0..world.ways.len() {
-            let fair = world.ways[client][node].fair;
-            world.set_weather(client, node, |weather| *weather = fair);
+        for client in 0..world.routes.len() {
+            world.deliver(client, node);
+            world.mend(client, node);
         }
     }
-    for client in 0..world.ways.len() {
+    for client in 0..world.routes.len() {
         resume(world, client);
         for part in [Part::Own, Part::Callers] {
             world.lives[client].starve(part, false);
@@ -407,8 +388,8 @@ pub(super) async fn remember(sim: Sim) {
         sleep(Duration::from_millis(700)).await;
         sim.with(|world| {
             for server in &mut world.servers {
-                if server.condition == Condition::Running {
-                    let store = server.store.clone();
+                if server.condition() == Condition::Running {
+                    let store = server.read(|server| server.store.clone());
                     server.snapshots.push(store);
                     // The older they are, the farther they are apart.
                     if server.snapshots.len() > SNAPSHOTS {

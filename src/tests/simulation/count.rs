@@ -9,18 +9,9 @@ pub(super) type Counts = BTreeMap<&'static str, u64>;
 
 /// What must occur, beside the faults.
 pub(super) const EXPECTED: &[&str] = &[
-    "request lost",
-    "answer lost",
-    "request held up by a partition",
-    "reset, request never executed",
-    "reset, request executed",
-    "reset, request executed later",
-    "push lost",
-    "push late",
-    "push doubled",
+    "reset, command lost",
+    "reset, command still runs",
     "connection replaced after timeouts",
-    "answered over an earlier connection",
-    "answer came while its client stood still",
     "late request refused",
     "batch of several",
     "vote given back",

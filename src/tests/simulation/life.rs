@@ -91,6 +91,12 @@ impl Life {
     }
 }
 
+impl PartialEq for Life {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 impl State {
     fn stands_still(&self, part: Part) -> bool {
         self.paused
@@ -169,7 +175,10 @@ impl Future for Gate {
         });
         // Only this task handles answers and pushes, so only it makes a vote count.
         if self.part == Part::Own {
-            WATCHER.with_borrow(|sim| sim.as_ref().map(Sim::look_at_counts));
+            WATCHER.with_borrow(|sim| {
+                sim.iter().for_each(|sim| sim.look_at_connections(&life));
+                sim.iter().for_each(Sim::look_at_counts);
+            });
         }
         if done.is_ready() {
             self.life.state().wakers.remove(&self.place);

@@ -21,13 +21,12 @@ mod faults;
 mod history;
 mod life;
 mod promises;
+mod routes;
 mod run;
 mod scenarios;
 mod server;
 mod sweep;
-mod way;
 mod whole;
-mod wire;
 mod work;
 mod world;
 

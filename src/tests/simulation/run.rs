@@ -1,6 +1,6 @@
 //! One run: a seed, the world and the clients that follow from it, and what became of them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
@@ -11,17 +11,19 @@ use super::{
     faults::{self, ONE_MORE, OTHER_LISTS, RATE},
     history::{History, Ms, Note, Settings, Violation, What},
     life::{self, Life, Part},
-    promises, scenarios,
+    promises,
+    routes::{self, Route},
+    scenarios,
     server::Server,
-    way::{Way, Weather},
-    wire::Wire,
     work::{Attic, Cut, Worker},
     world::Sim,
 };
 use crate::{
-    FifoRedlock,
-    node::{Context, Node},
-    runtime::Clock,
+    Builder, FifoRedlock,
+    testing::{
+        network::{Host, Link, Network},
+        server::host_name,
+    },
 };
 
 /// When the clients start: the nodes are long past their grace.
@@ -87,9 +89,8 @@ pub(super) struct Party {
 /// What does not change in a run.
 pub(super) struct Stage {
     pub(super) sim: Sim,
-    clock: Clock,
     settings: Settings,
-    fair: Weather,
+    sound: Link,
     /// How many of a hundred requests are shared.
     pub(super) readers: u64,
 }
@@ -132,18 +133,17 @@ async fn play(
     let quiet = beyond.is_none() && chance.is(30);
     let apart =
         if chance.is(80) { settings.clocks_apart().max(CLOCKS_APART) } else { CLOCKS_APART };
+    let network = Network::new();
     let servers = (0..nodes)
-        .map(|node| {
+        .map(|_| {
             let rate = chance.below(2 * rates + 1) as i64 - rates as i64;
             let apart = 1000 * apart;
-            Server::new(node, rate, chance.below(apart + 1) as i64 - apart as i64 / 2)
+            Server::new(&network, rate, chance.below(apart + 1) as i64 - apart as i64 / 2)
         })
         .collect();
-    let clock = Clock::tokio();
     let stage = Stage {
-        sim: Sim::new(clock, chance.fork(), settings.clone(), servers),
-        clock,
-        fair: Weather::fair((
+        sim: Sim::new(&network, chance.fork(), settings.clone(), servers),
+        sound: routes::link((
             chance.pick(&[0, 1, settings.delay]).min(settings.delay),
             settings.delay,
         )),
@@ -152,6 +152,9 @@ async fn play(
     };
     let sim = &stage.sim;
     life::WATCHER.set(Some(sim.clone()));
+    let observer = sim.clone();
+    *network.tap.lock().unwrap() =
+        Some(Box::new(move |exchange, reply| observer.with(|it| it.observe(exchange, reply))));
     let agenda = tokio::spawn(sim.clone().run());
     let memory = tokio::spawn(chaos::remember(sim.clone()));
     sleep(Duration::from_millis(START)).await;
@@ -253,10 +256,16 @@ async fn play(
     stage.tell_residue().await;
     agenda.abort();
     assert!(agenda.await.is_err_and(|end| end.is_cancelled()), "the agenda has panicked");
-    sim.with(|world| {
-        world.ways.clear();
-        std::mem::take(&mut world.history)
-    })
+    network.tap.lock().unwrap().take();
+    sim.with(|world| std::mem::take(&mut world.history))
+}
+
+/// Starts a client on the host that has its index.
+pub(super) fn start_client(sim: &Sim, client: usize, mut builder: Builder) -> Party {
+    let (network, life) = sim.with(|world| (world.network.clone(), world.lives[client].clone()));
+    builder.transport = Some(network.transport(client));
+    let connect = || builder.client_name(format!("client {client}")).connect_lazy().unwrap();
+    Party { redlock: life::within(&life, connect), life }
 }
 
 impl Stage {
@@ -291,19 +300,22 @@ impl Stage {
 
     /// Another client comes.
     pub(super) fn enter(&self, settings: Settings, patience: Option<u32>) -> Party {
-        let life = Life::default();
         let client = self.sim.with(|world| {
             let now = world.now();
             world.history.settings = world.history.settings.max(&settings);
             world.history.own.push(settings.clone());
-            world.lives.push(life.clone());
+            world.lives.push(Life::default());
             world.entered.push(now);
-            world.ways.push(Vec::new());
-            world.ways.len() - 1
+            let route = |_| Route::new(self.sound.clone(), !world.chance.is(settings.polled));
+            let routes = (0..settings.nodes).map(route).collect();
+            world.routes.push(routes);
+            world.network.state().hosts.resize_with(world.routes.len(), Host::default);
+            world.routes.len() - 1
         });
         let millis = Duration::from_millis;
+        let listed = (0..settings.nodes).filter(|node| Some(*node) != settings.lacks);
         let builder = FifoRedlock::builder()
-            .client_name(format!("client {client}"))
+            .nodes(listed.map(|node| format!("redis://{}", host_name(node))))
             .fifo_ephemeral_ttl(millis(settings.ephemeral))
             .node_timeout(millis(settings.node_timeout))
             .fifo_retry_delay(millis(settings.poll))
@@ -313,30 +325,9 @@ impl Stage {
             .fifo_queue_length(settings.room as u32)
             .clock_drift_factor(settings.drift as f64 / 1000.0)
             .restart_grace(millis(settings.grace));
-        // Its task is its own from the start.
-        let open = |index: usize, context: Context| {
-            let node = index + usize::from(settings.lacks.is_some_and(|lacks| lacks <= index));
-            self.sim.with(|world| {
-                if settings.lacks == Some(world.ways[client].len()) {
-                    world.ways[client].push(Way::new(context.clone(), self.fair));
-                }
-                let mut way = Way::new(context, self.fair);
-                way.listens = !world.chance.is(settings.polled);
-                world.ways[client].push(way);
-                world.connect(client, node);
-            });
-            Arc::new(Wire {
-                sim: self.sim.clone(),
-                clock: self.clock,
-                client,
-                node,
-                name: format!("node {node}").into(),
-            }) as Arc<dyn Node>
-        };
-        let connect = || builder.on_nodes(self.clock, settings.listed(), open);
-        let redlock = life::within(&life, connect);
-        self.sim.with(|world| world.clients.push(redlock.clone()));
-        Party { redlock, life }
+        let party = start_client(&self.sim, client, builder);
+        self.sim.with(|world| world.clients.push(party.redlock.clone()));
+        party
     }
 
     pub(super) fn settings(&self) -> &Settings {

@@ -1,27 +1,32 @@
-//! A simulated node: a memory node's store and the real scripts under a clock of its own, and what can befall it.
+//! What the simulation knows of an independent server: it reads the server's keys after each call, and notes what
+//! has changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, LazyLock},
+    sync::LazyLock,
+    time::Duration,
 };
 
-use redis::{Cmd, Value};
+use redis::Value;
 
 use super::{
     chaos::Memory,
     count::{count, count_reply},
     history::{History, Ms, Out, What},
+    routes::connections,
     world::World,
 };
 use crate::{
-    node::wire::{self, Invocation, Script},
+    node::wire,
     proto::resource::Resource,
-    testing::{lua, store::Store},
+    testing::{
+        network::{Exchange, Network},
+        resp::Reply,
+        server::{self as fake, Condition, Mode},
+        store::Store,
+    },
     tests::SHARED,
 };
-
-/// The nodes' clocks at the start of a run, in milliseconds.
-const EPOCH: i64 = 1_800_000_000_000;
 
 static STEPS: LazyLock<bool> = LazyLock::new(|| std::env::var("STEPS").is_ok());
 
@@ -34,63 +39,26 @@ struct Asked<'a> {
     is_first: bool,
 }
 
-/// The commands of a call, as `scripts/batch.lua` reads them. The other scripts have none.
-fn commands<'a>(invocation: &Invocation, call: &'a Cmd) -> Vec<Asked<'a>> {
-    if invocation.script != Script::Batch {
-        return Vec::new();
-    }
-    let words =
-        wire::words(call).into_iter().skip(2).map(|word| std::str::from_utf8(word).unwrap());
-    let words: Vec<&str> = words.collect();
-    let (keys, args) = words[1..].split_at(words[0].parse().unwrap());
-    let each = keys.chunks(4).zip(args[1..].chunks(8));
-    each.map(|(keys, args)| Asked {
-        key: keys[0],
-        name: args[0],
-        id: args[1],
+/// The commands of a call of `scripts/batch.lua`; `None` for any other command.
+fn commands(words: &[String]) -> Option<Vec<Asked<'_>>> {
+    let [command, _, keys, rest @ ..] = words else { return None };
+    let (keys, args) = rest.split_at_checked(keys.parse().ok()?)?;
+    let each = keys.chunks(4).zip(args.get(1..)?.chunks(8));
+    let asked = each.map(|(keys, args)| Asked {
+        key: &keys[0],
+        name: &args[0],
+        id: &args[1],
         is_first: args[2].is_empty(),
-    })
-    .collect()
-}
-
-/// How many commands a call carries.
-pub(super) fn size(invocation: &Invocation) -> u64 {
-    commands(invocation, &invocation.encode("", None)).len().max(1) as u64
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Condition {
-    Running,
-    Hung,
-    Down,
-}
-
-/// A client that listens, on a connection.
-#[derive(Debug)]
-pub(super) struct Listener {
-    pub(super) channel: Arc<str>,
-    pub(super) client: usize,
-    pub(super) epoch: u64,
+    });
+    (command == "EVALSHA" && args.len() == 2 * keys.len() + 1).then(|| asked.collect())
 }
 
 pub(super) struct Server {
-    pub(super) store: Store,
-    pub(super) condition: Condition,
-    /// Rises with every start.
-    pub(super) run: u64,
+    network: Network,
+    index: usize,
     pub(super) started: Ms,
-    /// The node's clock at its start, in whole seconds.
-    started_at: u64,
-    /// How much faster than the clients' the node's clock runs, in millionths.
-    rate: i64,
-    /// How far it is ahead, in microseconds.
-    pub(super) ahead: i64,
-    /// What a request costs it, in microseconds: it carries them out one after the other.
+    /// What a command costs it, in microseconds.
     pub(super) cost: u64,
-    /// When it is done with those that it has, in microseconds.
-    pub(super) busy_until: u64,
-    pub(super) backlog: Vec<super::world::Action>,
-    pub(super) listeners: Vec<Listener>,
     /// What it will know when it comes back.
     pub(super) left_behind: Option<(Store, Memory)>,
     /// What it knew before, the latest last.
@@ -100,8 +68,8 @@ pub(super) struct Server {
     lost: BTreeMap<(usize, u16), u64>,
     /// What stood in the memory that it last started with.
     pub(super) restored: BTreeSet<u16>,
-    /// For each request, the number of the last message that ran.
-    last_run: BTreeMap<Box<str>, u64>,
+    /// For each request, when the last command that ran was sent.
+    last_run: BTreeMap<Box<str>, Duration>,
     /// When something was done to its keys or its clock while it ran.
     pub(super) meddled: Option<Ms>,
 }
@@ -116,19 +84,17 @@ struct Seen {
 }
 
 impl Server {
-    pub(super) fn new(node: usize, rate: i64, ahead: i64) -> Self {
-        let mut server = Self {
-            store: Store::default(),
-            condition: Condition::Running,
-            run: (node as u64) << 32 | 1,
+    /// Starts a server whose clock is `step` microseconds ahead, and `drift` millionths too fast.
+    pub(super) fn new(network: &Network, drift: i64, step: i64) -> Self {
+        let fleet = &mut network.state().fleet;
+        let index = fleet.add(Mode::Standalone);
+        (fleet.servers[index].drift, fleet.servers[index].step) = (drift, step);
+        fleet.start(index);
+        Self {
+            network: network.clone(),
+            index,
             started: 0,
-            started_at: 0,
-            rate,
-            ahead,
             cost: 0,
-            busy_until: 0,
-            backlog: Vec::new(),
-            listeners: Vec::new(),
             left_behind: None,
             snapshots: vec![Store::default()],
             seen: BTreeMap::new(),
@@ -136,36 +102,28 @@ impl Server {
             restored: BTreeSet::new(),
             last_run: BTreeMap::new(),
             meddled: None,
-        };
-        server.started_at = server.millis(0) / 1000;
-        server
+        }
     }
 
-    /// The node's clock, in microseconds.
+    pub(super) fn read<T>(&self, read: impl FnOnce(&fake::Server) -> T) -> T {
+        read(&self.network.state().fleet.servers[self.index])
+    }
+
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut fake::Server) -> T) -> T {
+        self.network.change(|state| change(&mut state.fleet.servers[self.index]))
+    }
+
+    pub(super) fn condition(&self) -> Condition {
+        self.read(|server| server.condition)
+    }
+
+    /// The server's clock, in microseconds.
     pub(super) fn micros(&self, now: Ms) -> u64 {
-        let passed = now as i64 * 1000;
-        let drifted = passed / 1_000_000 * self.rate + passed % 1_000_000 * self.rate / 1_000_000;
-        (EPOCH * 1000 + passed + drifted + self.ahead) as u64
+        self.read(|server| server.micros(Duration::from_millis(now)))
     }
 
     pub(super) fn millis(&self, now: Ms) -> u64 {
         self.micros(now) / 1000
-    }
-
-    /// What `INFO` says: whole seconds of its own clock.
-    pub(super) fn uptime(&self, now: Ms) -> u64 {
-        (self.millis(now) / 1000).saturating_sub(self.started_at)
-    }
-
-    /// Starts it again, with `store` as its memory.
-    pub(super) fn start(&mut self, store: Store, now: Ms) {
-        self.store = store;
-        self.condition = Condition::Running;
-        self.run += 1;
-        self.started = now;
-        self.started_at = self.millis(now) / 1000;
-        self.backlog.clear();
-        self.listeners.clear();
     }
 
     /// Whether that call has a vote.
@@ -221,14 +179,17 @@ impl Server {
     }
 
     /// Runs a command that the node's own scripts do not send.
-    pub(super) fn command(&mut self, now: Ms, words: &[&str]) -> Value {
-        self.store.command(self.millis(now) as i64, words).unwrap()
+    pub(super) fn command(&self, now: Ms, words: &[&str]) -> Value {
+        let millis = self.millis(now) as i64;
+        self.change(|server| server.store.command(millis, words)).unwrap()
     }
 
     /// Whether it has a lock key or a line. Counters and the totals of semaphores block nobody.
     pub(super) fn is_used(&self, now: Ms) -> bool {
-        let mut keys = self.store.keys(self.millis(now) as i64);
-        keys.any(|key| !key.contains(':') || key.ends_with(":queue"))
+        let millis = self.millis(now) as i64;
+        self.read(|it| {
+            it.store.keys(millis).any(|key| !key.contains(':') || key.ends_with(":queue"))
+        })
     }
 
     /// What stands on the node for a resource. This reads the keys, so that no bug in a script can hide itself.
@@ -237,7 +198,8 @@ impl Server {
         let is_semaphore = resource >= SEMAPHORES;
         let keys =
             if is_semaphore { Resource::semaphore("", &name) } else { Resource::lock("", &name) };
-        let (keys, store) = (keys.unwrap(), &self.store);
+        let (keys, state) = (keys.unwrap(), self.network.state());
+        let store = &state.fleet.servers[self.index].store;
         let [lock, queue, waiters, _] = keys.keys();
         let (owner, waiters) =
             (store.get(millis, lock).unwrap(), store.members(millis, waiters).unwrap());
@@ -274,22 +236,22 @@ pub(super) fn place_of(name: &str) -> usize {
 }
 
 impl World {
-    /// Has a node run the message `number`, notes what that has done, and returns the reply.
-    pub(super) fn carry_out(&mut self, node: usize, number: u64, invocation: &Invocation) -> Value {
-        let now = self.now();
-        let server = &mut self.servers[node];
-        let (micros, listeners) = (server.micros(now), &server.listeners);
-        let subscribers =
-            |channel: &str| listeners.iter().filter(|it| *it.channel == *channel).count();
-        let (reply, messages) = lua::run(invocation, &mut server.store, micros, subscribers);
-        let mut told = Vec::new();
-        for message in messages {
-            let push = || wire::push(&message.payload).expect("a message of the right shape");
-            let hearing = listeners.iter().filter(|it| *it.channel == *message.channel);
-            told.extend(hearing.map(|it| (it.client, it.epoch, push())));
+    /// Notes what a command has done to an independent server. May refuse `HELLO`, as some proxies do.
+    pub(super) fn observe(&mut self, exchange: &Exchange, reply: &mut Reply) {
+        let (&Exchange { host: client, server: node, sent, .. }, now) = (exchange, self.now());
+        if exchange.words[0] == "HELLO" {
+            let route = &mut self.routes[client][node];
+            route.has_pushes ^= route.connected > 0 && self.chance.is(5);
+            if !route.has_pushes {
+                *reply = Err("ERR unknown command".to_owned());
+            }
         }
-        for (client, epoch, push) in told {
-            self.push(client, node, epoch, push);
+        let (Some(asked), Ok(reply)) = (commands(&exchange.words), &reply) else { return };
+        let cost = Duration::from_micros(asked.len() as u64 * self.servers[node].cost);
+        if !cost.is_zero() {
+            // Timers count whole milliseconds, so the server may have been free for most of the last one.
+            let earliest = Duration::from_millis(now - 1);
+            self.servers[node].change(|it| it.busy_until = it.busy_until.max(earliest) + cost);
         }
         let (_, answers) = wire::envelope(reply.clone()).expect("a reply of the right shape");
         match answers.len() {
@@ -297,8 +259,7 @@ impl World {
             1 => {}
             _ => count("batch of several"),
         }
-        let call = invocation.encode("", None);
-        let (asked, replies) = (commands(invocation, &call), wire::replies(&answers));
+        let (replies, before) = (wire::replies(&answers), self.history.notes.len());
         // By resource: the calls that have asked, and whether each is a newcomer.
         let mut callers: BTreeMap<usize, BTreeMap<u16, bool>> = BTreeMap::new();
         for (Asked { key, name, id, is_first }, reply) in asked.into_iter().zip(replies) {
@@ -311,7 +272,7 @@ impl World {
                 );
             }
             count_reply(name, &reply.expect("a command that does not fail"));
-            if self.servers[node].last_run.insert(id.into(), number) > Some(number) {
+            if self.servers[node].last_run.insert(id.into(), sent) > Some(sent) {
                 self.broken(
                     "S4",
                     &[call],
@@ -323,7 +284,16 @@ impl World {
         for (resource, callers) in callers {
             self.watch(node, resource, &callers);
         }
-        reply
+        let took = now - sent.as_millis() as Ms;
+        let gives = |note: &super::history::Note| match note.what {
+            What::Votes { call, .. } | What::Lines { call, .. } => Some(call),
+            _ => None,
+        };
+        if took > 2 * self.history.own[client].node_timeout
+            && let Some(call) = self.history.notes[before..].iter().find_map(gives)
+        {
+            self.broken("S4", &[call], format!("node {node} obeyed a command after {took} ms"));
+        }
     }
 
     /// Notes what `callers` have done to a resource, and whether a newcomer got a vote past a live waiter.
@@ -380,10 +350,12 @@ impl World {
                 // An odd stamp says that the client listens.
                 _ if !vote
                     && until % 2 == 1
-                    && !server
-                        .listeners
-                        .iter()
-                        .any(|it| it.client == self.history.call(call).client) =>
+                    && connections(
+                        &mut self.network.state(),
+                        self.history.call(call).client,
+                        node,
+                    )
+                    .all(|connection| connection.channel.is_none()) =>
                 {
                     count("waiter removed for not listening");
                     Some(Out::Unheard)

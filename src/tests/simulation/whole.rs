@@ -103,10 +103,10 @@ impl World {
         let client = self.history.call(number).client;
         let well = |client: usize| {
             let entered = now - self.entered[client];
-            let way = &self.ways[client][node];
+            let link = &self.routes[client][node].link;
             self.healthy_for(client, node) >= SETTLED.min(entered)
-                && way.weather.loses_pushes == 0
-                && way.weather.late_pushes <= way.weather.delay.1
+                && link.push_loss == 0
+                && link.most_push_delay.is_zero()
         };
         // Who uses the resource, and has not crashed; and what one that crashed has left.
         let others = self.history.numbered().filter(|(other, call)| {

@@ -1,7 +1,6 @@
-//! The world of a run: nodes, the ways between them and the clients, and what is under way.
+//! The world of a run: its network, its clients and their guards, and the history so far.
 //!
-//! Everything that will happen is an action on the agenda, in order of time and of being put there. One task
-//! carries the agenda out; clients put actions on it and never touch a node themselves.
+//! Faults that are to happen later are actions on an agenda, which one task carries out in order.
 
 use std::{
     collections::BTreeMap,
@@ -13,17 +12,12 @@ use tokio::sync::Notify;
 use super::{
     chance::Chance,
     count::count,
-    failovers::Group,
     history::{Call, History, Kind, Ms, Note, Settings, What},
     life::Life,
+    routes::Route,
     server::{Server, place_of},
-    way::Way,
 };
-use crate::{
-    FifoRedlock, LockGuard,
-    proto::{id, time::Time},
-    runtime::Clock,
-};
+use crate::{FifoRedlock, LockGuard, proto::id, runtime::Clock, testing::network::Network};
 
 /// A handle on the world.
 #[derive(Clone, Debug)]
@@ -34,7 +28,7 @@ struct Shared {
     rang: Notify,
 }
 
-pub(super) type Action = Box<dyn FnOnce(&mut World) + Send>;
+type Action = Box<dyn FnOnce(&mut World) + Send>;
 
 /// How many guards are looked at whenever something has happened. A burst leaves hundreds.
 const AT_ONCE: usize = 16;
@@ -53,11 +47,11 @@ pub(super) struct World {
     pub(super) clock: Clock,
     pub(super) chance: Chance,
     pub(super) history: History,
+    pub(super) network: Network,
+    /// The independent servers. A run of `failovers` has none, and judges only what the callers see.
     pub(super) servers: Vec<Server>,
-    /// In a run of `failovers`, this takes the place of the servers and the ways.
-    pub(super) group: Group,
     /// By client, then node.
-    pub(super) ways: Vec<Vec<Way>>,
+    pub(super) routes: Vec<Vec<Route>>,
     pub(super) lives: Vec<Life>,
     /// When each client came.
     pub(super) entered: Vec<Ms>,
@@ -68,16 +62,13 @@ pub(super) struct World {
     agenda: BTreeMap<(Ms, u64), Action>,
     entries: u64,
     rang: bool,
-    pub(super) requests: u64,
     /// The calls whose `lost()` is awaited all the time, and whether it has told.
     pub(super) watched: BTreeMap<u16, bool>,
-    /// What came for clients that stand still, and is read when they go on.
-    pub(super) unread: BTreeMap<usize, Vec<Action>>,
 }
 
 impl Sim {
     pub(super) fn new(
-        clock: Clock,
+        network: &Network,
         chance: Chance,
         settings: Settings,
         servers: Vec<Server>,
@@ -86,12 +77,12 @@ impl Sim {
         let history = History { settings, calls: vec![nobody], ..History::default() };
         Self(Arc::new(Shared {
             world: Mutex::new(World {
-                clock,
+                clock: network.clock,
+                network: network.clone(),
                 chance,
                 history,
                 servers,
-                group: Group::default(),
-                ways: Vec::new(),
+                routes: Vec::new(),
                 lives: Vec::new(),
                 entered: Vec::new(),
                 guards: Vec::new(),
@@ -100,9 +91,7 @@ impl Sim {
                 agenda: BTreeMap::new(),
                 entries: 0,
                 rang: false,
-                requests: 0,
                 watched: BTreeMap::new(),
-                unread: BTreeMap::new(),
             }),
             rang: Notify::new(),
         }))
@@ -147,11 +136,11 @@ impl Sim {
             match next.into_iter().chain(last).min() {
                 None => rung.await,
                 Some(at) => {
-                    let at = Time::default().plus(std::time::Duration::from_millis(at));
+                    let left = std::time::Duration::from_millis(at).saturating_sub(clock.elapsed());
                     tokio::select! {
                         biased;
                         () = rung => {}
-                        () = clock.sleep_until(at) => {}
+                        () = clock.sleep_until(clock.now().plus(left)) => {}
                     }
                 }
             }
@@ -321,7 +310,7 @@ impl Sim {
 
 impl World {
     pub(super) fn now(&self) -> Ms {
-        self.clock.now().since(Time::default()).as_millis() as Ms
+        self.clock.elapsed().as_millis() as Ms
     }
 
     pub(super) fn note(&mut self, what: What) {

@@ -1,13 +1,15 @@
-//! Failovers: the real client and the real terms on one replicated group behind an address.
+//! Failovers: the real client on one replicated deployment of each topology, or on a lone server that restarts.
 //!
-//! A run is a `storm` of failovers and other faults under the usual workload, or takes one `line` of waiters through one
-//! failover. `SCENARIO` chooses one of the two. The group is not among the world's servers, so only what the callers
-//! see is judged. All faults stay within the assumptions, and the clocks differ but run at the same rate.
+//! A run is a `storm` of failovers and other faults under the usual workload, takes one `line` of waiters through one
+//! failover, or has others attempt a `takeover` from a holder that stays behind. `SCENARIO` chooses one of the three.
+//! Only what the callers see is judged. All faults stay within the assumptions.
 
-mod group;
-mod node;
+mod events;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use futures::future::join_all;
 use tokio::{
@@ -15,45 +17,40 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub(super) use self::group::Group;
-use self::{
-    group::{ATTACHED, BACK, Member, THERE},
-    node::GroupNode,
+use self::events::{
+    ATTACHED, BLIND, CRASH, CUT, DNS, Group, PLANNED, RESET, RESTART, SLOT_MOVE, SPLIT, STALL,
+    Truth, blind, cut, disturb, stall,
 };
 use super::{
     chance::Chance,
-    chaos,
     count::{self, count},
     history::{Call, History, Kind, Ms, Settings, What},
-    life::{self, Life, Part},
-    promises,
+    life::{Life, Part},
+    promises, routes,
     run::{self, Outcome, Party},
-    server::{Condition, SEMAPHORES},
+    server::SEMAPHORES,
     work::{Attic, Worker},
     world::{Sim, World},
 };
-use crate::{FifoRedlock, node::Node, runtime::Clock};
-
-const CRASH: &str = "failover: the primary crashes";
-const SPLIT: &str = "failover: the old primary stays alive";
-const PLANNED: &str = "failover: planned";
-const KINDS: &[&str] = &[CRASH, SPLIT, SPLIT, PLANNED, PLANNED];
-const STALL: &str = "a replica stalls";
-const CUT: &str = "a route is cut silently";
-const BLIND: &str = "a client can open no connection";
+use crate::{
+    FifoRedlock, LockGuard,
+    testing::{Topology, deployment::Deployment, network::Network, server::SERVICE},
+};
 
 /// What must occur in a sweep.
 pub(super) const EXPECTED: &[&str] = &[
     CRASH,
     SPLIT,
     PLANNED,
+    SLOT_MOVE,
+    RESTART,
     STALL,
     CUT,
     BLIND,
+    DNS,
+    RESET,
     "failback",
-    "stream continued",
-    "full resynchronization",
-    "answer waited for a confirmation",
+    "a proxy moves a connection",
     "order checked",
     "pause checked",
 ];
@@ -75,64 +72,197 @@ pub(super) fn run(seed: u64) -> Outcome {
     Outcome { violations: violations.collect(), history, counts: count::take(), beyond: None }
 }
 
-struct Stage {
-    sim: Sim,
-    chance: Chance,
-    parties: Vec<Party>,
+/// What is fixed for a run.
+#[derive(Clone, Copy, Debug)]
+struct Setup {
+    /// `None` for a lone server.
+    topology: Option<Topology>,
+    replicas: usize,
+    partitions: usize,
     grace: Ms,
     /// `address_lag`.
     lag: Ms,
-    /// How far the members' clocks are apart at most.
+    /// How far the servers' clocks are apart at most.
     apart: Ms,
+    /// The longest that a message takes.
+    delay: Ms,
+    proxy: Option<Proxy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Proxy {
+    /// A primary sees all its replicas at one address.
+    Mesh,
+    /// Connections stay open while the address moves.
+    Switch,
+    /// The URL has one address for all sentinels. Clients must refuse that.
+    Balancer,
+}
+
+struct Stage {
+    sim: Sim,
+    chance: Chance,
+    setup: Setup,
+    group: Group,
+    parties: Vec<Party>,
+    agenda: JoinHandle<()>,
 }
 
 async fn play(mut chance: Chance) -> History {
-    let drawn = if chance.is(25) { "storm" } else { "line" };
+    let drawn = chance.pick(&["storm", "line", "line", "takeover"]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
-    let (grace, lag) = (chance.pick(&[3000, 6000, 6000, 12_000]), chance.pick(&[500, 5000, 5000]));
-    let (apart, members) = (chance.pick(&[0, 0, 40, 500, 500]), chance.pick(&[2, 3, 3]));
-    let settings = Settings { grace, delay: chance.pick(&[1, 2, 5]), ..Settings::default() };
-    let sim = Sim::new(Clock::tokio(), chance.fork(), settings, Vec::new());
-    // The first primary is past its grace.
-    sleep(Duration::from_millis(grace + 3000)).await;
-    let agenda = tokio::spawn(sim.clone().run());
-    sim.with(|world| {
-        let member = |index| Member::new(index, chance.below(apart + 1));
-        world.group.members = (0..members).map(member).collect();
-        world.note(What::Plays(format!("{scenario}, {members} members, lag {lag}, apart {apart}")));
-        world.group.routes.resize_with(CLIENTS, Default::default);
-        world.lives.resize_with(CLIENTS, Life::default);
-        world.history.own = vec![world.history.settings.clone(); CLIENTS];
-        world.replicate();
-        // A lone replica may even lack the marker.
-        if members == 2 && chance.is(20) {
-            stall(world, 1, 10_000);
+    let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
+    let is_takeover = scenario == "takeover";
+    let topology = Some(chance.pick(&topologies)).filter(|_| !is_takeover || chance.is(85));
+    let proxies = match topology {
+        Some(Topology::Address) => [Some(Proxy::Mesh), Some(Proxy::Switch), None, None],
+        Some(Topology::Sentinel) if is_takeover => {
+            [Some(Proxy::Balancer), Some(Proxy::Mesh), None, None]
         }
-    });
-    let parties = (0..CLIENTS).map(|client| start(&sim, client, lag)).collect();
-    let mut stage = Stage { sim: sim.clone(), chance, parties, grace, lag, apart };
-    sleep(Duration::from_millis(ATTACHED)).await;
-    let tasks = if scenario == "storm" { stage.storm().await } else { stage.line().await };
-    stage.settle(tasks).await;
-    agenda.abort();
-    assert!(agenda.await.is_err_and(|end| end.is_cancelled()), "the agenda has panicked");
-    sim.with(|world| std::mem::take(&mut world.history))
-}
-
-/// Starts a process on the machine of `client`.
-fn start(sim: &Sim, client: usize, lag: Ms) -> Party {
-    let (clock, life, grace) =
-        sim.with(|world| (world.clock, world.lives[client].clone(), world.history.settings.grace));
-    let builder = FifoRedlock::builder()
-        .client_name(format!("client {client}"))
-        .restart_grace(Duration::from_millis(grace))
-        .address_lag(Duration::from_millis(lag));
-    let open =
-        |_, context| Arc::new(GroupNode::open(sim.clone(), client, context)) as Arc<dyn Node>;
-    Party { redlock: life::within(&life, || builder.on_nodes(clock, 1, open)), life }
+        _ => [None; 4],
+    };
+    let setup = Setup {
+        topology,
+        replicas: chance.pick(&[1, 2, 2]),
+        partitions: if scenario == "line" { 1 } else { chance.pick(&[1, 1, 4]) },
+        grace: chance.pick(&[3000, 6000, 6000, 12_000]),
+        lag: chance.pick(&[500, 5000, 5000]),
+        apart: chance.pick(&[0, 0, 40, 500, 500]),
+        delay: chance.pick(&[1, 2, 5]),
+        proxy: chance.pick(&proxies),
+    };
+    let mut stage = Stage::new(setup, chance).await;
+    stage.sim.note(What::Plays(format!("{scenario}, {setup:?}")));
+    let tasks = match &*scenario {
+        "storm" => stage.storm().await,
+        "line" => stage.line().await,
+        _ => stage.takeover().await,
+    };
+    stage.settle(tasks).await
 }
 
 impl Stage {
+    /// Starts the servers and the clients, and waits until the replicas may be promoted.
+    async fn new(setup: Setup, mut chance: Chance) -> Self {
+        let Setup { topology, grace, delay, .. } = setup;
+        let (network, settings) =
+            (Network::new(), Settings { grace, delay, ..Settings::default() });
+        let sim = Sim::new(&network, chance.fork(), settings.clone(), Vec::new());
+        let replicas = topology.map_or(0, |_| setup.replicas);
+        let deployment = Deployment::start(
+            &mut network.state(),
+            topology.unwrap_or(Topology::Address),
+            replicas,
+        );
+        let shards = deployment.shards.len();
+        let members = |shard| (0..=replicas).map(|index| shard + index * shards).collect();
+        let (members, attached, known) = ((0..shards).map(members).collect(), [].into(), [].into());
+        let truth = Arc::new(Mutex::new(Truth { deployment, members, attached, known }));
+        let keeps_connections = setup.proxy == Some(Proxy::Switch);
+        if setup.proxy == Some(Proxy::Mesh) {
+            *network.tap.lock().unwrap() = Some(Box::new(events::mesh));
+        }
+        sim.with(|world| {
+            world.lives.resize_with(CLIENTS, Life::default);
+            world.history.own = vec![settings; CLIENTS];
+            let sentinels = events::sentinels(world);
+            network.change(|state| {
+                for server in 0..state.fleet.servers.len() {
+                    state.fleet.servers[server].step = 1000 * chance.below(setup.apart + 1) as i64;
+                    state.fleet.servers[server].replication.lag = chance.millis(100);
+                    *state.link(0, server) = routes::link((1, delay));
+                }
+                state.hosts = vec![state.hosts[0].clone(); CLIENTS];
+                for host in state.hosts.iter_mut().filter(|_| !sentinels.is_empty()) {
+                    host.names.insert("sentinels".to_owned(), [chance.pick(&sentinels)].into());
+                }
+            });
+            // A lone replica may even lack the marker.
+            if replicas == 1 && shards == 1 && chance.is(20) {
+                stall(world, 1, 10_000);
+            }
+        });
+        let (group, agenda) =
+            (Group { topology, keeps_connections, truth }, tokio::spawn(sim.clone().run()));
+        let mut stage = Self { sim, chance, setup, group, parties: Vec::new(), agenda };
+        stage.parties = (0..CLIENTS).map(|client| stage.start(client)).collect();
+        sleep(Duration::from_millis(ATTACHED)).await;
+        stage
+    }
+
+    /// Starts a process on the host of `client`.
+    fn start(&self, client: usize) -> Party {
+        let url = match self.setup.proxy {
+            Some(Proxy::Balancer) => format!("redis+sentinel://sentinels/{SERVICE}"),
+            _ => self.group.truth.lock().unwrap().deployment.url.clone(),
+        };
+        let builder = FifoRedlock::builder()
+            .nodes([url])
+            .slots(self.setup.partitions)
+            .restart_grace(Duration::from_millis(self.setup.grace))
+            .address_lag(Duration::from_millis(self.setup.lag));
+        run::start_client(&self.sim, client, builder)
+    }
+
+    /// One of the kinds of failover that the topology has.
+    fn kind(&mut self) -> &'static str {
+        match self.setup.topology {
+            None => RESTART,
+            Some(Topology::Cluster) if self.chance.is(20) => SLOT_MOVE,
+            Some(_) => self.chance.pick(&[CRASH, SPLIT, SPLIT, PLANNED, PLANNED]),
+        }
+    }
+
+    fn fail_over(&mut self, kind: &'static str, lags: &[Ms]) {
+        let any = self.chance.below(self.group.truth.lock().unwrap().members.len() as u64) as usize;
+        self.sim.with(|world| {
+            let shard = if self.setup.partitions > 1 { any } else { self.group.busy_shard(world) };
+            self.group.fail_over(world, kind, shard, lags);
+        });
+    }
+
+    /// Has a holder stay with the old primary, or be cut off from all servers, while the other clients want its lock.
+    async fn takeover(&mut self) -> Vec<JoinHandle<()>> {
+        let (resource, ttl) = (self.chance.below(8) as usize, self.chance.pick(&[3000, 12_000]));
+        let mut tasks = vec![self.contend(0, resource, ttl, 90_000)];
+        sleep(Duration::from_millis(self.chance.between(1500, 4000))).await;
+        let (kind, mut lags, stays) = (self.kind(), self.lags(), self.chance.below(3));
+        lags[0] = self.setup.lag;
+        self.fail_over(kind, &lags);
+        self.sim.with(|world| match stays {
+            0 => blind(world, 0, 60_000),
+            1 => {
+                let servers = world.network.state().fleet.servers.len();
+                (0..servers).for_each(|server| cut(world, (0, server), [true; 2], 20_000));
+            }
+            _ => {}
+        });
+        for client in 1..CLIENTS {
+            sleep(self.chance.millis(2500)).await;
+            // A new client takes a lone server that has restarted for a new deployment (assumption 1).
+            if kind != RESTART && self.chance.is(50) {
+                self.parties[client] = self.start(client);
+            }
+            tasks.push(self.contend(client, resource, ttl, 300));
+        }
+        tasks
+    }
+
+    /// Starts a task that waits for a lock, and holds it for `holds` or until it is lost.
+    fn contend(&self, client: usize, resource: usize, ttl: Ms, holds: Ms) -> JoinHandle<()> {
+        let (Party { redlock, life }, sim) = (&self.parties[client], self.sim.clone());
+        let call = sim.with(|world| world.call(Call::new(client, resource, Kind::Lock, ttl)));
+        let lock = redlock.lock(format!("r{resource}"), Duration::from_millis(ttl)).wait_forever();
+        let task = async move {
+            sim.note(What::Asks(call));
+            match lock.await {
+                Ok(guard) => hold(&sim, call, guard, holds).await,
+                Err(error) => sim.note(What::Failed(call, error.to_string())),
+            }
+        };
+        tokio::spawn(life.gate(Part::Callers, Box::pin(task)))
+    }
+
     /// Has failovers and other faults befall clients that use every kind of lock.
     async fn storm(&mut self) -> Vec<JoinHandle<()>> {
         let (end, attic) = (self.sim.now() + 60_000, Attic::default());
@@ -158,8 +288,8 @@ impl Stage {
         while self.sim.now() < end {
             sleep(self.chance.millis(3000)).await;
             if self.chance.is(rate) {
-                let (kind, lags) = (self.chance.pick(KINDS), self.lags());
-                self.sim.with(|world| fail_over(world, kind, &lags));
+                let (kind, lags) = (self.kind(), self.lags());
+                self.fail_over(kind, &lags);
             } else {
                 self.sim.with(disturb);
             }
@@ -172,18 +302,18 @@ impl Stage {
         // The holder moves on with a short lease, whose key then expires among the waiters on the old primary.
         let is_parted = self.chance.is(15);
         let (kind, lags, ttl) = if is_parted {
-            (SPLIT, vec![0, self.lag, self.lag], 3000)
+            (SPLIT, vec![0, self.setup.lag, self.setup.lag], 3000)
         } else {
             let lags = if self.chance.is(40) { vec![0; CLIENTS] } else { self.lags() };
-            (self.chance.pick(KINDS), lags, self.chance.pick(&[3000, 4000, 12_000]))
+            (self.kind(), lags, self.chance.pick(&[3000, 4000, 12_000]))
         };
         let is_prompt = lags == [0; CLIENTS];
         let resource = self.chance.pick(&[0, 0, 0, SEMAPHORES]);
         let holds = self.chance.pick(&[1200, 8000, 30_000, 30_000]);
         if !is_parted && self.chance.is(50) {
             // The successor will know nothing of the line.
-            self.sim
-                .with(|world| (1..world.group.members.len()).for_each(|it| stall(world, it, 1000)));
+            let members = self.group.truth.lock().unwrap().members.concat();
+            self.sim.with(|world| members.iter().for_each(|it| stall(world, *it, 1000)));
         }
         let mut line = vec![self.queue(0, resource, ttl, holds).await];
         for client in [1, 2, 1] {
@@ -191,18 +321,22 @@ impl Stage {
             line.push(self.queue(client, resource, ttl, holds).await);
         }
         sleep(Duration::from_millis(self.chance.between(200, 800))).await;
-        self.sim.with(|world| fail_over(world, kind, &lags));
+        self.fail_over(kind, &lags);
         let is_left_behind = !is_parted && self.chance.is(50);
         if is_left_behind {
             self.sim.with(|world| blind(world, 0, 30_000));
         }
-        let is_smooth =
-            kind == PLANNED && is_prompt && !is_left_behind && self.apart == 0 && self.grace > 3000;
+        let is_smooth = kind == PLANNED
+            && is_prompt
+            && !is_left_behind
+            && self.setup.proxy != Some(Proxy::Mesh)
+            && self.setup.apart == 0
+            && self.setup.grace > 3000;
         if is_smooth {
             count("pause checked");
             self.expect_lock("planned", 0, Duration::from_secs(3)).await;
         }
-        self.parties[2] = start(&self.sim, 2, self.lag);
+        self.parties[2] = self.start(2);
         line.push(self.queue(2, resource, ttl, 300).await);
         let (calls, tasks): (Vec<u16>, Vec<_>) = line.into_iter().unzip();
         // A waiter lets others pass if it has left a primary that still grants, or has not reached one that does (F2).
@@ -251,12 +385,8 @@ impl Stage {
         let mut ticket = ticket.expect("a request that waits through the failover");
         sim.note(What::Recorded(call));
         let task = async move {
-            let guard =
-                Arc::new(ticket.acquire().await.expect("a ticket that outlasts the failover"));
-            sim.follow(call, &guard);
-            let _ = timeout(Duration::from_millis(holds), guard.lost()).await;
-            sim.look_at_guards();
-            sim.note(What::Releases(call));
+            let guard = ticket.acquire().await.expect("a ticket that outlasts the failover");
+            hold(&sim, call, guard, holds).await;
         };
         (call, tokio::spawn(life.gate(Part::Callers, Box::pin(task))))
     }
@@ -264,23 +394,26 @@ impl Stage {
     /// How late each client's address moves. The extremes are the hardest cases.
     fn lags(&mut self) -> Vec<Ms> {
         let lag = |_| {
-            let any = self.chance.below(self.lag);
-            self.chance.pick(&[0, 0, any, self.lag, self.lag])
+            let any = self.chance.below(self.setup.lag);
+            self.chance.pick(&[0, 0, any, self.setup.lag, self.setup.lag])
         };
         (0..CLIENTS).map(lag).collect()
     }
 
     /// Expects all requests to end, and every client to work afterwards.
-    async fn settle(&self, tasks: Vec<JoinHandle<()>>) {
+    async fn settle(self, tasks: Vec<JoinHandle<()>>) -> History {
         match timeout(SETTLED, join_all(tasks)).await {
             Ok(ends) => ends.into_iter().for_each(Result::unwrap),
             Err(_) => {
                 self.sim.with(|world| world.broken("L1", &[], "a request still waits".into()))
             }
         }
-        for client in 0..CLIENTS {
+        for client in (0..CLIENTS).filter(|_| self.setup.proxy != Some(Proxy::Balancer)) {
             self.expect_lock("L1", client, SETTLED).await;
         }
+        self.agenda.abort();
+        assert!(self.agenda.await.is_err_and(|end| end.is_cancelled()), "the agenda has panicked");
+        self.sim.with(|world| std::mem::take(&mut world.history))
     }
 
     /// Notes `promise` as broken unless the client gets a free lock `within` that time.
@@ -292,69 +425,12 @@ impl Stage {
     }
 }
 
-/// Promotes a replica, if one is fit. The other members learn of it sooner or later.
-fn fail_over(world: &mut World, kind: &'static str, lags: &[Ms]) {
-    let (old, candidates) = (world.group.primary, world.candidates());
-    if candidates.is_empty() {
-        return;
-    }
-    let (new, is_silent) = (world.chance.pick(&candidates), world.chance.is(40));
-    world.fault(kind, format!("member {old} to {new}, silent: {is_silent}, lags {lags:?}"));
-    if kind == PLANNED {
-        world.copy(new);
-    }
-    world.promote(new, is_silent, lags);
-    if kind == CRASH {
-        world.group.members[old].server.condition = Condition::Down;
-        for client in (0..CLIENTS).filter(|_| is_silent) {
-            cut(world, (client, old), &[THERE, BACK], 10_000);
-        }
-    }
-    let usual = world.chance.pick(&[0, 40_000]);
-    for member in 0..world.group.members.len() {
-        if kind == PLANNED {
-            world.group.members[member].stalls_until = 0;
-            world.follow_primary(member);
-        } else {
-            let late = world.chance.pick(&[usual, usual, usual, usual, 300, 4000]);
-            world.after(late, move |world| world.follow_primary(member));
-        }
-    }
-}
-
-/// One fault that is no failover.
-fn disturb(world: &mut World) {
-    let client = world.chance.below(CLIENTS as u64) as usize;
-    let member = world.chance.below(world.group.members.len() as u64) as usize;
-    let most = world.chance.pick(&[500, 4000, 20_000]);
-    let lasts = world.chance.below(most);
-    match world.chance.below(8) {
-        0..3 => stall(world, member, lasts),
-        3..5 => {
-            let directions = world.chance.pick::<&[usize]>(&[&[THERE], &[BACK], &[THERE, BACK]]);
-            cut(world, (client, member), directions, lasts);
-        }
-        5..7 => blind(world, client, lasts),
-        _ => chaos::pause(world, client, lasts, format!("client {client}, {lasts} ms")),
-    }
-}
-
-fn stall(world: &mut World, member: usize, lasts: Ms) {
-    world.fault(STALL, format!("member {member}, {lasts} ms"));
-    world.group.members[member].stalls_until = world.now() + lasts;
-}
-
-fn blind(world: &mut World, client: usize, lasts: Ms) {
-    world.fault(BLIND, format!("client {client}, {lasts} ms"));
-    world.group.routes[client].is_blind_until = world.now() + lasts;
-}
-
-fn cut(world: &mut World, (client, member): (usize, usize), directions: &[usize], lasts: Ms) {
-    world.fault(CUT, format!("client {client}, member {member}, {directions:?}, {lasts} ms"));
-    let until = world.now() + lasts;
-    for direction in directions {
-        world.group.routes[client].hold(member, *direction, until);
-    }
+async fn hold(sim: &Sim, call: u16, guard: LockGuard, holds: Ms) {
+    let guard = Arc::new(guard);
+    sim.follow(call, &guard);
+    let _ = timeout(Duration::from_millis(holds), guard.lost()).await;
+    sim.look_at_guards();
+    sim.note(What::Releases(call));
 }
 
 /// Notes any two calls of a line that exclude each other and were served out of order.

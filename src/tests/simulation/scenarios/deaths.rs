@@ -144,9 +144,9 @@ impl Scenario<'_> {
         sleep(Duration::from_millis(self.round_trips(4))).await;
         let (third, comes) = self.waits(next, TTL);
         sleep(Duration::from_millis(self.round_trips(4))).await;
-        self.weather(sleeper, |weather, _| {
-            weather.late_pushes = 2 * ephemeral;
-            weather.doubles_pushes = 50;
+        self.change_links(sleeper, |link, _| {
+            link.most_push_delay = Duration::from_millis(2 * ephemeral);
+            link.push_repeats = 50;
         });
         let bound = self.span(TTL) * 101 / 100 + self.poll() + self.round_trips(4);
         // Not less, or it may wake just in time to be first again.

@@ -22,13 +22,13 @@ use super::{
     chaos::{self, Memory},
     history::{Call, Kind, Ms, Note, Settings, What},
     life::{self, Life, Part},
+    routes::{self, NOTICED},
     run::{Party, Stage},
     server::{SEMAPHORES, Server},
-    way::{NOTICED, Weather},
     work::Cut,
     world::World,
 };
-use crate::{Error, LockGuard, LockRequest, Ticket};
+use crate::{Error, LockGuard, LockRequest, Ticket, testing::network::Link};
 
 /// No scenario waits for longer than this.
 const NEVER: Duration = Duration::from_secs(60);
@@ -327,21 +327,20 @@ impl Scenario<'_> {
     /// From now on each node is that far from a client, and that is healthy.
     fn slow(&mut self, client: usize, mut delay: impl FnMut(usize) -> (Ms, Ms)) {
         for node in 0..self.stage.settings().nodes {
-            let fair = Weather::fair(delay(node));
             self.stage.sim.with(|world| {
-                world.ways[client][node].fair = fair;
-                world.set_weather(client, node, |weather| *weather = fair);
+                world.routes[client][node].sound = routes::link(delay(node));
+                world.mend(client, node);
             });
         }
     }
 
-    /// Changes the weather between a client and each node.
-    fn weather(&mut self, client: usize, mut change: impl FnMut(&mut Weather, &mut Chance)) {
+    /// Changes the link between a client and each node.
+    fn change_links(&mut self, client: usize, mut change: impl FnMut(&mut Link, &mut Chance)) {
         for node in 0..self.stage.settings().nodes {
             let chance = &mut *self.chance;
             self.stage
                 .sim
-                .with(|world| world.set_weather(client, node, |weather| change(weather, chance)));
+                .with(|world| world.change_link(client, node, |link| change(link, chance)));
         }
     }
 
@@ -349,7 +348,9 @@ impl Scenario<'_> {
     fn cut(&self, party: usize, nodes: Range<usize>, is_cut: bool) {
         for node in nodes {
             self.stage.sim.with(|world| {
-                world.set_weather(party, node, |it| (it.cut_there, it.cut_back) = (is_cut, is_cut));
+                world.change_link(party, node, |it| {
+                    (it.blocks_commands, it.blocks_replies) = (is_cut, is_cut)
+                });
                 world.note(What::Cut { client: party, node, is_cut });
             });
         }

@@ -47,7 +47,7 @@ impl Scenario<'_> {
         let cut = |scenario: &Self, cut: bool| {
             scenario.stage.sim.with(|world| {
                 for node in &ahead {
-                    world.set_weather(party, *node, |weather| weather.cut_there = cut);
+                    world.change_link(party, *node, |link| link.blocks_commands = cut);
                     world.reset(party, *node);
                 }
             });
@@ -74,7 +74,8 @@ impl Scenario<'_> {
         let mut saved = None;
         for step in 0..steps {
             if step == saved_at {
-                let store = self.stage.sim.with(|world| world.servers[forgets].store.clone());
+                let store =
+                    self.stage.sim.with(|world| world.servers[forgets].read(|it| it.store.clone()));
                 saved = Some(store);
             }
             if let Some(store) = saved.take_if(|_| step == back_at) {
@@ -121,7 +122,7 @@ impl Scenario<'_> {
             self.stage.sim.with(|world| {
                 for node in away {
                     if alone {
-                        world.set_weather(party, node, |weather| weather.cut_there = true);
+                        world.change_link(party, node, |link| link.blocks_commands = true);
                         world.reset(party, node);
                     } else {
                         chaos::hang(world, node, 60_000, format!("node {node}, for a step"));
@@ -141,13 +142,11 @@ impl Scenario<'_> {
     pub(super) async fn stalls_before_writing(&mut self) {
         let (party, next, nodes) =
             (self.enter_patiently(), self.enter(), self.stage.settings().nodes);
-        self.weather(party, |weather, _| weather.detains = true);
+        self.change_links(party, |link, _| link.blocks_commands = true);
         let (call, waits) = self.waits(party, TTL);
         sleep(Duration::from_millis(1)).await;
         self.stalls(party, 400_000).await;
-        self.stage
-            .sim
-            .with(|world| (0..nodes).for_each(|node| world.deliver_detained(party, node)));
+        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(party, node)));
         if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
             self.releases(call, guard).await;
         }
@@ -160,12 +159,10 @@ impl Scenario<'_> {
         let Settings { nodes, node_timeout, .. } = *self.stage.settings();
         let party = self.enter();
         self.stalls(party, 200_100).await;
-        self.weather(party, |weather, _| weather.detains = true);
+        self.change_links(party, |link, _| link.blocks_commands = true);
         self.tries(party).await;
         sleep(Duration::from_millis(node_timeout + 20)).await;
-        self.stage
-            .sim
-            .with(|world| (0..nodes).for_each(|node| world.deliver_detained(party, node)));
+        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(party, node)));
     }
 
     /// S2, R9: one counter of a quorum is ahead, and the token that it gives never reaches the one node that the next
@@ -177,7 +174,9 @@ impl Scenario<'_> {
         self.cut(late, self.stage.settings().quorum..self.stage.settings().nodes, true);
         let _waits = self.waits(late, 500);
         sleep(Duration::from_millis(7)).await;
-        self.stage.sim.with(|world| world.set_weather(late, SHARED, |it| it.loses_requests = 100));
+        self.stage
+            .sim
+            .with(|world| world.change_link(late, SHARED, |it| it.blocks_commands = true));
         let (call, guard) = self.lock(other, TTL).await;
         self.dies(late);
         self.releases(call, guard).await;
@@ -262,7 +261,7 @@ impl Scenario<'_> {
             if let Ok(Ok(guard)) = timeout(NEVER, between.1).await {
                 self.releases(between.0, guard).await;
             }
-            self.stage.sim.with(|world| world.deliver_detained(late, SHARED));
+            self.stage.sim.with(|world| world.deliver(late, SHARED));
         };
         join(takes, meanwhile).await;
     }
@@ -271,7 +270,7 @@ impl Scenario<'_> {
     /// as long as it was ahead.
     fn set_right(&self, node: usize, ahead: Ms) {
         self.stage.sim.with(|world| {
-            world.servers[node].ahead -= ahead as i64 * 1000;
+            world.servers[node].change(|server| server.step -= ahead as i64 * 1000);
             let on = format!("node {node}, its clock is right again");
             chaos::crash(world, node, 0, chaos::Memory::Empty, on);
         });
@@ -301,9 +300,8 @@ impl Scenario<'_> {
     /// Replaces the client's connection to [`SHARED`] with one that `detains` its commands, or with a sound one.
     async fn detain(&self, party: usize, detains: bool) {
         self.stage.sim.with(|world| {
-            world.set_weather(party, SHARED, |weather| weather.detains = detains);
-            world.reset(party, SHARED);
-            world.connect(party, SHARED);
+            world.change_link(party, SHARED, |link| link.blocks_commands = detains);
+            world.strand(party, SHARED);
         });
         sleep(Duration::from_millis(self.round_trips(1))).await;
     }

@@ -1,0 +1,84 @@
+//! The deployments that clients can be given: which servers exist, and how clients find the primary.
+
+use super::{
+    network::State,
+    server::{Mode, PORT, SERVICE, ServerId, Shard, host_name},
+};
+use crate::node::HASH_SLOTS;
+
+/// The name that leads to the primary of [`Topology::Address`].
+pub(crate) const ENDPOINT: &str = "memory-primary";
+
+/// How long the servers of a replicated deployment have been up, in seconds. Young ones would be in
+/// their restart grace.
+const AGE: u64 = 30 * 86_400;
+
+/// How clients find the primary of a [replicated](super::MemoryCluster::replicated) deployment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Topology {
+    /// A host name follows the primary, as on most managed services.
+    Address,
+    /// Three sentinels name the primary.
+    Sentinel,
+    /// A Redis Cluster of three shards.
+    Cluster,
+}
+
+/// Replicated servers, which clients take for one node.
+#[derive(Clone, Debug)]
+pub(crate) struct Deployment {
+    pub(crate) url: String,
+    /// The true primaries. Sentinels, members of a cluster and DNS may be behind.
+    pub(crate) shards: Vec<Shard>,
+}
+
+impl Deployment {
+    /// Starts the primaries, then their replicas, then the sentinels.
+    pub(crate) fn start(state: &mut State, topology: Topology, replicas: usize) -> Self {
+        let (first, fleet) = (state.fleet.servers.len(), &mut state.fleet);
+        let (mode, count) =
+            if topology == Topology::Cluster { (Mode::Cluster, 3) } else { (Mode::Standalone, 1) };
+        let shard = |index| Shard {
+            slots: index * HASH_SLOTS / count..(index + 1) * HASH_SLOTS / count,
+            primary: fleet.add(mode),
+            epoch: 0,
+        };
+        let shards: Vec<Shard> = (0..count).map(shard).collect();
+        for shard in shards.iter().cycle().take(count * replicas) {
+            let replica = fleet.add(mode);
+            fleet.follow(replica, shard.primary);
+        }
+        let url = match topology {
+            Topology::Address => format!("redis://{ENDPOINT}"),
+            Topology::Cluster => format!("redis+cluster://{}", list(first..fleet.servers.len())),
+            Topology::Sentinel => {
+                let sentinels = list((0..3).map(|_| fleet.add(Mode::Sentinel)));
+                format!("redis+sentinel://{sentinels}/{SERVICE}")
+            }
+        };
+        fleet.servers[first..].iter_mut().for_each(|server| server.started -= AGE);
+        let deployment = Self { url, shards };
+        deployment.announce(state);
+        deployment
+    }
+
+    /// Promotes a replica. Nobody knows yet.
+    pub(crate) fn promote(&mut self, state: &mut State, shard: usize, replica: ServerId) {
+        state.fleet.promote(replica);
+        let shard = &mut self.shards[shard];
+        (shard.primary, shard.epoch) = (replica, shard.epoch + 1);
+    }
+
+    /// Tells all servers and the DNS of all hosts who the primaries are.
+    pub(crate) fn announce(&self, state: &mut State) {
+        state.fleet.servers.iter_mut().for_each(|server| server.view.clone_from(&self.shards));
+        for host in &mut state.hosts {
+            host.names.insert(ENDPOINT.to_owned(), [self.shards[0].primary].into());
+        }
+    }
+}
+
+fn list(servers: impl Iterator<Item = ServerId>) -> String {
+    servers.map(|server| format!("{}:{PORT}", host_name(server))).collect::<Vec<_>>().join(",")
+}

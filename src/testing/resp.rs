@@ -1,0 +1,71 @@
+//! The server's side of RESP, the Redis protocol.
+
+use redis::Value;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
+
+/// A command's result, or the message of its error reply.
+pub(crate) type Reply = Result<Value, String>;
+
+/// Reads the words of the next command; `None` at the end of the stream.
+pub(super) async fn read_command(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<String>> {
+    let mut words = Vec::new();
+    for _ in 0..read_length(stream).await? {
+        let length = read_length(stream).await?;
+        let mut word = vec![0; length + 2];
+        stream.read_exact(&mut word).await.ok()?;
+        word.truncate(length);
+        words.push(String::from_utf8(word).ok()?);
+    }
+    Some(words)
+}
+
+/// Reads a line such as `*3` or `$5`.
+async fn read_length(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<usize> {
+    let mut line = String::new();
+    stream.read_line(&mut line).await.ok()?;
+    line.get(1..)?.trim_end().parse().ok()
+}
+
+pub(super) fn encode(reply: &Reply) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    match reply {
+        Ok(value) => write_value(&mut bytes, value),
+        Err(message) => write_line(&mut bytes, b'-', message.replace('\n', " ")),
+    }
+    bytes
+}
+
+fn write_value(bytes: &mut Vec<u8>, value: &Value) {
+    match value {
+        Value::Okay => write_line(bytes, b'+', "OK"),
+        Value::SimpleString(text) => write_line(bytes, b'+', text),
+        Value::Int(number) => write_line(bytes, b':', number),
+        Value::BulkString(text) => {
+            write_line(bytes, b'$', text.len());
+            bytes.extend(text.iter().chain(b"\r\n"));
+        }
+        Value::Array(values) => {
+            write_line(bytes, b'*', values.len());
+            values.iter().for_each(|value| write_value(bytes, value));
+        }
+        Value::Push { kind, data } => {
+            write_line(bytes, b'>', data.len() + 1);
+            write_value(bytes, &bulk(kind));
+            data.iter().for_each(|value| write_value(bytes, value));
+        }
+        _ => write_line(bytes, b'$', -1),
+    }
+}
+
+fn write_line(bytes: &mut Vec<u8>, kind: u8, text: impl ToString) {
+    bytes.push(kind);
+    bytes.extend(text.to_string().bytes().chain(*b"\r\n"));
+}
+
+pub(crate) fn bulk(text: impl ToString) -> Value {
+    Value::BulkString(text.to_string().into_bytes())
+}
+
+pub(super) fn count(count: usize) -> Value {
+    Value::Int(count as i64)
+}

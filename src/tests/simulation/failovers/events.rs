@@ -1,0 +1,335 @@
+//! What befalls a deployment: failovers of every kind, and the faults between them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use redis::Value;
+
+use crate::{
+    node::hash_slot,
+    testing::{
+        Topology,
+        deployment::{Deployment, ENDPOINT},
+        network::{Exchange, Link},
+        resp::{Reply, bulk},
+        server::{Condition, Mode, ServerId, Shard, host_name},
+    },
+    tests::simulation::{chaos, count::count, history::Ms, routes, world::World},
+};
+
+pub(super) const CRASH: &str = "failover: the primary crashes";
+pub(super) const SPLIT: &str = "failover: the old primary stays alive";
+pub(super) const PLANNED: &str = "failover: planned";
+pub(super) const SLOT_MOVE: &str = "failover: the hash slots move to another shard";
+pub(super) const RESTART: &str = "the only server restarts";
+pub(super) const STALL: &str = "a replica stalls";
+pub(super) const CUT: &str = "a link is cut silently";
+pub(super) const BLIND: &str = "a client can open no connection";
+pub(super) const DNS: &str = "DNS is slow";
+pub(super) const RESET: &str = "a connection is reset";
+
+/// For how long a replica is attached before it may be promoted.
+pub(super) const ATTACHED: Ms = 3000;
+
+/// The servers of a run, and what the run knows of them beyond what they say.
+#[derive(Clone)]
+pub(super) struct Group {
+    /// `None` for a lone server.
+    pub(super) topology: Option<Topology>,
+    /// Whether a proxy at the address moves open connections to the new primary.
+    pub(super) keeps_connections: bool,
+    pub(super) truth: Arc<Mutex<Truth>>,
+}
+
+pub(super) struct Truth {
+    pub(super) deployment: Deployment,
+    /// The servers of each shard.
+    pub(super) members: Vec<Vec<ServerId>>,
+    /// When each replica was attached.
+    pub(super) attached: BTreeMap<ServerId, Ms>,
+    /// The failover that each host's DNS reflects.
+    pub(super) known: BTreeMap<usize, u64>,
+}
+
+impl Group {
+    /// The shard that has the locks, or those of the first partition.
+    pub(super) fn busy_shard(&self, world: &World) -> usize {
+        let state = world.network.state();
+        let has_keys = |shard: &Shard| state.fleet.servers[shard.primary].store.keys(0).count() > 0;
+        self.truth.lock().unwrap().deployment.shards.iter().position(has_keys).unwrap_or(0)
+    }
+
+    /// Replaces the primary of a shard, if a replica is fit. Each host learns of that after its entry in `lags`.
+    pub(super) fn fail_over(
+        &self,
+        world: &mut World,
+        kind: &'static str,
+        shard: usize,
+        lags: &[Ms],
+    ) {
+        let old = self.truth.lock().unwrap().deployment.shards[shard].primary;
+        let candidates = self.candidates(world, shard);
+        match kind {
+            RESTART => return self.restart(world, old),
+            SLOT_MOVE => return self.move_slots(world, shard, lags),
+            _ if candidates.is_empty() => return,
+            _ => {}
+        }
+        let (new, is_silent) = (world.chance.pick(&candidates), world.chance.is(40));
+        world.fault(kind, format!("server {old} to {new}, silent: {is_silent}, lags {lags:?}"));
+        if new < old {
+            count("failback");
+        }
+        world.network.change(|state| {
+            match kind {
+                PLANNED => state.fleet.catch_up(new),
+                CRASH => state.stop(old),
+                _ => {}
+            }
+            let listed = state.fleet.servers[old].replication.replicas.clone();
+            self.truth.lock().unwrap().deployment.promote(state, shard, new);
+            if is_silent {
+                state.fleet.servers[old].replication.replicas = listed;
+            }
+        });
+        for client in (0..lags.len()).filter(|_| kind == CRASH && is_silent) {
+            cut(world, (client, old), [true; 2], 10_000);
+        }
+        self.announce(world, shard, lags, (kind == SPLIT).then_some(old));
+        let usual = world.chance.pick(&[0, 40_000]);
+        let members = self.truth.lock().unwrap().members[shard].clone();
+        for member in members {
+            let (late, group) =
+                (world.chance.pick(&[usual, usual, usual, 300, 4000]), self.clone());
+            match kind {
+                PLANNED => self.follow_primary(world, shard, member),
+                _ => world.after(late, move |world| group.follow_primary(world, shard, member)),
+            }
+        }
+    }
+
+    /// The replicas that may be promoted.
+    fn candidates(&self, world: &World, shard: usize) -> Vec<ServerId> {
+        let (truth, now) = (self.truth.lock().unwrap(), world.now());
+        let (primary, state) = (truth.deployment.shards[shard].primary, world.network.state());
+        let is_fit = |member: &ServerId| {
+            state.fleet.servers[*member].replication.primary == Some(primary)
+                && truth.attached.get(member).is_none_or(|since| since + ATTACHED <= now)
+        };
+        truth.members[shard].iter().copied().filter(is_fit).collect()
+    }
+
+    /// Tells the hosts and the other servers of a new primary, each in its own time. A `cut_off` primary does not hear of
+    /// it, and one of the sentinels may be with it.
+    fn announce(&self, world: &mut World, shard: usize, lags: &[Ms], cut_off: Option<ServerId>) {
+        let news = self.truth.lock().unwrap().deployment.shards[shard].clone();
+        for (host, &lag) in
+            lags.iter().enumerate().filter(|_| self.topology == Some(Topology::Address))
+        {
+            let (early, flaps) = (world.chance.below(lag), world.chance.is(30));
+            for (wait, is_final) in flaps.then_some((early, false)).into_iter().chain([(lag, true)])
+            {
+                let (group, news) = (self.clone(), news.clone());
+                world.after(wait, move |world| group.move_address(world, host, &news, is_final));
+            }
+        }
+        let servers = world.network.state().fleet.servers.len();
+        let stale = servers - 1 - world.chance.below(3).min(servers as u64 - 1) as usize;
+        for server in (0..servers).filter(|server| Some(*server) != cut_off) {
+            let is_sentinel = self.topology == Some(Topology::Sentinel);
+            let wait = match () {
+                () if server == news.primary => 0,
+                () if is_sentinel && cut_off.is_some() && server == stale => 60_000,
+                () => world.chance.pick(lags),
+            };
+            let news = news.clone();
+            world.after(wait, move |world| tell(world, server, shard, &news));
+        }
+    }
+
+    /// Lets a host's DNS lead to a new primary: always, or unless it `is_final`, in turns with the old one.
+    fn move_address(&self, world: &World, host: usize, news: &Shard, is_final: bool) {
+        let known = &mut self.truth.lock().unwrap().known;
+        if known.get(&host).is_some_and(|known| *known >= news.epoch) {
+            return;
+        }
+        known.extend(is_final.then_some((host, news.epoch)));
+        world.network.change(|state| {
+            let servers = state.hosts[host].names.entry(ENDPOINT.to_owned()).or_default();
+            let old = if is_final { std::mem::take(servers) } else { [].into() };
+            servers.push_back(news.primary);
+            let is_up = state.fleet.servers[news.primary].condition != Condition::Stopped;
+            for server in old.into_iter().filter(|_| self.keeps_connections && is_up) {
+                for connection in routes::connections(state, host, server) {
+                    count("a proxy moves a connection");
+                    connection.server = news.primary;
+                }
+            }
+        });
+    }
+
+    /// Makes a member a replica of its shard's primary. A member that is down starts again, empty.
+    fn follow_primary(&self, world: &World, shard: usize, member: ServerId) {
+        let truth = &mut *self.truth.lock().unwrap();
+        let news = &truth.deployment.shards[shard];
+        tell(world, member, shard, news);
+        world.network.change(|state| {
+            let server = &state.fleet.servers[member];
+            if member == news.primary || server.replication.primary == Some(news.primary) {
+                return;
+            }
+            if server.condition == Condition::Stopped {
+                state.fleet.start(member);
+            }
+            state.fleet.follow(member, news.primary);
+            truth.attached.insert(member, world.now());
+        });
+    }
+
+    /// Gives all hash slots of a shard to the next one, and takes that one's in return.
+    fn move_slots(&self, world: &mut World, from: usize, lags: &[Ms]) {
+        let truth = &mut *self.truth.lock().unwrap();
+        let (pair, shards) =
+            ([from, (from + 1) % truth.members.len()], &mut truth.deployment.shards);
+        let is_settled = |shard: &usize| {
+            let (state, primary) = (world.network.state(), shards[*shard].primary);
+            let follows =
+                |it: &ServerId| state.fleet.servers[*it].replication.primary == Some(primary);
+            truth.members[*shard].iter().all(|member| *member == primary || follows(member))
+        };
+        // A cluster moves no slot while it is recovering from a failover.
+        if !pair.iter().all(is_settled) {
+            return;
+        }
+        world.fault(SLOT_MOVE, format!("shards {pair:?}, lags {lags:?}"));
+        world.network.change(|state| {
+            pair.iter().flat_map(|it| &truth.members[*it]).for_each(|it| state.fleet.catch_up(*it));
+            let moved = pair.map(|shard| {
+                let take = |member: &ServerId| {
+                    let store = &mut state.fleet.servers[*member].store;
+                    store.take(|key| shards[shard].slots.contains(&hash_slot(key)))
+                };
+                truth.members[shard].iter().map(take).last().unwrap()
+            });
+            for (shard, keys) in pair.iter().rev().zip(&moved) {
+                truth.members[*shard]
+                    .iter()
+                    .for_each(|it| state.fleet.servers[*it].store.merge(keys));
+            }
+        });
+        truth.members.swap(pair[0], pair[1]);
+        let primaries = pair.map(|shard| shards[shard].primary);
+        for (shard, primary) in pair.into_iter().rev().zip(primaries) {
+            (shards[shard].primary, shards[shard].epoch) = (primary, shards[shard].epoch + 1);
+            for server in 0..truth.members.concat().len() {
+                let is_party = pair.iter().any(|it| truth.members[*it].contains(&server));
+                let news = shards[shard].clone();
+                match is_party {
+                    true => tell(world, server, shard, &news),
+                    false => world.after(lags[0], move |world| tell(world, server, shard, &news)),
+                }
+            }
+        }
+    }
+
+    fn restart(&self, world: &mut World, server: ServerId) {
+        world.fault(RESTART, String::new());
+        world.network.change(|state| state.stop(server));
+        let down = world.chance.pick(&[0, 300, 2000]);
+        world.after(down, move |world| world.network.change(|state| state.fleet.start(server)));
+    }
+}
+
+/// Tells a server of a shard's primary, unless it knows of a later one.
+fn tell(world: &World, server: ServerId, shard: usize, news: &Shard) {
+    world.network.change(|state| {
+        let known = state.fleet.servers[server].view.get_mut(shard);
+        known.into_iter().filter(|it| it.epoch < news.epoch).for_each(|it| *it = news.clone());
+    });
+}
+
+/// One fault that is no failover.
+pub(super) fn disturb(world: &mut World) {
+    let client = world.chance.below(world.lives.len() as u64) as usize;
+    let servers = world.network.state().fleet.servers.len();
+    let server = world.chance.below(servers as u64) as usize;
+    let most = world.chance.pick(&[500, 4000, 20_000]);
+    let lasts = world.chance.below(most);
+    match world.chance.below(10) {
+        0..3 => stall(world, server, lasts),
+        3..5 => {
+            let directions = world.chance.pick(&[[true, false], [false, true], [true, true]]);
+            cut(world, (client, server), directions, lasts);
+        }
+        5..7 => blind(world, client, lasts),
+        7 => {
+            world.fault(RESET, format!("client {client}, server {server}"));
+            world.reset(client, server);
+        }
+        8 => {
+            world.fault(DNS, format!("client {client}, {lasts} ms"));
+            let set = move |world: &mut World, delay| {
+                world.network.state().hosts[client].dns_delay = delay
+            };
+            set(world, Duration::from_millis(lasts / 2));
+            world.after(lasts, move |world| set(world, Duration::ZERO));
+        }
+        _ => chaos::pause(world, client, lasts, format!("client {client}, {lasts} ms")),
+    }
+}
+
+/// Delays the writes that a replica gets in the next `lasts` milliseconds by as much.
+pub(super) fn stall(world: &mut World, server: ServerId, lasts: Ms) {
+    world.fault(STALL, format!("server {server}, {lasts} ms"));
+    let set = move |world: &mut World, lag| {
+        world.network.state().fleet.servers[server].replication.lag = Duration::from_millis(lag);
+    };
+    set(world, lasts);
+    world.after(lasts, move |world| set(world, 2));
+}
+
+/// Keeps a client from opening connections.
+pub(super) fn blind(world: &mut World, client: usize, lasts: Ms) {
+    world.fault(BLIND, format!("client {client}, {lasts} ms"));
+    let servers = world.network.state().fleet.servers.len();
+    for server in 0..servers {
+        impair(world, (client, server), lasts, |link, is_on| link.blocks_connecting = is_on);
+    }
+}
+
+/// Blocks the commands, the replies, or both.
+pub(super) fn cut(world: &mut World, route: (usize, ServerId), directions: [bool; 2], lasts: Ms) {
+    world.fault(CUT, format!("client and server {route:?}, {directions:?}, {lasts} ms"));
+    impair(world, route, lasts, move |link, is_on| {
+        [link.blocks_commands, link.blocks_replies] = directions.map(|it| it && is_on);
+    });
+}
+
+fn impair(
+    world: &mut World,
+    (client, server): (usize, ServerId),
+    lasts: Ms,
+    set: impl Fn(&mut Link, bool) + Send + 'static,
+) {
+    world.network.change(|state| set(state.link(client, server), true));
+    world.after(lasts, move |world| world.network.change(|it| set(it.link(client, server), false)));
+}
+
+/// A service mesh, behind which a primary sees all its replicas at one address.
+pub(super) fn mesh(exchange: &Exchange, reply: &mut Reply) {
+    if let (true, Ok(Value::BulkString(info))) = (exchange.words == ["INFO", "replication"], &reply)
+    {
+        let hide =
+            |info: String, server| info.replace(&format!("ip={},", host_name(server)), "ip=mesh,");
+        *reply = Ok(bulk((0..9).fold(String::from_utf8_lossy(info).into_owned(), hide)));
+    }
+}
+
+/// The sentinels of a network.
+pub(super) fn sentinels(world: &World) -> Vec<ServerId> {
+    let servers = &world.network.state().fleet.servers;
+    (0..servers.len()).filter(|server| servers[*server].mode == Mode::Sentinel).collect()
+}
