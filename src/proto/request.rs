@@ -74,10 +74,11 @@ pub(crate) struct Request {
     /// When the request was made, and when it last moved up in line or ended.
     made: Time,
     moved: Time,
-    /// When the request last found its time limit reached and asked all nodes again, and when it last found that it
-    /// had lost its quorum. See [`gives_up_at`](Self::gives_up_at).
+    /// When the request last found its time limit reached, and asked all nodes again. See
+    /// [`gives_up_at`](Self::gives_up_at).
     checked: Option<Time>,
-    outage: Option<Time>,
+    /// When the request last lost its quorum, and when it was last seen to be without one.
+    outage: Option<(Time, Time)>,
     /// How many waiters are ahead; `None` if the request has never had to wait.
     position: Option<u64>,
     /// Whether a caller watches the position.
@@ -468,6 +469,10 @@ impl Request {
         match reply {
             Ok(reply) => self.on_answer(node, reply, cx),
             Err(error) => self.votes[node].on_error(error),
+        }
+        // A connection that fails again and again may be back each time before the caller looks.
+        if self.checked.is_some() {
+            self.note_outage(cx);
         }
         self.advance(cx);
     }
@@ -865,11 +870,7 @@ impl Request {
     /// outage itself has lasted as long as the limit.
     pub(crate) fn gives_up_at(&mut self, patience: Duration, cx: Cx<'_>) -> Time {
         let Cx { now, nodes, timing, driver_ran } = cx;
-        let (is_cut_off, known_as_of) = (self.is_cut_off(cx), self.known_as_of());
-        if is_cut_off && self.outage.is_none_or(|began| began < known_as_of) {
-            // A silent node is found out only after a timeout.
-            self.outage = Some(now.minus(timing.timeout(self.ttl)).max(known_as_of));
-        }
+        self.note_outage(cx);
         let limit = if self.is_try { timing.try_limit() } else { patience };
         // A waiter sits out a grace. A try does not wait for a rival that does so.
         let paused_until = if self.is_try { Time::ORIGIN } else { nodes.paused_until() };
@@ -883,9 +884,20 @@ impl Request {
         }
         match self.outage {
             _ if self.is_stuck() => end,
-            Some(began) if is_cut_off => began.plus(limit),
+            Some((began, seen)) if seen >= now.min(began.plus(limit)) => began.plus(limit),
             // The answers will come or time out, provided that the driver runs.
             _ => self.checked.unwrap_or(now).max(driver_ran).plus(patience.max(timing.try_limit())),
+        }
+    }
+
+    /// Records whether the request is without a quorum. An outage ends when a quorum has answered.
+    fn note_outage(&mut self, cx: Cx<'_>) {
+        let known_as_of = self.known_as_of();
+        self.outage = self.outage.filter(|(began, _)| *began >= known_as_of);
+        if self.is_cut_off(cx) {
+            // A silent node is found out only after a timeout.
+            let noticed = cx.now.minus(cx.timing.timeout(self.ttl)).max(known_as_of);
+            self.outage = Some((self.outage.map_or(noticed, |(began, _)| began), cx.now));
         }
     }
 
