@@ -2,7 +2,7 @@
 #
 #   docker compose -f examples/compose.yaml up -d
 #   export REDIS_URLS=redis://127.0.0.1:7001,redis://127.0.0.1:7002,redis://127.0.0.1:7003
-#   cargo run --example quickstart
+#   cargo run -p quickstart
 #
 # Stop one of them with `docker compose -f examples/compose.yaml stop a`, and the lock keeps working.
 

@@ -127,7 +127,8 @@ pub use ticket::{Positions, Ticket};
 #[doc = include_str!("docs/README.md")]
 pub mod docs {
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/recipes.md")]
+    // The code on this page and on `monitoring` is a copy of programs in `examples`, and is compiled there.
+    #[cfg_attr(not(doctest), doc = include_str!("docs/recipes.md"))]
     pub mod recipes {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/which_redis.md")]
@@ -139,7 +140,7 @@ pub mod docs {
     #[doc = include_str!("docs/operating.md")]
     pub mod operating {}
     #[doc = include_str!("docs/links.md")]
-    #[doc = include_str!("docs/monitoring.md")]
+    #[cfg_attr(not(doctest), doc = include_str!("docs/monitoring.md"))]
     pub mod monitoring {}
     #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/testing.md")]

@@ -1,6 +1,6 @@
 //! A service that reads its settings from TOML, starts while Redis is down, and answers `/healthz`.
 //!
-//! `cargo run --example recipes -- health 'nodes = ["redis://a"]'` serves until it is killed.
+//! `cargo run -p recipes -- health 'nodes = ["redis://a"]'` serves until it is killed.
 
 use std::error::Error;
 

@@ -1,6 +1,6 @@
 //! The recipes of the manual, as programs that assert their outcome.
 //!
-//! `cargo run --example recipes -- NAME` runs one recipe, and `all` runs them all. The nodes are in memory unless
+//! `cargo run -p recipes -- NAME` runs one recipe, and `all` runs them all. The nodes are in memory unless
 //! you set `REDIS_URLS=redis://a,redis://b,redis://c`.
 //!
 //! Each file starts with the code that `src/docs/recipes.md` shows. The function `demo` after it runs that code.

@@ -1,6 +1,6 @@
 //! A service that finishes its work on SIGTERM, even if that work needs further locks.
 //!
-//! `cargo run --example recipes -- sigterm 127.0.0.1:3000` serves `POST /order/ID` until SIGTERM.
+//! `cargo run -p recipes -- sigterm 127.0.0.1:3000` serves `POST /order/ID` until SIGTERM.
 
 use std::{io, time::Duration};
 

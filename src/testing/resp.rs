@@ -26,7 +26,7 @@ async fn read_length(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<usize> 
     line.get(1..)?.trim_end().parse().ok()
 }
 
-pub(super) fn encode(reply: &Reply) -> Vec<u8> {
+pub(crate) fn encode(reply: &Reply) -> Vec<u8> {
     let mut bytes = Vec::new();
     match reply {
         Ok(value) => write_value(&mut bytes, value),

@@ -135,7 +135,7 @@ impl Fleet {
     }
 
     /// Runs a client's command. Returns the reply, and the messages that a script has published.
-    pub(super) fn execute(
+    pub(crate) fn execute(
         &mut self,
         index: ServerId,
         words: &[&str],

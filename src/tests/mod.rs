@@ -1,7 +1,8 @@
 //! The tests that need the inside of the crate. `tests/README.md` says what each family proves.
 
+mod connections;
+mod fidelity;
 mod model;
-mod reconnects;
 mod scripts;
 mod simulation;
 

@@ -6,10 +6,7 @@ use std::{task::Poll, time::Duration};
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockGuard, Ticket, testing::MemoryCluster};
 use tokio::time::sleep;
 
-use crate::{
-    cluster::{Outcome, PATIENCE, now},
-    rig::{EPHEMERAL, TTL, settle},
-};
+use crate::rig::{EPHEMERAL, Outcome, PATIENCE, TTL, settle};
 
 /// The default of `node_timeout`.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -96,7 +93,7 @@ impl Scene {
             sickness.heal(&self.cluster);
         }
         settle().await;
-        let start = now();
+        let start = tokio::time::Instant::now();
         let lock = self.next.lock("r", TTL).wait_timeout(TTL * 2);
         let guard = lock.await.unwrap_or_else(|error| panic!("{case}: {error}"));
         assert!(start.elapsed() <= sickness.delay(), "{case}: {:?}", start.elapsed());
@@ -357,7 +354,7 @@ async fn c4_several_locks_of_which_nobody_polls_for_the_last_block_nobody() {
         let mut all = Box::pin(scene.client.lock_all(["q", "r", "s"], TTL).wait_forever());
         let wait = tokio::time::timeout(Duration::from_secs(polled), &mut all);
         assert!(wait.await.is_err(), "one of them is held");
-        let start = now();
+        let start = tokio::time::Instant::now();
         let guard = scene.next.lock_all(["q", "s"], TTL).await.unwrap();
         assert!(start.elapsed() <= EPHEMERAL, "{:?}", start.elapsed());
         let behind = scene.next.lock("q", TTL).enqueue().await.unwrap();
@@ -459,7 +456,7 @@ async fn aborted_tasks_leave_the_line_and_release() {
     holder.abort();
     assert!(waiter.await.unwrap_err().is_cancelled());
     assert!(holder.await.unwrap_err().is_cancelled());
-    let start = now();
+    let start = tokio::time::Instant::now();
     let guard = next.acquire().await.unwrap();
     assert_eq!(start.elapsed(), Duration::ZERO);
     drop(guard);

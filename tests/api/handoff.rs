@@ -8,10 +8,8 @@ use tokio::{
     time::{Instant, advance, sleep, timeout},
 };
 
-use crate::{
-    cluster::PATIENCE,
-    memory::RawKeys,
-    rig::{GRACE, TTL, calls, client, lengthen, millis, nodes, secs, settle},
+use crate::rig::{
+    GRACE, PATIENCE, RawKeys, TTL, calls, client, lengthen, millis, nodes, secs, settle,
 };
 
 const SLOW: Duration = millis(8);

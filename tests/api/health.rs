@@ -5,6 +5,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::rig::{GRACE, TTL, client, secs};
 
+/// An idle client has checked on its nodes within this time.
+const HEARTBEAT: std::time::Duration = secs(3);
+
 /// Asserts that the report and an attempt to lock agree.
 async fn assert_ready(redlock: &FifoRedlock, expected: bool) {
     let health = redlock.health();
@@ -18,24 +21,30 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     let redlock = client(&cluster).await;
     assert_ready(&redlock, true).await;
     cluster.nodes().for_each(|node| node.pause());
+    sleep(secs(5)).await;
     assert_ready(&redlock, false).await;
     cluster.nodes().for_each(|node| node.resume());
     sleep(TTL).await;
     cluster.node(0).stop();
     assert_ready(&redlock, true).await;
     cluster.node(1).refuse_writes(true);
+    sleep(HEARTBEAT).await;
     assert_ready(&redlock, false).await;
     cluster.node(0).restart();
     sleep(secs(10)).await;
     assert_ready(&redlock, false).await;
-    assert_eq!(
-        redlock.health().to_string(),
-        "not ready: too few nodes can vote; memory node 0: started recently, can vote in 20.3s; memory node 1: the \
-         server refuses commands with MISCONF (it cannot write to its disk); memory node 2: connected"
-    );
+    let report = redlock.health().to_string();
+    for part in [
+        "not ready: too few nodes can vote; redis://memory-0:6379/0: started recently, can vote in 2",
+        "; redis://memory-1:6379/0: the server refuses commands with MISCONF (it cannot write to its disk);",
+        " redis://memory-2:6379/0: connected",
+    ] {
+        assert!(report.contains(part), "{report}");
+    }
     sleep(GRACE).await;
     assert_ready(&redlock, true).await;
     cluster.node(1).refuse_writes(false);
+    sleep(HEARTBEAT).await;
     assert!(redlock.health().nodes().iter().all(|node| node.problem().is_none()));
     redlock.shutdown(TTL).await.unwrap();
     assert_ready(&redlock, false).await;

@@ -31,7 +31,7 @@ fn layer(module: &str) -> usize {
 }
 
 fn sources() -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src");
     let (mut found, mut folders) = (Vec::new(), vec![root.clone()]);
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).unwrap() {
@@ -131,12 +131,12 @@ fn few_files_spawn() {
         "acquisition.rs",
         "admin.rs",
         "driver/mod.rs",
-        "testing/server.rs",
+        "node/dial.rs",
         "node/redis.rs",
         "node/source.rs",
     ];
     for (file, text) in sources() {
-        let allowed = file == "runtime.rs";
+        let allowed = file == "runtime.rs" || file == "testing/network.rs";
         assert!(allowed || !text.contains("tokio::spawn("), "{file} spawns");
         assert!(allowed || spawners.contains(&&*file) || !text.contains("spawn("), "{file} spawns");
     }

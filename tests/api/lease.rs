@@ -10,13 +10,9 @@ use redlock_fifo::{
 };
 use tokio::time::{Instant, advance, sleep, timeout};
 
-use crate::{
-    cluster::Outcome,
-    memory::RawKeys,
-    rig::{
-        GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, patient, secs,
-        settle, with_defaults,
-    },
+use crate::rig::{
+    GRACE, Outcome, RawKeys, TTL, assert_no_residue, client, held, lengthen, millis, nodes,
+    patient, secs, settle, values, with_defaults,
 };
 
 #[tokio::test(start_paused = true)]
@@ -307,8 +303,90 @@ async fn l5_a_release_does_not_say_lost_of_a_lease_that_stood() {
         sleep(millis(after)).await;
         cluster.node(2).resume();
         cluster.node(1).restart();
+        // The client reconnects meanwhile.
+        sleep(millis(10)).await;
         assert!(guard.is_held());
         let released = guard.release().await;
         released.unwrap_or_else(|error| panic!("after {after} ms: {error}"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_lock_cannot_be_extended() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("shorts", millis(500)).auto_extend(false).await;
+    let guard = guard.unwrap();
+    sleep(millis(500) + Duration::from_millis(250)).await;
+    assert_eq!(guard.extend(TTL).await.kind(), Err(ErrorKind::Lost(LeaseLost::Expired)));
+    assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
+    assert_eq!(values(&cluster, "shorts"), [None, None, None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extension_never_shortens_a_lease() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
+    guard.extend(millis(500)).await.unwrap();
+    sleep(millis(500) * 2).await;
+    guard.verify().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extension_to_zero_is_refused_and_keeps_the_lock() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
+    for ttl in [Duration::ZERO, Duration::from_millis(2)] {
+        let refused = guard.extend(ttl).await;
+        assert!(matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))), "{refused:?}");
+    }
+    guard.verify().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn validity_is_the_ttl_less_the_drift_and_the_time_that_passed() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("pants", TTL).auto_extend(false).await.unwrap();
+    let (validity, drift) = (guard.remaining(), Duration::from_millis(102));
+    assert!(validity <= TTL - drift, "{validity:?}");
+    assert!(validity > TTL - Duration::from_secs(5), "{validity:?}");
+    sleep(Duration::from_millis(20)).await;
+    assert!(guard.remaining() <= validity - Duration::from_millis(20));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
+    let cluster = MemoryCluster::new(5);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("pants", TTL).auto_extend(false).await.unwrap();
+    settle().await;
+    cluster.node(0).delete("pants");
+    cluster.node(1).delete("pants");
+    guard.verify().await.unwrap();
+    // A minority is put right; a majority is not.
+    settle().await;
+    // Nor by what is still under way for the minority.
+    sleep(millis(500)).await;
+    (0..3).for_each(|node| cluster.node(node).delete("pants"));
+    assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
+    assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_quorum_nobody_can_tell_and_the_lease_lives_on() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let ttl = Duration::from_secs(3);
+    let guard = client.lock("pants", ttl).auto_extend(false).await.unwrap();
+    cluster.node(0).stop();
+    cluster.node(1).stop();
+    let unknown = guard.verify().await;
+    assert!(matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })), "{unknown:?}");
+    let unknown = guard.extend(ttl).await;
+    assert!(matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })), "{unknown:?}");
+    assert!(guard.is_held());
+    assert_eq!(guard.lost().await, LeaseLost::Expired);
 }

@@ -13,8 +13,8 @@ use tokio::{
 };
 
 use crate::rig::{
-    TTL, assert_no_residue, client, lengthen, let_node_1_run_ahead, millis, nodes, patient, secs,
-    settle, unbounded, with_defaults,
+    TTL, assert_no_residue, client, dies, lengthen, let_node_1_run_ahead, millis, nodes, patient,
+    secs, settle, unbounded, with_defaults,
 };
 
 const MANY: usize = 40;
@@ -305,16 +305,15 @@ async fn l1_many_waiters_whose_ttl_is_too_short_do_not_take_turns_for_ever() {
     }
 }
 
-#[test]
-fn f3_waiters_whose_process_has_ended_cost_nothing() {
-    crate::cluster::run(3, async |cluster| {
-        let client = cluster.client().await;
-        let held = client.lock("r", TTL).await.unwrap();
-        let wait = async |dying: FifoRedlock| dying.lock("r", TTL).enqueue().await.unwrap();
-        cluster.dies(|builder| builder, wait).await;
-        let mut alive = client.lock("r", TTL).enqueue().await.unwrap();
-        assert_eq!(alive.position(), 1);
-        drop(held);
-        drop(timeout(millis(1), alive.acquire()).await.unwrap().unwrap());
-    });
+#[tokio::test(start_paused = true)]
+async fn f3_waiters_whose_process_has_ended_cost_nothing() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let held = client.lock("r", TTL).await.unwrap();
+    let wait = async |dying: FifoRedlock| dying.lock("r", TTL).enqueue().await.unwrap();
+    dies(patient(&cluster), wait).await;
+    let mut alive = client.lock("r", TTL).enqueue().await.unwrap();
+    assert_eq!(alive.position(), 1);
+    drop(held);
+    drop(timeout(millis(1), alive.acquire()).await.unwrap().unwrap());
 }

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use redlock_fifo::LeaseLost;
 use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::{Instant, advance, sleep};
 
-use crate::{
-    cluster::Outcome,
-    memory::RawKeys,
-    rig::{
-        GRACE, TTL, assert_no_residue, client, held, lengthen, millis, nodes, secs, with_defaults,
-    },
+use crate::rig::{
+    GRACE, Outcome, PATIENCE, RawKeys, TTL, assert_no_residue, client, held, lengthen, millis,
+    nodes, secs, settle, values, with_defaults,
 };
 
 #[tokio::test(start_paused = true)]
@@ -149,7 +147,7 @@ async fn a_node_that_was_not_waited_for_is_no_failure() {
         panic!("a quorum is down");
     };
     let failed: Vec<_> = failures.iter().map(|(node, _)| node).collect();
-    assert_eq!(failed, ["memory node 0", "memory node 1"]);
+    assert_eq!(failed, ["redis://memory-0:6379/0", "redis://memory-1:6379/0"]);
 }
 
 /// Python's settings count polls, which may be shorter than the way to the nodes.
@@ -260,4 +258,74 @@ async fn l1_none_of_a_burst_on_free_locks_is_refused() {
     let tries = (0..800).map(|n| redlock.try_lock(format!("t{n}"), GRACE));
     let (locks, tries) = tokio::join!(held(&redlock, 800, 30_000), try_join_all(tries));
     assert!(tries.unwrap().iter().flatten().count() == locks.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
+    let cluster = MemoryCluster::new(3);
+    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let brief = |name| client.lock(name, Duration::from_millis(500)).auto_extend(false);
+    let (released, dropped) = (brief("shorts").await.unwrap(), brief("trousers").await.unwrap());
+    let shorts = other.lock("shorts", TTL).await.unwrap();
+    let trousers = other.lock("trousers", TTL).await.unwrap();
+    // A node that had it not yet is asked again in the background.
+    settle().await;
+    let held = [values(&cluster, "shorts"), values(&cluster, "trousers")];
+
+    let lost = Err(ErrorKind::Lost(LeaseLost::Expired));
+    assert_eq!(released.release().await.kind(), lost);
+    drop(dropped);
+    client.shutdown(PATIENCE).await.unwrap();
+
+    assert_eq!([values(&cluster, "shorts"), values(&cluster, "trousers")], held);
+    shorts.verify().await.unwrap();
+    trousers.verify().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_clients_value_survives_our_release() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
+    settle().await;
+    cluster.node(1).delete("shorts");
+    assert!(cluster.node(1).set_nx("shorts", "abcde", TTL));
+    guard.release().await.unwrap();
+    client.shutdown(PATIENCE).await.unwrap();
+    let theirs = Some("abcde".to_owned());
+    assert_eq!(values(&cluster, "shorts"), [None, theirs, None]);
+    cluster.node(1).delete("shorts");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unrelated_names_do_not_block_each_other() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let names = ["a", "a__5", "a__1", "{a}:x", "{a}:redlock-fifo", "a:queue", "b"];
+    let mut guards = Vec::new();
+    for name in names {
+        let guard = client.try_lock(name, TTL).await.unwrap();
+        guards.push(guard.unwrap_or_else(|| panic!("{name} is blocked")));
+    }
+    for name in names {
+        assert!(client.try_lock(name, TTL).await.unwrap().is_none());
+    }
+    for suffix in ["queue", "waiters", "seq"] {
+        let derived = format!("{{a}}:redlock-fifo:{suffix}");
+        let refused = client.try_lock(derived, TTL).await;
+        assert!(matches!(refused.kind(), Err(ErrorKind::InvalidArgument(_))), "{refused:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
+    let cluster = MemoryCluster::new(100);
+    let client = with_defaults(&cluster).await;
+    cluster.nodes().take(49).for_each(|node| node.stop());
+    client.lock("r", TTL).await.unwrap().release().await.unwrap();
+    cluster.node(49).stop();
+    let refused = client.try_lock("r", TTL).await;
+    assert!(matches!(refused.kind(), Err(ErrorKind::NoQuorum { needed: 51, .. })), "{refused:?}");
+    settle().await;
+    assert!(cluster.nodes().all(|node| node.used().is_empty()));
 }

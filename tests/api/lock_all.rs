@@ -1,13 +1,12 @@
 //! Several locks at once: what they cost, and callers that give up or are seldom polled.
 
 use futures::FutureExt;
+use redlock_fifo::LeaseLost;
 use redlock_fifo::{ErrorKind, admin::Handoff, testing::MemoryCluster};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{
-    cluster::Outcome,
-    memory::RawKeys,
-    rig::{TTL, assert_invalid, client, millis, nodes, secs, with_defaults},
+use crate::rig::{
+    Outcome, RawKeys, TTL, assert_invalid, client, millis, nodes, secs, settle, with_defaults,
 };
 
 /// The calls to one node while `count` names are waited for, and while they are held. The last name is taken at first.
@@ -139,4 +138,71 @@ async fn a_try_that_was_slow_does_not_keep_its_names_for_a_second_one() {
     assert!((&mut attempt).now_or_never().is_none());
     sleep(secs(4)).await;
     assert!(timeout(millis(10), attempt).await.unwrap().unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_locks_are_had_and_released_together() {
+    let cluster = MemoryCluster::new(3);
+    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let guard = client.lock_all(["b", "a", "b"], TTL).await.unwrap();
+    assert_eq!(guard.name(), "a");
+    let before = guard.fencing_token();
+    for name in ["a", "b"] {
+        assert!(other.try_lock(name, TTL).await.unwrap().is_none());
+    }
+    assert!(other.lock_all(["b", "c"], TTL).try_acquire().await.unwrap().is_none());
+    drop(other.lock("c", TTL).wait_timeout(TTL / 2).await.expect("c5: it keeps nothing"));
+    guard.release().await.unwrap();
+    let guard = other.lock_all(["a", "b"], TTL).try_acquire().await.unwrap().expect("all free");
+    assert!(guard.fencing_token() > before, "s2");
+    guard.extend(TTL).await.unwrap();
+    assert!(guard.is_held() && guard.remaining() > TTL / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_no_later_one() {
+    let cluster = MemoryCluster::new(3);
+    let (client, other) = (crate::rig::client(&cluster).await, crate::rig::client(&cluster).await);
+    let held = other.lock("b", TTL).await.unwrap();
+    let all = tokio::spawn(client.lock_all(["a", "b", "c"], TTL));
+    settle().await;
+    let meanwhile = other.lock("c", TTL).await.unwrap();
+    assert!(other.try_lock("a", TTL).await.unwrap().is_none());
+    held.release().await.unwrap();
+    settle().await;
+    let mut later = other.lock("c", TTL).enqueue().await.unwrap();
+    meanwhile.release().await.unwrap();
+    let guard = all.await.unwrap().unwrap();
+    assert!(later.acquire().now_or_never().is_none());
+    let last = guard.fencing_token();
+    guard.release().await.unwrap();
+    assert!(later.acquire().await.unwrap().fencing_token() > last);
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
+    let cluster = MemoryCluster::new(3);
+    let client = crate::rig::client(&cluster).await;
+    let (ttl, held) = (TTL / 10, client.lock("b", TTL).await.unwrap());
+    let all = client.lock_all(["a", "b"], ttl).auto_extend(false);
+    let release = async {
+        settle().await;
+        sleep(ttl / 2).await;
+        held.release().await.unwrap();
+    };
+    let (guard, ()) = tokio::join!(all, release);
+    let guard = guard.unwrap();
+    assert!(guard.remaining() > ttl / 2, "{:?}", guard.remaining());
+    assert_eq!(guard.lost().await, LeaseLost::Expired);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c5_whoever_gives_up_waiting_for_several_locks_leaves_none_behind() {
+    let cluster = MemoryCluster::new(3);
+    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let held = other.lock("b", TTL).await.unwrap();
+    let all = client.lock_all(["a", "b", "c"], TTL).wait_timeout(millis(300)).await;
+    assert!(matches!(all.kind(), Err(ErrorKind::TimedOut { .. })), "{all:?}");
+    let free = other.lock_all(["a", "c"], TTL).wait_timeout(TTL / 2).await.unwrap();
+    drop((held, free));
 }

@@ -6,10 +6,7 @@ use futures::future::{join_all, try_join_all};
 use redlock_fifo::{FifoRedlock, Ticket};
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    cluster::Cluster,
-    rig::{TTL, millis, nodes, secs, unbounded},
-};
+use crate::rig::{TTL, dies, millis, nodes, patient, secs, unbounded};
 
 async fn line_up(redlock: &FifoRedlock, waiters: usize, ttl: Duration) -> Vec<Ticket> {
     let tickets = (0..waiters).map(|_| tokio::spawn(redlock.lock("r", ttl).enqueue()));
@@ -59,17 +56,13 @@ async fn l2_a_waiter_from_far_back_notices_a_holder_that_stops_renewing() {
 
 #[tokio::test(start_paused = true)]
 async fn f3_the_waiters_of_a_process_that_has_ended_delay_nobody_however_many() {
-    let cluster = Cluster::start(1);
-    let survivor = cluster.client().await;
-    cluster
-        .dies(
-            |builder| builder.fifo_queue_length(None),
-            async |doomed| {
-                let holder = doomed.lock("r", secs(1)).await.unwrap();
-                (holder, line_up(&doomed, 1500, secs(1)).await)
-            },
-        )
-        .await;
+    let cluster = nodes(&[0]);
+    let survivor = unbounded(&cluster).await;
+    dies(patient(&cluster).fifo_queue_length(None), async |doomed| {
+        let holder = doomed.lock("r", secs(1)).await.unwrap();
+        (holder, line_up(&doomed, 1500, secs(1)).await)
+    })
+    .await;
     let died = Instant::now();
     drop(survivor.lock("r", secs(1)).await.unwrap());
     assert!(died.elapsed() < millis(1200), "{:?}", died.elapsed());

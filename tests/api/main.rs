@@ -3,23 +3,10 @@
 // A test may fail by panicking, and measures the time that the code under test must not read.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../common/chance.rs"]
-#[allow(dead_code)]
-mod chance;
-#[path = "../common/cluster.rs"]
-mod cluster;
-#[path = "../common/events.rs"]
-mod events;
-#[path = "../common/memory.rs"]
-mod memory;
-#[path = "../common/recorder.rs"]
-mod recorder;
-
 mod admin;
-#[path = "../behaviour/mod.rs"]
-mod behaviour;
 mod cancellation;
 mod config;
+mod errors;
 mod forms;
 mod handoff;
 mod health;
@@ -39,7 +26,9 @@ mod restarts;
 mod rig;
 mod runtimes;
 mod settings;
+mod shared;
 mod shutdown;
+mod slots;
 mod telemetry;
 mod tickets;
 mod time_limits;
@@ -47,6 +36,3 @@ mod tokens;
 mod try_lock;
 mod types;
 mod work;
-
-/// The nodes that the behaviours run on here.
-type Kind = redlock_fifo::testing::MemoryCluster;

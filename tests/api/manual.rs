@@ -7,7 +7,7 @@ use std::{
 };
 
 fn path(relative: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(relative)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(relative)
 }
 
 fn read(relative: &str) -> String {
@@ -114,7 +114,7 @@ fn each_recipe_shows_the_start_of_its_program() {
         // Leave out the comments on the module and on `demo`.
         let code = start.split_once("\n\n").unwrap().1.rsplit_once("\n\n").unwrap().0;
         assert!(page.contains(&format!("```rust\n{code}\n```")), "recipes.md should show:\n{code}");
-        assert!(page.contains(&format!("--example recipes -- {name}`")), "no command for {name}");
+        assert!(page.contains(&format!("-p recipes -- {name}`")), "no command for {name}");
         programs += 1;
     }
     assert_eq!(page.matches("```rust").count(), programs, "a recipe has no program");

@@ -5,14 +5,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use metrics::set_default_local_recorder;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
 use redlock_fifo::{FifoRedlock, LeaseLost, testing::MemoryCluster};
+use test_support::events::{PAGE, code};
+use test_support::recorder::{Ledger, Recorded, listed};
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    cluster::PATIENCE,
-    events::{PAGE, code},
-    recorder::{Ledger, Recorded, listed},
-    rig::with_defaults,
-};
+use crate::rig::{PATIENCE, with_defaults};
 
 const TTL: Duration = Duration::from_secs(9);
 const MODES: [&str; 3] = ["exclusive", "shared", "permits"];
@@ -189,7 +186,7 @@ async fn what_goes_wrong_is_counted() {
     assert_eq!(ledger.values("hold_seconds{mode=exclusive,end=lost}").len(), 1);
     redlock.lock("a", TTL).await.unwrap_err();
     assert_eq!(ledger.sum("refusals_total{mode=exclusive,reason=no_quorum}"), 1.0);
-    assert!(ledger.sum("node_errors_total{node=memory node 1,error=timed_out}") > 1.0);
+    assert!(ledger.sum("node_errors_total{node=redis://memory-1:6379/0,error=timed_out}") > 1.0);
     cluster.node(1).resume();
 
     let hangs = redlock.lock("b", TTL).max_hold(Duration::from_secs(1));

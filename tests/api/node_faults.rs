@@ -6,13 +6,9 @@ use futures::future::join_all;
 use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::{
-    cluster::Outcome,
-    memory::RawKeys,
-    rig::{
-        GRACE, TTL, assert_no_residue, client, held, let_node_1_run_ahead, millis, nodes, secs,
-        settle, with_defaults,
-    },
+use crate::rig::{
+    GRACE, Outcome, RawKeys, TTL, assert_no_residue, client, held, let_node_1_run_ahead, millis,
+    nodes, secs, settle, with_defaults,
 };
 
 #[tokio::test(start_paused = true)]

@@ -13,10 +13,8 @@ use tokio::{
     time::{Instant, advance, sleep, timeout, timeout_at},
 };
 
-use crate::{
-    chance::Chance,
-    cluster::Outcome,
-    rig::{TTL, assert_invalid, client, millis, nodes, secs, settle, with_defaults},
+use crate::rig::{
+    Outcome, TTL, assert_invalid, client, millis, nodes, secs, settle, with_defaults,
 };
 
 #[tokio::test(start_paused = true)]
@@ -59,9 +57,9 @@ async fn l1_a_thousand_callers_get_a_thousand_permits_within_a_second() {
 async fn simultaneous_tries_all_get_a_free_permit() {
     let cluster = MemoryCluster::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
-    let (mut chance, mut tries) = (Chance::new(1, 0), JoinSet::new());
+    let (mut rng, mut tries) = (fastrand::Rng::with_seed(1), JoinSet::new());
     for client in clients.iter().cycle().take(50) {
-        cluster.nodes().for_each(|node| node.set_latency(2 * chance.millis(1, 4)));
+        cluster.nodes().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
         tries.spawn(client.semaphore("vendor", 100).acquire(TTL).try_acquire());
         settle().await;
     }
@@ -73,8 +71,8 @@ async fn simultaneous_tries_all_get_a_free_permit() {
 async fn available_is_exact_right_after_an_acquisition_and_a_release() {
     let cluster = MemoryCluster::new(3);
     let vendor = with_defaults(&cluster).await.semaphore("vendor", 5);
-    let mut chance = Chance::new(1, 0);
-    let mut vary = || cluster.nodes().for_each(|node| node.set_latency(2 * chance.millis(0, 10)));
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut vary = || cluster.nodes().for_each(|node| node.set_latency(2 * millis(rng.u64(0..10))));
     for round in 0..150 {
         vary();
         let permit = vendor.acquire(TTL).await.unwrap();
@@ -207,4 +205,33 @@ async fn c2_a_wait_for_a_permit_that_is_cancelled_all_the_time_comes_to_its_end(
     };
     let _held = acquire().await.unwrap();
     assert!(matches!(acquire().await.kind(), Err(ErrorKind::TimedOut { position: 0, .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_permit_is_had_at_once_or_not_at_all() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let vendor = client.semaphore("vendor", 20);
+    let mut permits = Vec::new();
+    while permits.len() < 20 {
+        permits.extend(vendor.acquire(TTL).try_acquire().await.unwrap());
+    }
+    assert!(vendor.acquire(TTL).try_acquire().await.unwrap().is_none());
+    // The name is its own.
+    drop(client.try_lock("vendor", TTL).await.unwrap().expect("unrelated"));
+
+    let outcomes = [
+        vendor.acquire(TTL).max_hold(Duration::ZERO).await.kind(),
+        client.semaphore("vendor", 0).acquire(TTL).await.kind(),
+        client.semaphore("vendor", u32::MAX).acquire(TTL).await.kind(),
+        client.semaphore("vendor", u32::MAX).available().await.kind(),
+    ];
+    for (outcome, reason) in
+        outcomes.into_iter().zip(["max_hold", "1 to 1000", "1 to 1000", "1 to 1000"])
+    {
+        assert!(
+            matches!(&outcome, Err(ErrorKind::InvalidArgument(it)) if it.contains(reason)),
+            "{outcome:?}"
+        );
+    }
 }

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use redlock_fifo::ErrorKind;
+use redlock_fifo::LeaseLost;
 use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryCluster};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
-use crate::{
-    memory::RawKeys,
-    rig::{TTL, client, held, lengthen, millis, nodes, secs, unbounded, with_defaults},
+use crate::rig::{
+    Outcome, RawKeys, TTL, client, held, lengthen, millis, nodes, secs, unbounded, values,
+    with_defaults,
 };
 
 /// The lease must outlive this many of its ttls.
@@ -255,4 +257,55 @@ async fn l6_f2_a_longer_way_costs_no_lease_and_no_place() {
         waiters.iter().for_each(|w| w.abort());
     }
     assert!(fails.is_empty(), "L6: {fails:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn started_extension_outlives_the_ttl_until_it_is_stopped() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
+    guard.set_auto_extend(true);
+    sleep(TTL * 2).await;
+    guard.verify().await.unwrap();
+    guard.set_auto_extend(false);
+    assert_eq!(guard.lost().await, LeaseLost::Expired);
+    assert!(client.lock("shorts", TTL).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn starting_the_extension_does_not_revive_a_lost_lease() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("shorts", Duration::from_millis(300)).auto_extend(false).await.unwrap();
+    guard.lost().await;
+    guard.set_auto_extend(true);
+    assert_eq!(guard.verify().await.kind(), Err(ErrorKind::Lost(LeaseLost::Expired)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn extension_never_brings_a_flushed_lock_back() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let guard = client.lock("shorts", TTL).await.unwrap();
+    (0..3).for_each(|place| cluster.node(place).flush());
+    assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
+    assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
+    sleep(TTL).await;
+    assert_eq!(values(&cluster, "shorts"), [None, None, None]);
+    let next = client.try_lock("shorts", TTL).await.unwrap();
+    let next = next.expect("it is free");
+    drop(guard);
+    sleep(TTL).await;
+    next.verify().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forgotten_guard_holds_no_longer_than_it_may() {
+    let cluster = MemoryCluster::new(3);
+    let client = FifoRedlock::builder().memory(&cluster).max_hold(TTL * 2).connect().await.unwrap();
+    std::mem::forget(client.lock("shorts", TTL).await.unwrap());
+    sleep(TTL).await;
+    assert!(client.try_lock("shorts", TTL).await.unwrap().is_none());
+    let next = client.lock("shorts", TTL).wait_forever().await.unwrap();
+    assert!(next.is_held());
 }

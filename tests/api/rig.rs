@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock, LockGuard, testing::MemoryCluster};
+use redlock_fifo::{
+    Builder, Error, ErrorKind, FifoRedlock, LockGuard,
+    testing::{MemoryCluster, MemoryNode},
+};
 
-use crate::cluster::{Outcome, PATIENCE};
+pub(crate) use test_support::PATIENCE;
+use tokio::time::{Instant, advance};
 
 /// The ttl of a lock, unless a test needs another.
 pub(crate) const TTL: Duration = secs(10);
@@ -111,18 +115,11 @@ pub(crate) async fn settle() {
     }
 }
 
-/// Puts the counter of "r" on node 1 twenty seconds ahead of the others'. No client is left that hints at it.
+/// Puts the counter of "r" on node 1 twenty seconds ahead of the others'.
 pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryCluster) {
-    cluster.node(0).pause();
-    cluster.node(2).pause();
-    cluster.node(1).step_clock(20.0);
-    assert!(
-        client(cluster).await.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue().await.is_err()
-    );
-    tokio::time::sleep(secs(1)).await;
-    cluster.node(1).step_clock(-20.0);
-    cluster.nodes().for_each(|node| node.resume());
-    tokio::time::sleep(secs(4)).await;
+    let now = client(cluster).await.lock("another", TTL).await.unwrap().fencing_token();
+    let ahead = (now + 20_000_000).to_string();
+    cluster.node(1).command(&["SET", "{r}:redlock-fifo:seq", &ahead, "PX", "80000"]).unwrap();
 }
 
 /// Runs a behaviour that must not keep a task busy. A task that never yields stops the paused clock as well, so
@@ -140,4 +137,85 @@ pub(crate) fn ends(behaviour: impl AsyncFnOnce() + Send + 'static) {
     });
     let finished = finished.recv_timeout(Duration::from_secs(20));
     assert_eq!(finished, Ok(()), "a task spins, or the behaviour failed");
+}
+
+/// Runs `work` in a process of its own, as far as the nodes can tell, and then kills that process. Its runtime ends
+/// first, so nothing that `work` returns is released.
+pub(crate) async fn dies<T: Send>(
+    builder: Builder,
+    work: impl AsyncFnOnce(FifoRedlock) -> T + Send,
+) {
+    let birth = Instant::now();
+    let live = || {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().start_paused(true).build().unwrap();
+        let (_left, death) = runtime.block_on(async {
+            advance(birth.saturating_duration_since(Instant::now())).await;
+            let client = builder.connect().await.unwrap();
+            ((client.clone(), work(client).await), Instant::now())
+        });
+        drop(runtime);
+        death
+    };
+    let death = std::thread::scope(|scope| scope.spawn(live).join()).unwrap();
+    advance(death.saturating_duration_since(Instant::now())).await;
+}
+
+/// The value of a key on each node.
+pub(crate) fn values(cluster: &MemoryCluster, key: &str) -> Vec<Option<String>> {
+    cluster.nodes().map(|node| node.get(key)).collect()
+}
+
+/// Lets a test match the outcome of a call against an [`ErrorKind`].
+pub(crate) trait Outcome {
+    /// The kind of the error, without the value.
+    fn kind(&self) -> Result<(), ErrorKind>;
+}
+
+impl<T> Outcome for Result<T, Error> {
+    fn kind(&self) -> Result<(), ErrorKind> {
+        self.as_ref().map(drop).map_err(|error| error.kind().clone())
+    }
+}
+
+/// The bare commands of another Redis client.
+pub(crate) trait RawKeys {
+    /// `FLUSHALL`.
+    fn flush(&self);
+
+    /// `GET key`.
+    fn get(&self, key: &str) -> Option<String>;
+
+    /// `PTTL key`; `None` if there is no such key.
+    fn ttl(&self, key: &str) -> Option<Duration>;
+
+    /// `DEL key`.
+    fn delete(&self, key: &str);
+
+    /// `SET key value NX PX ttl`.
+    fn set_nx(&self, key: &str, value: &str, ttl: Duration) -> bool;
+}
+
+impl RawKeys for MemoryNode {
+    fn flush(&self) {
+        self.command(&["FLUSHALL"]).expect("a known command");
+    }
+
+    fn get(&self, key: &str) -> Option<String> {
+        self.command(&["GET", key]).expect("a string key")
+    }
+
+    fn ttl(&self, key: &str) -> Option<Duration> {
+        let left = self.command(&["PTTL", key]).expect("a known command")?;
+        left.parse().ok().map(Duration::from_millis)
+    }
+
+    fn delete(&self, key: &str) {
+        self.command(&["DEL", key]).expect("a known command");
+    }
+
+    fn set_nx(&self, key: &str, value: &str, ttl: Duration) -> bool {
+        let ttl = ttl.as_millis().to_string();
+        self.command(&["SET", key, value, "NX", "PX", &ttl]).expect("a valid ttl").is_some()
+    }
 }

@@ -8,17 +8,13 @@ use std::{
 
 use futures::{FutureExt, StreamExt};
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
+use test_support::events::set_default;
 use tokio::{
     runtime::{Builder, Runtime},
     time::{Instant, sleep, timeout},
 };
 
-use crate::{
-    cluster::{Outcome, PATIENCE},
-    events::set_default,
-    memory::RawKeys,
-    rig::{lengthen, with_defaults},
-};
+use crate::rig::{Outcome, PATIENCE, RawKeys, lengthen, with_defaults};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -66,7 +62,7 @@ fn an_inspection_ends_beside_a_blocked_runtime() {
     let redlock = home.block_on(async { with_defaults(&cluster).await });
     lengthen(&cluster, Duration::from_millis(10));
     let asked = small().block_on(async { timeout(TTL, redlock.admin().inspect("r")).await });
-    assert!(matches!(asked, Ok(Ok(_))), "{asked:?}");
+    assert!(matches!(asked.unwrap().kind(), Err(ErrorKind::NoQuorum { .. })));
     drop(home);
 }
 

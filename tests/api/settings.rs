@@ -5,10 +5,7 @@ use std::{sync::mpsc, time::Duration};
 use redlock_fifo::{BuildError, Builder, ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::sleep;
 
-use crate::{
-    cluster::Outcome,
-    rig::{assert_invalid, client, ends, millis, nodes, patient},
-};
+use crate::rig::{Outcome, assert_invalid, client, ends, millis, nodes, patient};
 
 const TTL: Duration = Duration::from_secs(9);
 

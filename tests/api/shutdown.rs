@@ -17,12 +17,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{
-    cluster::{Outcome, PATIENCE},
-    memory::RawKeys,
-    rig::{
-        TTL, assert_no_residue, client, held, lengthen, millis, nodes, patient, secs, with_defaults,
-    },
+use crate::rig::{
+    Outcome, PATIENCE, RawKeys, TTL, assert_no_residue, client, held, lengthen, millis, nodes,
+    patient, secs, with_defaults,
 };
 
 const LIMIT: Duration = secs(20);

@@ -4,13 +4,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::FutureExt;
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
+use test_support::events::{Listener, listed};
 use tokio::time::{advance, sleep};
 
-use crate::{
-    cluster::{Outcome, PATIENCE},
-    events::{Listener, listed},
-    memory::RawKeys,
-};
+use crate::rig::{Outcome, PATIENCE, RawKeys};
 
 const TTL: Duration = Duration::from_secs(9);
 
@@ -59,6 +56,9 @@ async fn a_healthy_run_is_told_at_debug_only() {
     assert!(told.iter().all(|told| told.level == "DEBUG"), "{told:#?}");
     let names = listener.names();
     let expected = [
+        "connected",
+        "connected",
+        "connected",
         "lock acquired",
         "in line",
         "in line",
@@ -70,7 +70,7 @@ async fn a_healthy_run_is_told_at_debug_only() {
     ];
     assert_eq!(names, expected);
     let events: Vec<_> = told.iter().filter(|told| !told.name().is_empty()).collect();
-    let [acquired, in_line, behind, renewed, left, released, handed, _] = *events else {
+    let [.., acquired, in_line, behind, renewed, left, released, handed, _] = *events else {
         panic!("{events:#?}");
     };
     assert_eq!(acquired.get("lock"), "a");
@@ -122,7 +122,8 @@ async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     assert_eq!(guard.lost().await, LeaseLost::Expired);
     let lost = listener.only("lease lost");
     assert_eq!(lost.level, "WARN");
-    let faults = "memory node 0: not connected (stopped); memory node 2: no answer in time";
+    let faults = "redis://memory-0:6379/0: not connected (connection refused); \
+        redis://memory-2:6379/0: not connected (no answer in time)";
     assert_eq!(lost.get("faults"), faults);
     assert_eq!(lost.get("cause"), "it ran out before it was extended");
     assert!(lost.get("help").contains("`faults`"), "{lost:?}");
@@ -132,7 +133,7 @@ async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     let told = listener.told();
     let failed = told.iter().filter(|told| told.name() == "call failed");
     let failed: BTreeSet<_> = failed.map(|told| (told.get("node"), told.get("error"))).collect();
-    let hung = ("memory node 2", "no answer in time");
+    let hung = ("redis://memory-2:6379/0", "no answer in time");
     assert_eq!(failed, BTreeSet::from([hung]));
 }
 
@@ -176,7 +177,7 @@ async fn a_lease_whose_keys_were_deleted_is_told_as_such() {
     let lost = listener.only("lease lost");
     assert_eq!(
         lost.get("faults"),
-        "memory node 0: no longer has the lease; memory node 1: no longer has the lease"
+        "redis://memory-0:6379/0: no longer has the lease; redis://memory-1:6379/0: no longer has the lease"
     );
     assert!(lost.get("help").contains("evicted"), "{lost:?}");
 }
@@ -227,7 +228,7 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     }
     let warned = listener.only("no quorum");
     assert_eq!((&*warned.level, warned.get("lock")), ("WARN", "a"));
-    assert!(warned.get("error").contains("memory node 2"), "{warned:?}");
+    assert!(warned.get("error").contains("redis://memory-2:6379/0"), "{warned:?}");
     sleep(Duration::from_secs(60)).await;
     refused().await;
     let told = listener.told();

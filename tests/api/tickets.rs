@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
+use redlock_fifo::FifoRedlock;
+use redlock_fifo::LeaseLost;
 use redlock_fifo::{
     ErrorKind,
     testing::{MemoryCluster, MemoryNode},
@@ -10,13 +12,9 @@ use redlock_fifo::{
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, assert_ready, task};
 
-use crate::{
-    cluster::Outcome,
-    memory::RawKeys,
-    rig::{
-        EPHEMERAL, TTL, assert_no_residue, client, lengthen, let_node_1_run_ahead, millis, nodes,
-        secs, settle, with_defaults,
-    },
+use crate::rig::{
+    EPHEMERAL, Outcome, RawKeys, TTL, assert_no_residue, client, lengthen, let_node_1_run_ahead,
+    millis, nodes, secs, settle, with_defaults,
 };
 
 #[tokio::test(start_paused = true)]
@@ -285,4 +283,72 @@ async fn c4_an_enqueue_that_is_not_polled_until_its_limit_times_out_and_blames_n
     sleep(Duration::from_secs(10)).await;
     let error = enqueue.await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::TimedOut { .. }), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ticket_has_the_options_of_its_request() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let held = client.lock("pants", TTL).await.unwrap();
+    let mut late = client.lock("pants", TTL).wait_timeout(millis(1500)).enqueue().await.unwrap();
+    let mut next = client.lock("pants", TTL).max_hold(millis(1500)).enqueue().await.unwrap();
+    let start = Instant::now();
+    assert!(matches!(late.acquire().await.kind(), Err(ErrorKind::TimedOut { .. })));
+    assert!(start.elapsed() < TTL / 2, "{:?}", start.elapsed());
+
+    held.release().await.unwrap();
+    let guard = next.acquire().await.unwrap();
+    assert_eq!(guard.lost().await, LeaseLost::MaxHold);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_and_work_have_the_options_of_their_request() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let once = client.lock("pants", TTL).max_hold(millis(1500)).try_acquire();
+    let held = once.await.unwrap().expect("it is free");
+    assert!(client.lock("pants", TTL).try_acquire().await.unwrap().is_none());
+    assert_eq!(held.lost().await, LeaseLost::MaxHold);
+
+    let work = client.lock("pants", TTL).wait_forever().run(async |guard| guard.fencing_token());
+    assert!(work.await.unwrap() > held.fencing_token());
+    let endless = async |_| std::future::pending::<()>().await;
+    let work = client.lock("pants", TTL).max_hold(millis(1500)).run(endless);
+    assert_eq!(work.await.kind(), Err(ErrorKind::Lost(LeaseLost::MaxHold)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_wait_for_as_long_as_the_client_is_told() {
+    let cluster = MemoryCluster::new(3);
+    let client =
+        FifoRedlock::builder().memory(&cluster).wait_timeout(millis(1500)).connect().await.unwrap();
+    let _held = client.lock("pants", TTL).await.unwrap();
+    let start = Instant::now();
+    assert!(matches!(client.lock("pants", TTL).await.kind(), Err(ErrorKind::TimedOut { .. })));
+    let mut ticket = client.lock("pants", TTL).enqueue().await.unwrap();
+    assert!(matches!(ticket.acquire().await.kind(), Err(ErrorKind::TimedOut { .. })));
+    assert!(start.elapsed() < TTL / 2, "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn f7_c2_the_ticket_for_a_permit_tells_its_position_and_keeps_its_place() {
+    let cluster = MemoryCluster::new(3);
+    let semaphore = with_defaults(&cluster).await.semaphore("s", 1);
+    let held = semaphore.acquire(TTL).await.unwrap();
+    let mut first = semaphore.acquire(TTL).enqueue().await.unwrap();
+    let mut second = semaphore.acquire(TTL).enqueue().await.unwrap();
+    assert_eq!((first.position(), second.position()), (0, 1));
+    let mut positions = second.positions();
+    assert_eq!(positions.next().await, Some(1));
+    assert!(tokio::time::timeout(Duration::from_millis(50), first.acquire()).await.is_err());
+    drop(held);
+    let permit = tokio::select! {
+        biased;
+        _ = second.acquire() => panic!("served out of order"),
+        permit = first.acquire() => permit.unwrap(),
+    };
+    assert_eq!(positions.next().await, Some(0));
+    drop(permit);
+    drop(second.acquire().await.unwrap());
+    assert_eq!(positions.next().await, None);
 }

@@ -5,10 +5,7 @@ use redlock_fifo::{ErrorKind, FifoRedlock, LockRequest, testing::MemoryCluster};
 use tokio::time::{Instant, advance, sleep};
 use tokio_test::{assert_pending, task};
 
-use crate::{
-    cluster::Outcome,
-    rig::{GRACE, TTL, client, millis, nodes, secs, with_defaults},
-};
+use crate::rig::{GRACE, Outcome, TTL, client, millis, nodes, secs, with_defaults};
 
 /// A request of each kind for the name "r".
 fn kinds(redlock: &FifoRedlock) -> [LockRequest; 4] {

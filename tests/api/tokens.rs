@@ -3,10 +3,7 @@
 use redlock_fifo::testing::MemoryCluster;
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    memory::RawKeys,
-    rig::{TTL, assert_no_residue, client, millis, secs, settle},
-};
+use crate::rig::{RawKeys, TTL, assert_no_residue, client, millis, secs, settle};
 
 #[tokio::test(start_paused = true)]
 async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {

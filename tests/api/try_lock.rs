@@ -9,11 +9,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{
-    chance::Chance,
-    cluster::PATIENCE,
-    memory::RawKeys,
-    rig::{TTL, client, held, lengthen, millis, nodes, orders, secs, settle, with_defaults},
+use crate::rig::{
+    PATIENCE, RawKeys, TTL, client, held, lengthen, millis, nodes, orders, secs, settle,
+    with_defaults,
 };
 
 /// In how many of 100 rounds none of five simultaneous tries wins. The tries reach the nodes in a seeded order.
@@ -23,11 +21,11 @@ where
 {
     let cluster = MemoryCluster::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
-    let (mut chance, mut skipped) = (Chance::new(1, 0), 0);
+    let (mut rng, mut skipped) = (fastrand::Rng::with_seed(1), 0);
     for _ in 0..100 {
         let mut tries = JoinSet::new();
         for client in &clients {
-            cluster.nodes().for_each(|node| node.set_latency(2 * chance.millis(1, 4)));
+            cluster.nodes().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
             tries.spawn(attempt(client.clone()));
             settle().await;
         }

@@ -9,7 +9,7 @@ use redlock_fifo::{
     testing::{MemoryCluster, MemoryNode},
 };
 
-use crate::cluster::PATIENCE;
+use crate::rig::PATIENCE;
 
 const TTL: Duration = Duration::from_secs(10);
 

@@ -8,9 +8,12 @@ use std::{
 
 use futures::{FutureExt, future::join_all};
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockRequest, testing::MemoryCluster};
+use std::sync::Mutex;
 use tokio::time::{Instant, advance, sleep, timeout};
 
-use crate::rig::{TTL, assert_no_residue, client, millis, nodes, patient, secs};
+use crate::rig::{
+    RawKeys, TTL, assert_no_residue, client, millis, nodes, patient, secs, with_defaults,
+};
 
 /// A request of each kind for the name "r".
 fn kinds(redlock: &FifoRedlock) -> [LockRequest; 5] {
@@ -310,4 +313,28 @@ async fn a_lasting_refusal_ends_an_election() {
     cluster.node(0).command(&["SET", "r", "another program's"]).unwrap();
     let election = client(&cluster).await.lock("r", TTL).lead(async |_| ());
     assert!(!timeout(TTL, election).await.unwrap().unwrap_err().is_retryable());
+}
+
+#[tokio::test(start_paused = true)]
+async fn whoever_leads_steps_down_when_the_lease_is_lost_and_leads_again() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let terms = Mutex::new(Vec::new());
+    let lead = client.lock("leader", TTL).lead(async |term| {
+        terms.lock().unwrap().push(term.fencing_token());
+        let count = terms.lock().unwrap().len();
+        if count < 3 {
+            (0..3).for_each(|node| cluster.node(node).delete("leader"));
+            std::future::pending::<()>().await;
+        }
+        count
+    });
+    assert_eq!(lead.await.unwrap(), 3);
+    let terms = terms.into_inner().unwrap();
+    assert!(terms.is_sorted_by(|one, next| one < next), "{terms:?}");
+    // As beside a server.
+    let other = client.clone();
+    let lead =
+        async move { other.lock("leader", TTL).lead(async |term| term.fencing_token()).await };
+    assert!(tokio::spawn(lead).await.unwrap().unwrap() > terms[2]);
 }

@@ -4,14 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::try_join_all;
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
-use tokio::time::sleep;
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, builder, client, now, residue, servers, until},
-    harness::{all_vote, connect, until_in_line},
+use test_support::{
+    PATIENCE, Server, all_vote, builder, client, connect, now, residue, servers, until,
+    until_in_line,
 };
+use tokio::time::sleep;
 
 /// What the scripts call; the servers count that too, and it is no round trip.
 const WITHIN_SCRIPTS: &str = "get set del pttl pexpire zadd zrem zrange zrank zrangebyscore zremrangebyscore \

@@ -4,28 +4,17 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{BuildError, FifoRedlock, NodeError, WrongServer};
-use tokio::time::timeout;
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, builder, client, now, patient, servers, until, urls},
-    events::Listener,
-    harness::{all_vote, awaited, calls, causes, connect, told, unhurried},
+use redlock_fifo::{FifoRedlock, NodeError, WrongServer};
+use test_support::{
+    PATIENCE, Server, all_vote, calls, causes, client, connect, events::Listener, patient, servers,
+    told, unhurried, until, urls,
 };
+use tokio::time::timeout;
 
 const TTL: Duration = Duration::from_secs(10);
 
 /// A time limit that a test lets run out.
 const SHORT: Duration = Duration::from_millis(300);
-
-/// Servers that have an address, but do not run yet.
-fn absent(count: usize) -> Vec<Server> {
-    let servers = servers(count);
-    servers.iter().for_each(Server::kill);
-    servers
-}
 
 /// The problem of a client's first node.
 fn problem(redlock: &FifoRedlock) -> Option<NodeError> {
@@ -50,19 +39,6 @@ fn set(server: &Server, name: &str, value: &str) {
 }
 
 #[tokio::test]
-async fn a_lazy_client_gets_its_lock_once_its_servers_have_started() {
-    let (listener, _guard) = Listener::listen();
-    let servers = absent(3);
-    let redlock = builder(&servers).connect_lazy().expect("valid");
-    let lock = tokio::spawn(redlock.lock("r", TTL));
-    until("all have failed", || told(&listener, "node not reachable").len() == 3).await;
-    assert!(!redlock.health().is_ready() && !lock.is_finished());
-    servers.iter().for_each(Server::restart);
-    let guard = timeout(PATIENCE, lock).await.expect("in time").expect("no panic").expect("free");
-    assert!(guard.is_held() && redlock.health().is_ready());
-}
-
-#[tokio::test]
 async fn the_first_call_of_a_lazy_client_succeeds_without_a_warning() {
     let (listener, _guard) = Listener::listen();
     for count in [1, 3] {
@@ -81,31 +57,6 @@ async fn the_first_call_of_a_lazy_client_succeeds_without_a_warning() {
             assert!(warnings.is_empty(), "{call} on {count} nodes: {warnings:#?}");
         }
     }
-}
-
-#[tokio::test]
-async fn connect_waits_for_a_server_that_starts_within_its_limit() {
-    let (listener, _guard) = Listener::listen();
-    let servers = absent(1);
-    let connecting = tokio::spawn(builder(&servers).connect_timeout(PATIENCE).connect());
-    awaited(&listener, "node not reachable").await;
-    servers[0].restart();
-    let redlock = connecting.await.expect("no panic").expect("connected");
-    assert!(redlock.try_lock("r", TTL).await.expect("answered").is_some());
-}
-
-#[tokio::test]
-async fn connect_gives_up_at_its_limit() {
-    let servers = absent(3);
-    servers[0].restart();
-    let since = now();
-    let refused = timeout(PATIENCE, builder(&servers).connect_timeout(SHORT).connect()).await;
-    let Ok(Err(BuildError::Unreachable { waited, failures, .. })) = refused else {
-        panic!("{refused:?}");
-    };
-    assert!(SHORT <= waited && waited <= now() - since, "{waited:?}");
-    assert!(waited < Duration::from_secs(10), "the default limit was used");
-    assert!(failures.len() >= 2, "{failures:?}");
 }
 
 #[tokio::test]
@@ -140,34 +91,6 @@ async fn a_wrong_password_is_reported_once_and_heals_when_the_server_accepts_it(
     until_ready(&redlock).await;
     assert!(redlock.try_lock("r", TTL).await.expect("answered").is_some());
     assert!(listener.only("not a node").get("problem").contains("password"));
-}
-
-#[tokio::test]
-async fn an_idle_client_notices_a_server_that_stops_and_waits_out_its_restart() {
-    const GRACE: Duration = Duration::from_secs(5);
-    let servers = servers(1);
-    let redlock = connect(builder(&servers).restart_grace(GRACE)).await;
-    assert!(redlock.health().is_ready());
-    servers[0].kill();
-    until_unready(&redlock, "not connected").await;
-    servers[0].restart();
-    until("it is connected", || !matches!(problem(&redlock), Some(NodeError::Down(_)))).await;
-    let health = redlock.health();
-    let Some(NodeError::RestartGrace { left, .. }) = health.nodes()[0].problem() else {
-        panic!("{health}");
-    };
-    assert!(!health.is_ready() && !left.is_zero() && *left < 2 * GRACE, "{health}");
-    until_ready(&redlock).await;
-}
-
-#[tokio::test]
-async fn an_idle_client_notices_a_server_that_hangs() {
-    let servers = servers(1);
-    let redlock = client(&servers).await;
-    servers[0].pause();
-    until_unready(&redlock, "no answer in time").await;
-    servers[0].resume();
-    until_ready(&redlock).await;
 }
 
 #[tokio::test]
@@ -217,4 +140,28 @@ async fn a_supplied_connection_is_reported_as_polled_and_its_first_waiter_polls_
     guard.release().await.expect("held");
     drop(timeout(PATIENCE, ticket.acquire()).await.expect("in time").expect("served"));
     assert_eq!(listener.only("node is polled").get("node"), "connection 0");
+}
+
+#[tokio::test]
+async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
+    let server = Server::start();
+    const EVICTS: &str = "node may evict locks";
+    let (listener, _guard) = Listener::listen();
+    let redlock = FifoRedlock::connect([server.url()]).await.unwrap();
+    let set = |name: &str, value: &str| server.command(&["CONFIG", "SET", name, value]);
+    let back = async |times: usize| {
+        server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
+        until("it is back", || told(&listener, "node is back").len() >= times).await;
+    };
+    // Each by itself evicts nothing.
+    set("maxmemory-policy", "allkeys-lfu");
+    back(1).await;
+    set("maxmemory-policy", "noeviction");
+    set("maxmemory", "100mb");
+    back(2).await;
+    assert!(told(&listener, EVICTS).is_empty());
+    set("maxmemory-policy", "allkeys-lfu");
+    back(3).await;
+    assert_eq!(listener.only(EVICTS).get("policy"), "allkeys-lfu");
+    redlock.shutdown(PATIENCE).await.expect("nothing is held");
 }

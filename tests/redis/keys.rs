@@ -3,16 +3,9 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use redlock_fifo::{LockGuard, NodeError};
-use tokio::time::{sleep, timeout};
-
-use crate::{
-    clients::{PATIENCE, builder, client, servers, until},
-    harness::{
-        causes,
-        links::{Way, carrier, links, over},
-    },
-};
+use redlock_fifo::NodeError;
+use test_support::{PATIENCE, builder, causes, client, servers};
+use tokio::time::timeout;
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -131,48 +124,6 @@ async fn a_release_beside_a_key_of_another_type_is_no_lost_lease() {
         assert_eq!(good, Ok(()), "round {n}");
         servers[0].command(&["DEL", &queue]);
     }
-}
-
-#[test]
-fn s1_a_deletion_on_one_server_makes_no_second_holder_of_a_lease_that_began_on_a_bare_quorum() {
-    let ttl = Duration::from_secs(10);
-    let carrier = carrier();
-    let servers = servers(3);
-    let links = links(&carrier, &servers);
-    links[2].set(Way::Slow(Duration::from_millis(10)));
-    carrier.block_on(async {
-        let (far, near) = (over(&links).await.expect("connected"), client(&servers).await);
-        far.admin().inspect("r").await.expect("all are connected");
-        sleep(Duration::from_millis(200)).await;
-        let first = tokio::spawn(far.lock("r", ttl));
-        until("it has two of three votes", || {
-            servers[..2].iter().all(|server| server.number(&["EXISTS", "r"]) == 1)
-        })
-        .await;
-        let second = tokio::spawn(near.lock("r", ttl).wait_forever());
-        let first = first.await.expect("no panic").expect("free");
-        until("the second stands in line", || {
-            servers[..2]
-                .iter()
-                .all(|server| server.number(&["ZCARD", "{r}:redlock-fifo:queue"]) == 1)
-        })
-        .await;
-        // Many round trips, but only a small part of a third of the ttl.
-        sleep(Duration::from_millis(600)).await;
-        servers[0].command(&["DEL", "r"]);
-        let two = async {
-            while !(second.is_finished() && first.is_held()) {
-                sleep(Duration::from_millis(1)).await;
-            }
-        };
-        // The holder notices the deletion within a third of its ttl.
-        let two = timeout(ttl / 2, two).await;
-        assert!(two.is_err(), "S1: two holders at once");
-        first.release().await.expect("held");
-        let second = timeout(PATIENCE, second).await.expect("served");
-        let guard: LockGuard = second.expect("no panic").expect("served");
-        guard.release().await.expect("held");
-    });
 }
 
 #[tokio::test]

@@ -3,13 +3,7 @@
 use std::time::Duration;
 
 use redis::Value;
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, client, servers},
-    harness::until_in_line,
-};
+use test_support::{PATIENCE, Server, client, servers, until_in_line};
 
 const TTL: Duration = Duration::from_secs(10);
 const UNLOCK: &str = r#"if redis.call("get",KEYS[1]) == ARGV[1] then return redis.call("del",KEYS[1]) else return 0 end"#;

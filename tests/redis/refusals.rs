@@ -1,30 +1,20 @@
 //! Servers that refuse every write, or every write that needs memory.
 
-use std::{
-    fmt::Debug,
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fmt::Debug, time::Duration};
 
 use futures::future::join_all;
 use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, NodeError, Ticket};
-use tokio::time::{sleep, timeout};
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, builder, now, servers, until},
-    events::Listener,
-    harness::{calls, causes, left, waiting},
+use test_support::{
+    PATIENCE, Server, builder, calls, causes, events::Listener, left, now, servers, until, waiting,
 };
+use tokio::time::{sleep, timeout};
 
 const TTL: Duration = Duration::from_secs(4);
 const LEASE: Duration = Duration::from_secs(1);
 
 /// Why a server refuses.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Cause {
+enum Cause {
     /// It cannot save its snapshot, with `stop-writes-on-bgsave-error`.
     Misconf,
     /// It has too few replicas, with `min-replicas-to-write`.
@@ -46,14 +36,9 @@ impl Cause {
     }
 
     /// Makes a server refuse.
-    pub(crate) async fn befall(self, server: &Server) {
+    async fn befall(self, server: &Server) {
         match self {
-            Self::Misconf => {
-                // No file takes the place of a directory.
-                fs::create_dir(snapshot(server)).expect("a directory");
-                set(server, "save", "86400 1000000");
-                save(server, "err").await;
-            }
+            Self::Misconf => server.break_disk().await,
             Self::NoReplicas => set(server, "min-replicas-to-write", "1"),
         }
         assert_eq!(refusal(server).as_deref(), Some(self.code()));
@@ -62,10 +47,7 @@ impl Cause {
     /// Makes it take writes again.
     async fn pass(self, server: &Server) {
         match self {
-            Self::Misconf => {
-                fs::remove_dir(snapshot(server)).expect("the directory");
-                save(server, "ok").await;
-            }
+            Self::Misconf => server.mend_disk().await,
             Self::NoReplicas => set(server, "min-replicas-to-write", "0"),
         }
         assert_eq!(refusal(server), None);
@@ -89,28 +71,6 @@ impl Cause {
 
 fn set(server: &Server, name: &str, value: &str) {
     server.command(&["CONFIG", "SET", name, value]);
-}
-
-/// Where the server saves its snapshot.
-fn snapshot(server: &Server) -> PathBuf {
-    let setting = |name| -> String {
-        let told = server.command(&["CONFIG", "GET", name]);
-        let [_, value]: [String; 2] = redis::from_redis_value(told).expect("a setting");
-        value
-    };
-    Path::new(&setting("dir")).join(setting("dbfilename"))
-}
-
-/// Has the server save its snapshot, and waits until it has come to `outcome`.
-async fn save(server: &Server, outcome: &str) {
-    let status = format!("rdb_last_bgsave_status:{outcome}");
-    server.command(&["BGSAVE"]);
-    until("the snapshot is done", || {
-        let told = server.text(&["INFO", "persistence"]);
-        let has = |line: &str| told.lines().any(|told| told == line);
-        has("rdb_bgsave_in_progress:0") && has(&status)
-    })
-    .await;
 }
 
 /// The code with which the server refuses to write now.

@@ -9,17 +9,13 @@ use std::{
 };
 
 use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, Ticket};
+use test_support::{
+    PATIENCE, Server, client, connections, now, patient, residue, servers, until, urls,
+};
 use tokio::{
     runtime::{Builder, Runtime},
     sync::oneshot,
     time::{sleep, timeout},
-};
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, client, now, patient, residue, servers, until, urls},
-    harness::connections,
 };
 
 const TTL: Duration = Duration::from_secs(1);
@@ -117,19 +113,6 @@ async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
     drop((second, block));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s3_lost_completes_in_time_when_the_clients_runtime_has_ended() {
-    let servers = servers(3);
-    let urls = urls(&servers);
-    let guard = plainly(move || {
-        small().block_on(async { client_at(&urls).await.lock("r", TTL).await.expect("free") })
-    });
-    let guard = guard.expect("locked");
-    let lost = timeout(TTL + AT_ONCE, guard.lost()).await;
-    assert!(lost.is_ok(), "S3: `lost` is not ready");
-    assert!(!guard.is_held());
-}
-
 /// While a machine is suspended, its timers stand still and the clock for leases goes on.
 #[cfg(target_os = "linux")]
 #[tokio::test]
@@ -203,36 +186,6 @@ async fn every_call_of_a_guard_and_a_ticket_says_that_the_clients_runtime_has_en
     says_so("acquire", ticket.acquire()).await;
     says_so("leave", other.leave()).await;
     says_so("release", guard.release()).await;
-}
-
-/// A second test that uses the client of a first one in a static.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_is_told_that_the_clients_runtime_has_ended() {
-    let servers = servers(3);
-    let urls = urls(&servers);
-    let (give, redlock) = mpsc::channel();
-    let (end, ended) = mpsc::channel::<()>();
-    let client_thread = thread::spawn(move || {
-        small().block_on(async {
-            give.send(client_at(&urls).await).expect("taken");
-            while ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
-                sleep(Duration::from_millis(1)).await;
-            }
-        });
-    });
-    let redlock = redlock.recv().expect("connected");
-    let other = client(&servers).await;
-    let held = other.lock("r", TTL).await.expect("free");
-    let lock = redlock.lock("r", TTL).wait_forever();
-    let waiter = tokio::spawn(lock.into_future());
-    until("it stands in line", || servers[0].number(&["ZCARD", "{r}:redlock-fifo:queue"]) == 1)
-        .await;
-    drop(end);
-    client_thread.join().expect("no panic");
-    let since = now();
-    says_so("lock", async { waiter.await.expect("no panic") }).await;
-    println!("told after {:?}", now() - since);
-    held.release().await.expect("held");
 }
 
 /// Ends with a holder, a waiter in a task, a ticket, a lock that was polled once, and one that never was.

@@ -6,14 +6,10 @@ use std::{
 };
 
 use redlock_fifo::{BuildError, Builder, FifoRedlock, WrongServer};
-use tokio::time::timeout;
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, builder, now, patient, residue, servers, until},
-    harness::{listening, until_in_line},
+use test_support::{
+    PATIENCE, Server, builder, listening, now, patient, residue, servers, until, until_in_line,
 };
+use tokio::time::timeout;
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -131,8 +127,8 @@ async fn a_unix_socket_with_a_password_and_a_database() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_on_ipv6() {
-    let (_server, port) = Server::start_at("--port", &["--bind", "::1"]);
-    all_works(&format!("redis://[::1]:{port}")).await;
+    let server = Server::start_tcp(&["--bind", "127.0.0.1", "::1"]);
+    all_works(&format!("redis://[::1]:{}", server.port())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -280,4 +276,30 @@ async fn a_waiter_over_connection_managers_asks_for_its_turn() {
         waiting = waiting.connection(manager.expect("connected"));
     }
     comes_with_a_poll(&servers, waiting).await;
+}
+
+/// The distinct names of the clients on a server, which `doctor` compares.
+fn names(server: &Server) -> std::collections::BTreeSet<String> {
+    let clients = server.text(&["CLIENT", "LIST"]);
+    let names = clients.split(' ').filter(|field| field.starts_with("name=redlock-fifo:"));
+    names.map(str::to_owned).collect()
+}
+
+#[tokio::test]
+async fn clients_have_the_same_name_only_if_their_nodes_and_settings_agree() {
+    let servers = servers(3);
+    let on = |nodes: &[usize]| patient().nodes(nodes.iter().map(|node| servers[*node].url()));
+    let builders = [
+        (on(&[0, 1]), 1),
+        (on(&[1, 0]), 1),
+        (on(&[0, 2]), 2),
+        (on(&[0, 1]).key_prefix("with spaces é"), 3),
+        (on(&[0, 1]).restart_grace(Duration::from_secs(77)), 4),
+        (on(&[0, 1]).cold_start_grace(true), 5),
+    ];
+    let mut clients = Vec::new();
+    for (builder, distinct) in builders {
+        clients.push(builder.connect().await.expect("connected"));
+        assert_eq!(names(&servers[0]).len(), distinct, "{:?}", names(&servers[0]));
+    }
 }

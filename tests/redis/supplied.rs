@@ -1,18 +1,14 @@
 //! A `ConnectionManager` as a node: it reconnects without a word, and must keep every safety promise all the same.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use redis::aio::ConnectionManager;
 use redlock_fifo::FifoRedlock;
-use tokio::time::timeout;
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, now, patient, servers},
-    events::Listener,
-    harness::fake::{Act, Call, Fake},
+use test_support::{
+    PATIENCE, Server, connect, events::Listener, now, patient, proxy::Proxy, servers, unhurried,
+    until,
 };
+use tokio::time::timeout;
 
 /// The ttl as well.
 const GRACE: Duration = Duration::from_secs(3);
@@ -67,13 +63,13 @@ async fn s1_a_server_behind_a_manager_and_a_url_is_refused() {
 
 #[tokio::test]
 async fn s5_a_manager_is_refused_if_its_server_reports_no_run_id() {
-    let info = || vec![Act::Send(b"$19\r\nredis_version:7.0.0\r\n".to_vec())];
-    let fake = Fake::start(Arc::new(move |call: &Call| (call.words[0] == "INFO").then(info))).await;
-    let client = redis::Client::open(fake.url()).expect("a url");
+    let server = Server::start();
+    let proxy = Proxy::replacing(&server, &["INFO"], &["ECHO", "redis_version:7.0.0"]);
+    let client = redis::Client::open(proxy.url()).expect("a url");
     let manager = client.get_connection_manager().await.expect("connected");
     let refused = patient().connection(manager).connect().await.expect_err("no run id");
     assert!(refused.to_string().contains("reports no run id"), "{refused}");
-    patient().nodes([fake.url()]).connect().await.expect("its URL works");
+    patient().nodes([proxy.url()]).connect().await.expect("its URL works");
 }
 
 #[tokio::test]
@@ -89,4 +85,29 @@ async fn a_supplied_connection_to_a_server_that_evicts_keys_is_warned_of() {
     assert_eq!(warned.get("node"), "connection 0");
     assert_eq!(warned.get("policy"), "volatile-random");
     redlock.shutdown(PATIENCE).await.expect("nothing is held");
+}
+
+#[tokio::test]
+async fn a_supplied_connection_to_a_replicated_server_is_refused() {
+    let group = test_support::sentinel::Group::start(1).await;
+    let manager = redis::Client::open(group.primary.url()).unwrap().get_connection_manager().await;
+    let refused = patient().connection(manager.unwrap()).connect().await.unwrap_err();
+    assert!(refused.to_string().contains("pass its URL"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn l6_a_backup_does_not_disturb_a_supplied_connection() {
+    let server = Server::start_tcp(&[]);
+    let client = async || {
+        let manager = redis::Client::open(server.url()).unwrap().get_connection_manager().await;
+        connect(unhurried().connection(manager.unwrap())).await
+    };
+    let guard = client().await.lock("r", PATIENCE).await.unwrap();
+    // This is what `redis-cli --rdb` sends.
+    let mut backup = std::net::TcpStream::connect(server.address()).unwrap();
+    std::io::Write::write_all(&mut backup, b"SYNC\r\n").unwrap();
+    until("the backup has begun", || server.info("connected_slaves") == "1").await;
+
+    assert!(client().await.try_lock("free", PATIENCE).await.unwrap().is_some());
+    guard.verify().await.unwrap();
 }

@@ -11,14 +11,8 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use redlock_fifo::{BuildError, Builder, WrongServer};
 use rustls::crypto::{CryptoProvider, ring};
+use test_support::{PATIENCE, Server, connect, listening, now, patient, servers, until};
 use tokio::{runtime::Runtime, time::timeout};
-
-use test_support::Server;
-
-use crate::{
-    clients::{PATIENCE, now, patient, servers, until},
-    harness::{connect, listening},
-};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -73,7 +67,7 @@ impl Encrypted {
             fs::write(&path, text).expect("written");
             path.to_str().expect("a path").to_owned()
         };
-        let (server, port) = Server::start_at(
+        let server = Server::start_at(
             "--tls-port",
             &[
                 "--tls-cert-file",
@@ -86,6 +80,7 @@ impl Encrypted {
                 if asks { "yes" } else { "no" },
             ],
         );
+        let port = server.port();
         Self { server, port, files }
     }
 

@@ -6,10 +6,7 @@ use futures::future;
 use redis::{aio::ConnectionManager, cmd};
 use test_support::Server;
 
-use super::{
-    rig::{PATIENCE, Rig, impatient, until},
-    subject::id,
-};
+use super::rig::{PATIENCE, Rig, until};
 use crate::{
     error::NodeError,
     node::{Source, wire::Invocation},
@@ -21,16 +18,6 @@ async fn connected() -> (Server, Rig) {
     let server = Server::start();
     let rig = Rig::open(&server.url()).up().await;
     (server, rig)
-}
-
-#[tokio::test]
-async fn l2_a_push_arrives_with_its_node_and_connection() {
-    let (_server, mut rig) = connected().await;
-    for (op, request) in [(Op::Enqueue, "a"), (Op::Enqueue, "b"), (Op::Release, "a")] {
-        rig.run(op, request, "r").await.expect("answered");
-    }
-    let (node, epoch, push) = rig.pushes.recv().await.expect("a push");
-    assert_eq!((node, Ok(epoch), push.request), (0, rig.link().map(|it| it.epoch), id("b").uuid()));
 }
 
 #[tokio::test]
@@ -70,24 +57,6 @@ async fn a_call_sends_nothing_until_it_is_polled_and_a_dropped_node_disconnects(
     assert_eq!(rig.run(Op::Confirm, "a", "r").await, Ok(Reply::Gone));
     drop(rig);
     until(|| server.text(&["CLIENT", "LIST"]).lines().count() == 1).await;
-}
-
-#[tokio::test]
-async fn a_server_that_hangs_is_given_up_and_found_again() {
-    for is_called in [true, false] {
-        let (server, timeout) = (Server::start(), impatient().timing.node_timeout);
-        let rig = Rig::open_with(&server.url(), impatient()).up().await;
-        let epoch = rig.link().expect("up").epoch;
-        server.pause();
-        while is_called && rig.link().is_ok() {
-            assert!(rig.call(Op::Enqueue, "b", "r", timeout).await.is_err());
-        }
-        until(|| rig.link().is_err()).await;
-        assert_eq!(rig.lock("r").await, Err(NodeError::Down("no answer in time".to_owned())));
-        server.resume();
-        rig.back_after(epoch).await;
-        rig.lock("r").await.expect("the calls that timed out have taken nothing");
-    }
 }
 
 #[tokio::test]

@@ -3,18 +3,17 @@
 use std::{io, sync::Arc, time::Duration};
 
 use tokio::{
-    io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::{TcpListener, UnixStream},
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
     runtime::Handle,
 };
 
-use test_support::Server;
+use test_support::{Server, proxy::Proxy};
 
 use super::rig::{Rig, address, impatient, until};
 use crate::{
     error::{NodeError, WrongServer},
     node::wire::Script,
-    proto::message::{Op, Reply},
     runtime::Clock,
     settings::Settings,
 };
@@ -51,42 +50,6 @@ async fn assert_unsupported(url: &str, words: &str) {
     );
 }
 
-/// Answers every command of every connection by `answer`, given the command's words.
-async fn fake(answer: fn(&[String]) -> String) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let url = format!("redis://:hunter2@{}", listener.local_addr().expect("an address"));
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(async move {
-                let mut stream = BufReader::new(stream);
-                while let Some(words) = read_command(&mut stream).await {
-                    let reply = answer(&words);
-                    if stream.write_all(reply.as_bytes()).await.is_err() {
-                        return;
-                    }
-                }
-            });
-        }
-    });
-    url
-}
-
-async fn read_command(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<String>> {
-    let mut line = String::new();
-    stream.read_line(&mut line).await.ok()?;
-    let count: usize = line.trim().strip_prefix('*')?.parse().ok()?;
-    let mut words = Vec::new();
-    for _ in 0..count {
-        line.clear();
-        stream.read_line(&mut line).await.ok()?;
-        let length: usize = line.trim().strip_prefix('$')?.parse().ok()?;
-        let mut word = vec![0; length + 2];
-        stream.read_exact(&mut word).await.ok()?;
-        words.push(String::from_utf8_lossy(&word[..length]).into_owned());
-    }
-    Some(words)
-}
-
 #[tokio::test]
 async fn a_connection_names_its_run_its_start_and_its_clock() {
     let server = Server::start();
@@ -114,30 +77,6 @@ async fn a_connection_that_speaks_resp2_is_polled() {
 }
 
 #[tokio::test]
-async fn the_documented_rights_suffice() {
-    let (_server, url) = with_user(&format!("~* &redlock-fifo:* {RIGHTS}"));
-    let rig = Rig::open(&url).up().await;
-    for [first, second] in [["a", "b:shared"], ["a:shared", "b"], ["a:1/1", "b:1/1"]] {
-        for (op, request) in [(Op::Enqueue, first), (Op::Try, second), (Op::Enqueue, second)] {
-            rig.run(op, request, "r").await.expect("allowed");
-        }
-        for (op, request) in [(Op::Release, first), (Op::Confirm, second), (Op::Release, second)] {
-            assert_ne!(rig.run(op, request, "r").await.expect("allowed"), Reply::Gone);
-        }
-    }
-}
-
-#[tokio::test]
-async fn an_idle_connection_is_asked_for_a_sign_of_life() {
-    let server = Server::start();
-    let rig = Rig::open(&server.url()).up().await;
-    let signs = || server.commandstats()["time"];
-    let before = signs();
-    until(|| signs() > before).await;
-    assert_eq!(rig.link().expect("up").epoch, 1);
-}
-
-#[tokio::test]
 async fn rights_to_some_keys_only_suffice_for_those() {
     let (_server, url) = with_user(&format!("~app:* ~{{app:*}}* &redlock-fifo:* {RIGHTS}"));
     let rig = Rig::open(&url).up().await;
@@ -159,67 +98,17 @@ async fn a_missing_right_is_named() {
     assert_eq!(missing_right(&all("-publish")).await, "publish");
 }
 
-/// What becomes of a command on its way to a server.
-#[derive(Clone, Copy)]
-enum Fate {
-    Passes,
-    /// The server is asked for what it does not have.
-    IsUnknown,
-    IsSwallowed,
-    /// It goes to another channel, so scripts do not see the subscription.
-    IsDiverted,
-    Closes,
-}
-
-/// A proxy before `server` that does this to the commands of these names.
-async fn proxy(server: &Server, command: &'static str, fate: Fate) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let url = format!("redis://{}", listener.local_addr().expect("an address"));
-    let socket = server.url().replace("redis+unix://", "");
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let server = UnixStream::connect(&socket).await.expect("a server");
-            tokio::spawn(async move {
-                let (requests, mut answers) = client.into_split();
-                let (mut from, mut to) = server.into_split();
-                let back = tokio::spawn(async move {
-                    let _ = tokio::io::copy(&mut from, &mut answers).await;
-                });
-                let mut requests = BufReader::new(requests);
-                while let Some(mut words) = read_command(&mut requests).await {
-                    let hit = words[0].eq_ignore_ascii_case(command);
-                    match if hit { fate } else { Fate::Passes } {
-                        Fate::Passes => {}
-                        Fate::IsUnknown => words = vec!["NOSUCH".to_owned()],
-                        Fate::IsDiverted => words[1] = "elsewhere".to_owned(),
-                        Fate::IsSwallowed => continue,
-                        Fate::Closes => break,
-                    }
-                    let words = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
-                    let words: Vec<String> = words.collect();
-                    let command = format!("*{}\r\n{}", words.len(), words.concat());
-                    if to.write_all(command.as_bytes()).await.is_err() {
-                        break;
-                    }
-                }
-                back.abort();
-            });
-        }
-    });
-    url
-}
-
 #[tokio::test]
 async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
     let server = Server::start();
-    let mut urls = Vec::new();
-    for command in ["HELLO", "SUBSCRIBE"] {
-        urls.push(proxy(&server, command, Fate::IsUnknown).await);
-    }
-    urls.push(proxy(&server, "SUBSCRIBE", Fate::IsDiverted).await);
+    let proxies = [
+        Proxy::replacing(&server, &["HELLO"], &["NOSUCH"]),
+        Proxy::replacing(&server, &["SUBSCRIBE"], &["NOSUCH"]),
+        Proxy::replacing(&server, &["SUBSCRIBE"], &["SUBSCRIBE", "elsewhere"]),
+    ];
     let (_one, no_channel) = with_user("~* resetchannels &x +@all");
     let (_two, no_subscribe) = with_user("~* &* +@all -subscribe");
-    for url in urls.into_iter().chain([no_channel, no_subscribe]) {
+    for url in proxies.iter().map(Proxy::url).chain([no_channel, no_subscribe]) {
         let rig = Rig::open(&url).up().await;
         assert!(!rig.link().expect("up").pushes, "{url}");
         rig.lock("r").await.expect("answered");
@@ -227,28 +116,15 @@ async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
 }
 
 #[tokio::test]
-async fn a_subscription_that_gets_no_answer_is_a_failed_attempt() {
-    let server = Server::start();
-    for command in ["HELLO", "SUBSCRIBE"] {
-        for fate in [Fate::IsSwallowed, Fate::Closes] {
-            let url = proxy(&server, command, fate).await;
-            let greeted = Rig::open(&url).greeted().await;
-            assert!(matches!(greeted, Err(NodeError::Down(_))), "{command}: {greeted:?}");
-            Rig::open(&format!("{url}?protocol=resp2")).up().await;
-        }
-    }
-}
-
-#[tokio::test]
 async fn what_a_proxy_or_a_server_does_not_know_is_named() {
     let server = Server::start();
     for (command, words) in [
-        ("SCRIPT", "Lua scripts"),
-        ("EVALSHA", "Lua scripts"),
-        ("INFO", "`info`"),
-        ("TIME", "`time`"),
+        (&["SCRIPT"], "Lua scripts"),
+        (&["EVALSHA"], "Lua scripts"),
+        (&["INFO"], "`info`"),
+        (&["TIME"], "`time`"),
     ] {
-        assert_unsupported(&proxy(&server, command, Fate::IsUnknown).await, words).await;
+        assert_unsupported(&Proxy::replacing(&server, command, &["NOSUCH"]).url(), words).await;
     }
 }
 
@@ -319,51 +195,6 @@ async fn one_server_behind_two_addresses_is_one_node() {
     first.back_after(1).await;
 }
 
-#[tokio::test]
-async fn what_is_not_redis_is_refused() {
-    let web = fake(|_| "HTTP/1.1 400 Bad Request\r\n\r\n".to_owned()).await;
-    assert_unsupported(&web, "not a Redis server").await;
-    let echo = fake(|words| format!("+{}\r\n", words.join(" "))).await;
-    assert_unsupported(&echo, "not a Redis server").await;
-    let number = fake(|_| ":1\r\n".to_owned()).await;
-    assert_unsupported(&number, "not a Redis server").await;
-}
-
-#[tokio::test]
-async fn a_server_before_resp3_is_too_old() {
-    let old = fake(|words| match words[0].as_str() {
-        "AUTH" => "+OK\r\n".to_owned(),
-        "INFO" => "$21\r\nredis_version:5.0.0\r\n\r\n".to_owned(),
-        _ => "-ERR unknown command\r\n".to_owned(),
-    });
-    assert_unsupported(&old.await, "too old: 5.0.0").await;
-    let older = fake(|words| match words[0].as_str() {
-        "AUTH" => "+OK\r\n".to_owned(),
-        _ => "-ERR wrong\r\n".to_owned(),
-    });
-    assert_unsupported(&older.await, "`info`").await;
-}
-
-#[tokio::test]
-async fn no_credentials_show_anywhere() {
-    let echo = fake(|words| format!("-{} {}\r\n", words.concat(), words.concat())).await;
-    let rig = Rig::open(&echo);
-    let error = rig.greeted().await.expect_err("refused");
-    let shown = format!("{error} {error:?} {}", rig.node.name());
-    assert!(!shown.contains("hunter2"), "{shown}");
-}
-
-#[tokio::test]
-async fn a_server_that_accepts_and_is_silent_is_down() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let url = format!("redis://{}", listener.local_addr().expect("an address"));
-    let rig = Rig::open(&url);
-    let connecting = rig.lock("r").await;
-    assert_eq!(connecting, Err(NodeError::Down("connecting".to_owned())));
-    let silent = Err(NodeError::Down("no answer in time".to_owned()));
-    assert_eq!(rig.greeted().await, silent);
-}
-
 /// A reset discards the commands that are still in the socket, which would otherwise run late.
 #[tokio::test]
 async fn an_abandoned_connection_is_reset_and_leaves_no_task() {
@@ -381,14 +212,4 @@ async fn an_abandoned_connection_is_reset_and_leaves_no_task() {
         drop(rig);
         until(|| Handle::current().metrics().num_alive_tasks() == 0).await;
     }
-}
-
-#[tokio::test]
-async fn a_server_that_is_not_there_is_down_until_it_is() {
-    let server = Server::start();
-    server.kill();
-    let rig = Rig::open(&server.url());
-    assert!(matches!(rig.greeted().await, Err(NodeError::Down(_))));
-    server.restart();
-    rig.back_after(0).await;
 }

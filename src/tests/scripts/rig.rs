@@ -2,16 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{
-    sync::mpsc,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use super::subject::{client_of, id, resource_of};
 use crate::{
     error::{NodeError, WrongServer},
     node::{
-        Call, Context, Inbox, Node, Pushed, Source,
+        Call, Context, Inbox, Node, Source,
         address::Address,
         redis::Roster,
         wire::{self, Invocation},
@@ -38,7 +35,6 @@ pub(super) fn impatient() -> Settings {
 pub(super) struct Rig {
     pub(super) node: Node,
     pub(super) context: Context,
-    pub(super) pushes: mpsc::Receiver<Pushed>,
 }
 
 impl Rig {
@@ -56,7 +52,7 @@ impl Rig {
         settings: Settings,
         roster: Arc<Roster>,
     ) -> Self {
-        let ((inbox, pushes), clock) = (Inbox::new(), Clock::Boot);
+        let ((inbox, _), clock) = (Inbox::new(), Clock::Boot);
         let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
         let context = Context {
             index,
@@ -68,7 +64,7 @@ impl Rig {
             inbox,
             transport: None,
         };
-        Self { node: Node::open(source, context.clone(), roster, clock.now()), context, pushes }
+        Self { node: Node::open(source, context.clone(), roster, clock.now()), context }
     }
 
     pub(super) fn link(&self) -> Result<Link, NodeError> {

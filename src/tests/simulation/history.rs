@@ -147,6 +147,8 @@ pub(super) struct Call {
     pub(super) asked: Ms,
     pub(super) had: Option<Ms>,
     pub(super) changed: Ms,
+    /// The last moment at which its guard was seen to be valid.
+    pub(super) valid: Ms,
     /// Nobody polls what it waits for.
     pub(super) idle: bool,
     /// It is a reader, or asks for permits.
@@ -178,6 +180,7 @@ impl Call {
             asked: 0,
             had: None,
             changed: 0,
+            valid: 0,
             idle: false,
             shared: false,
             permits: None,

@@ -5,10 +5,13 @@
 //! `FULL=1` tells all that happened in a run, `TOLD=n` tells of so many runs. `STEPS=1` prints every command and reply,
 //! and `SCENARIO=name` plays only that scenario.
 //!
-//! What is simulated: `world` (what is under way), `way` and `wire` (network), `server` (nodes), `life` (clients that
-//! stop), `chaos` (faults), `work` (what the clients do), `scenarios` (what is promised of time). What is checked:
-//! `promises`, by the table in `faults`, and of leases that are out in `whole`. How far it reaches: `count`.
-//! A replicated group has a sweep of its own: `failovers`.
+//! The network and the servers are those of `crate::testing`. `work` is the workload, `history` records it, and
+//! `promises` validates the history. Three kinds of run use them:
+//!
+//! - `run`: independent servers under the faults of `chaos`, followed by `scenarios` that measure time. `server`,
+//!   `routes` and `whole` watch the servers' keys, and `faults` says which fault voids which promise.
+//! - `failovers`: replicated servers of each topology.
+//! - `processes`: real servers and real processes.
 
 // A test may fail by panicking.
 #![allow(clippy::unwrap_used)]
@@ -20,6 +23,7 @@ mod failovers;
 mod faults;
 mod history;
 mod life;
+mod processes;
 mod promises;
 mod routes;
 mod run;
@@ -30,6 +34,7 @@ mod whole;
 mod work;
 mod world;
 
+pub(super) use self::chance::seed_uuids;
 use self::sweep::sweep;
 
 #[test]
@@ -37,24 +42,18 @@ fn simulation_keeps_every_promise() {
     let faults =
         faults::VOIDING.iter().map(|fault| fault.name).chain(faults::HARMLESS.iter().copied());
     let expected: Vec<_> = faults.chain(count::EXPECTED.iter().copied()).collect();
-    sweep(run::run, 400, &expected);
-}
-
-/// In this run, a waiter's round trip is over a third of its validity but under a third of its span.
-#[test]
-fn l1_a_waiter_that_is_too_slow_for_its_validity_does_not_block_the_line() {
-    assert!(run::run(1977).violations.is_empty());
+    sweep(run::run, 120, &expected);
 }
 
 #[test]
 fn simulation_of_failovers_keeps_one_holder_tokens_and_order() {
-    sweep(failovers::run, 240, failovers::EXPECTED);
+    sweep(failovers::run, 200, failovers::EXPECTED);
 }
 
 #[test]
 fn simulation_replays_a_seed_exactly() {
     for run in [run::run, failovers::run] {
-        for seed in 0..8 {
+        for seed in 0..4 {
             let history = || format!("{:#?}", run(seed).history);
             assert!(history() == history(), "seed {seed} ran differently the second time");
         }

@@ -149,10 +149,9 @@ impl World {
                 connection.commands.retain(|(_, command)| !is_lost && command.is_some());
                 connection.commands.iter_mut().for_each(|(at, _)| *at = at.saturating_add(later));
                 // The server may notice much later, and meanwhile sends pushes that nobody reads.
-                if is_lost || later.is_zero() {
-                    let most = self.chance.pick(&[0, NOTICED]);
-                    connection.commands.push_back((now + self.chance.millis(most), None));
-                } else {
+                let most = self.chance.pick(&[0, NOTICED]);
+                connection.commands.push_back((now + self.chance.millis(most), None));
+                if !is_lost && !later.is_zero() {
                     connection.channel = None;
                 }
             }

@@ -197,6 +197,7 @@ async fn play(
                 permits,
                 limits,
                 ttls: ttls.clone(),
+                longest_hold: 4000,
                 attic: attic.clone(),
                 end,
             };

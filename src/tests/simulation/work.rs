@@ -40,12 +40,39 @@ pub(super) struct Worker {
     pub(super) limits: &'static [u32],
     pub(super) life: Life,
     pub(super) ttls: Vec<Ms>,
+    pub(super) longest_hold: Ms,
     pub(super) attic: Attic,
     /// It starts nothing new after that.
     pub(super) end: Ms,
 }
 
 impl Worker {
+    /// A worker that takes locks, shared locks and permits until `end`.
+    pub(super) fn of_every_kind(
+        sim: &Sim,
+        client: usize,
+        redlock: &FifoRedlock,
+        chance: Chance,
+        ttls: &[Ms],
+        end: Ms,
+    ) -> Self {
+        Self {
+            sim: sim.clone(),
+            client,
+            redlock: redlock.clone(),
+            life: sim.with(|world| world.lives[client].clone()),
+            chance,
+            resources: 2,
+            readers: 30,
+            permits: 25,
+            limits: &[2],
+            ttls: ttls.to_vec(),
+            longest_hold: 4000,
+            attic: Attic::default(),
+            end,
+        }
+    }
+
     pub(super) async fn run(mut self) {
         let busy = self.chance.pick(&[20, 100, 600]);
         while self.sim.now() < self.end {
@@ -396,7 +423,7 @@ impl Worker {
             self.watch(call, &guard);
         }
         let mut kept: Kept = Vec::new();
-        let holds = self.chance.clone().pick(&[0, 0, 5, 50, 50, 300, 4000]);
+        let holds = self.chance.clone().pick(&[0, 0, 5, 50, 50, 300, 4000]).min(self.longest_hold);
         let until = self.sim.now() + self.chance.below(holds + 1);
         while self.sim.now() < until && guard.is_held() {
             let most = self.chance.pick(&[5, 50, 4000]);

@@ -165,7 +165,7 @@ impl Sim {
                 self.note(What::Over(call));
                 continue;
             };
-            let left = guard.remaining();
+            let (before, left) = (self.now(), guard.remaining());
             let mut world = self.world();
             let client = world.history.call(call).client;
             if world.lives[client].is_dead() {
@@ -175,6 +175,7 @@ impl Sim {
                 world.ends(call);
                 continue;
             }
+            world.call_mut(call).valid = before;
             world.check_backing(call);
             let now = world.now();
             let end = now + left.as_millis() as Ms;

@@ -4,6 +4,7 @@
 //! failover, or has others attempt a `takeover` from a holder that stays behind. `SCENARIO` chooses one of the three.
 //! Only what the callers see is judged. All faults stay within the assumptions.
 
+mod directed;
 mod events;
 
 use std::{
@@ -29,7 +30,7 @@ use super::{
     promises, routes,
     run::{self, Outcome, Party},
     server::SEMAPHORES,
-    work::{Attic, Worker},
+    work::Worker,
     world::{Sim, World},
 };
 use crate::{
@@ -265,23 +266,12 @@ impl Stage {
 
     /// Has failovers and other faults befall clients that use every kind of lock.
     async fn storm(&mut self) -> Vec<JoinHandle<()>> {
-        let (end, attic) = (self.sim.now() + 60_000, Attic::default());
+        let end = self.sim.now() + 60_000;
         let mut tasks = Vec::new();
         for (client, Party { redlock, life }) in self.parties.iter().enumerate() {
-            let worker = Worker {
-                sim: self.sim.clone(),
-                client,
-                redlock: redlock.clone(),
-                life: life.clone(),
-                chance: self.chance.fork(),
-                resources: 2,
-                readers: 30,
-                permits: 25,
-                limits: &[2],
-                ttls: vec![400, 2500, 5000, 10_000],
-                attic: attic.clone(),
-                end,
-            };
+            let ttls = [400, 2500, 5000, 10_000];
+            let worker =
+                Worker::of_every_kind(&self.sim, client, redlock, self.chance.fork(), &ttls, end);
             tasks.push(tokio::spawn(life.gate(Part::Callers, Box::pin(worker.run()))));
         }
         let rate = self.chance.pick(&[10, 20, 50]);
@@ -304,7 +294,7 @@ impl Stage {
         let (kind, lags, ttl) = if is_parted {
             (SPLIT, vec![0, self.setup.lag, self.setup.lag], 3000)
         } else {
-            let lags = if self.chance.is(40) { vec![0; CLIENTS] } else { self.lags() };
+            let lags = if self.chance.is(60) { vec![0; CLIENTS] } else { self.lags() };
             (self.kind(), lags, self.chance.pick(&[3000, 4000, 12_000]))
         };
         let is_prompt = lags == [0; CLIENTS];
@@ -408,7 +398,8 @@ impl Stage {
                 self.sim.with(|world| world.broken("L1", &[], "a request still waits".into()))
             }
         }
-        for client in (0..CLIENTS).filter(|_| self.setup.proxy != Some(Proxy::Balancer)) {
+        for client in (0..self.parties.len()).filter(|_| self.setup.proxy != Some(Proxy::Balancer))
+        {
             self.expect_lock("L1", client, SETTLED).await;
         }
         self.agenda.abort();

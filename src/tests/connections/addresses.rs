@@ -1,0 +1,117 @@
+//! Host names that do not always lead to the same server.
+
+use test_support::{awaited, events::Listener, told};
+use tokio::time::{sleep, timeout};
+
+use super::{GRACE, TTL, builder, connections, is_request, millis, secs, servers, tap};
+use crate::{FifoRedlock, testing::MemoryCluster};
+
+fn point(cluster: &MemoryCluster, name: &str, server: usize) {
+    for host in &mut cluster.network.state().hosts {
+        host.names.insert(name.to_owned(), [server].into());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn s1_a_client_follows_an_address_that_moves_while_the_old_server_lives() {
+    let ((listener, _listening), cluster) = (Listener::listen(), servers(2).await);
+    point(&cluster, "redis", 0);
+    let early = builder(&cluster, 0, &["redis"]).connect().await.unwrap();
+    point(&cluster, "redis", 1);
+    let late = builder(&cluster, 1, &["redis"]).connect().await.unwrap();
+    let _held = late.lock("r", TTL).await.unwrap();
+    sleep(secs(121)).await;
+    listener.only("address leads to another server");
+    assert_eq!(connections(&cluster, 0), 0);
+    assert!(!matches!(early.try_lock("r", TTL).await, Ok(Some(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn l6_a_client_keeps_its_connection_if_new_ones_fail() {
+    let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
+    let guard = super::connect(&cluster).await.lock("r", TTL).await.unwrap();
+    cluster.network.state().link(0, 0).blocks_connecting = true;
+    sleep(secs(300)).await;
+    assert!(guard.is_held() && told(&listener, "node lost").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_servers() {
+    let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
+    cluster.node(0).set_latency(millis(2));
+    let unknown = || Err("NOSCRIPT No matching script".to_owned());
+    tap(&cluster, move |_, exchange, reply| {
+        if is_request(exchange) {
+            *reply = unknown();
+        }
+    });
+    let failed = super::connect(&cluster).await.try_lock("r", TTL).await.unwrap_err();
+    assert!(failed.to_string().contains("several servers"), "{failed}");
+    assert!(awaited(&listener, "node lost").await.get("cause").contains("several servers"));
+
+    tap(&cluster, move |_, exchange, reply| {
+        if exchange.words[0] == "EVALSHA" {
+            *reply = unknown();
+        }
+    });
+    let refused = FifoRedlock::builder().memory(&cluster).connect().await.unwrap_err();
+    assert!(refused.to_string().contains("several servers"), "{refused}");
+}
+
+/// A lease stands on servers 0 and 1. The address of server 0 then moves to server 3, which has been up for long but
+/// knows nothing of the lease. The waiter on host 0 has been cut off from server 0 for `cut_off_for` seconds.
+async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: bool) {
+    let cluster = servers(4).await;
+    point(&cluster, "first", 0);
+    let waiter = builder(&cluster, 0, &["first", "memory-1", "memory-2"]).connect().await.unwrap();
+    cluster.network.state().link(0, 0).blocks_replies = cut_off_for > 0;
+    sleep(secs(cut_off_for)).await;
+    let holder =
+        builder(&cluster, 1, &["memory-0", "memory-1", "nowhere"]).connect().await.unwrap();
+    let guard = holder.lock("r", GRACE).await.unwrap();
+    let waiting = tokio::spawn(waiter.lock("r", GRACE));
+
+    point(&cluster, "first", 3);
+    cluster.node(0).stop();
+    if resets {
+        // On its next connection, the waiter must not take server 3 for the server that it has always had.
+        sleep(secs(2)).await;
+        let reset = |it: &mut crate::testing::network::State| {
+            it.connections.values_mut().filter(|it| it.server == 3).for_each(|it| it.reset());
+        };
+        cluster.network.change(reset);
+    }
+    let next = timeout(3 * GRACE, waiting).await.unwrap().unwrap().unwrap();
+    assert!(!guard.is_held(), "{guard:?} beside {next:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn s5_a_server_that_takes_the_place_of_another_has_no_vote_at_first() {
+    for (cut_off_for, resets) in [(0, false), (0, true), (40, false)] {
+        assert_one_holder_when_a_server_is_replaced(cut_off_for, resets).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn s5_a_slot_that_is_opened_after_its_server_was_replaced_waits_for_the_grace() {
+    let cluster = servers(2).await;
+    point(&cluster, "redis", 0);
+    let client = builder(&cluster, 0, &["redis"]).slots(3).connect().await.unwrap();
+    point(&cluster, "redis", 1);
+    cluster.node(0).stop();
+    sleep(secs(1)).await;
+    for name in ["export", "report", "invoice"] {
+        let refused = client.try_lock(name, TTL).await.unwrap_err();
+        assert!(refused.to_string().contains("started recently"), "{refused}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_resolver_is_named_and_waited_for() {
+    let cluster = servers(1).await;
+    cluster.network.state().hosts[0].dns_delay = secs(5);
+    let client = builder(&cluster, 0, &["memory-0"]).connect_lazy().unwrap();
+    sleep(millis(600)).await;
+    assert!(client.health().to_string().contains("DNS"), "{}", client.health());
+    drop(client.lock("r", TTL).await.unwrap());
+}

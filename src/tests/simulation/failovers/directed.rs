@@ -1,0 +1,302 @@
+//! Single failovers that are worth a test of their own. They use the stage and the validators of the sweep.
+
+use test_support::events::Listener;
+
+use super::*;
+use crate::{
+    NodeError,
+    testing::{
+        deployment::ENDPOINT,
+        server::{Condition, Mode},
+    },
+};
+
+const TTL: Ms = 6000;
+
+/// A primary with two replicas behind an address.
+const USUAL: Setup = Setup {
+    topology: Some(Topology::Address),
+    replicas: 2,
+    partitions: 1,
+    grace: 6000,
+    lag: 5000,
+    apart: 0,
+    delay: 1,
+    proxy: None,
+};
+const SENTINEL: Setup = Setup { topology: Some(Topology::Sentinel), ..USUAL };
+
+/// Plays `script` with a few seeds, and returns the promises that it breaks.
+fn broken(
+    setup: Setup,
+    script: impl AsyncFn(&mut Stage) -> Vec<JoinHandle<()>>,
+) -> Vec<&'static str> {
+    let play = |seed| {
+        run::in_virtual_time(seed, async {
+            let mut stage = Stage::new(setup, Chance::new(seed)).await;
+            let tasks = script(&mut stage).await;
+            stage.settle(tasks).await
+        })
+    };
+    let histories: Vec<History> = (0..3).map(play).collect();
+    let promises = histories.iter().flat_map(promises::violations).map(|it| it.promise);
+    promises.filter(|promise| PROMISES.contains(promise)).collect()
+}
+
+#[track_caller]
+fn assert_kept(setup: Setup, script: impl AsyncFn(&mut Stage) -> Vec<JoinHandle<()>>) {
+    assert_eq!(broken(setup, script), [""; 0], "{setup:?}");
+}
+
+impl Stage {
+    /// Client 0 takes a lock, and keeps it for as long as it can.
+    async fn holder(&self) -> JoinHandle<()> {
+        let holder = self.contend(0, 0, TTL, 120_000);
+        pass(TTL).await;
+        holder
+    }
+
+    fn network(&self) -> Network {
+        self.sim.with(|world| world.network.clone())
+    }
+
+    fn set(&self, server: usize, condition: Condition) {
+        self.network().change(|state| state.fleet.servers[server].condition = condition);
+    }
+
+    fn health(&self, client: usize) -> String {
+        self.parties[client].redlock.health().to_string()
+    }
+
+    async fn assert_locks(&self, client: usize) {
+        let lock = self.parties[client].redlock.try_lock("free", Duration::from_secs(3));
+        drop(lock.await.unwrap().unwrap());
+    }
+}
+
+async fn pass(millis: Ms) {
+    sleep(Duration::from_millis(millis)).await;
+}
+
+#[test]
+fn s9_no_proxy_gives_a_second_holder() {
+    for setup in [
+        Setup { proxy: Some(Proxy::Mesh), ..USUAL },
+        Setup { proxy: Some(Proxy::Switch), ..USUAL },
+        Setup { proxy: Some(Proxy::Balancer), ..SENTINEL },
+    ] {
+        assert_kept(setup, async |stage| stage.takeover().await);
+    }
+}
+
+#[test]
+fn s9_does_not_hold_if_an_address_moves_far_too_late() {
+    let broken = broken(USUAL, async |stage| {
+        stage.sim.with(|world| (1..3).for_each(|replica| stall(world, replica, 60_000)));
+        let holder = stage.holder().await;
+        stage.network().change(|state| {
+            state.fleet.promote(1);
+            state.hosts[1].names.insert(ENDPOINT.to_owned(), [1].into());
+        });
+        vec![holder, stage.contend(1, 0, TTL, 300)]
+    });
+    assert!(broken.contains(&"S1"), "{broken:?}");
+}
+
+/// The restarted primary has neither a replica nor a marker, so it looks like a lone server.
+#[test]
+fn s9_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replaced() {
+    assert_kept(USUAL, async |stage| {
+        stage.network().change(|state| {
+            state.stop(0);
+            state.fleet.start(0);
+        });
+        let holder = stage.holder().await;
+        pass(2 * TTL).await;
+        stage.network().change(|state| {
+            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+            deployment.promote(state, 0, 1);
+            deployment.announce(state);
+        });
+        stage.parties[1] = stage.start(1);
+        vec![holder, stage.contend(1, 0, TTL, 300)]
+    });
+}
+
+/// A blue/green move: the address leads to empty servers, and the old ones run on.
+#[test]
+fn s9_a_holder_soon_leaves_servers_whose_address_has_moved_to_others() {
+    assert_kept(USUAL, async |stage| {
+        let holder = stage.holder().await;
+        stage.network().change(|state| Deployment::start(state, Topology::Address, 1));
+        pass(3000).await;
+        let state = stage.network();
+        assert!(state.state().connections.values().all(|it| it.server >= 3));
+        vec![holder]
+    });
+}
+
+/// The primary freezes, its successor serves and crashes, and the sentinels choose the first one again.
+#[test]
+fn s9_does_not_hold_if_sentinels_return_to_a_primary_that_was_frozen() {
+    let broken = broken(Setup { replicas: 1, ..SENTINEL }, async |stage| {
+        let announce = |primary| {
+            stage.network().change(|state| {
+                let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+                let shard = &mut deployment.shards[0];
+                (shard.primary, shard.epoch) = (primary, shard.epoch + 1);
+                deployment.announce(state);
+            });
+        };
+        stage.set(0, Condition::Paused);
+        stage.network().change(|state| state.fleet.promote(1));
+        announce(1);
+        let holder = stage.holder().await;
+        pass(2 * TTL).await;
+        stage.sim.with(|world| blind(world, 0, 10_000));
+        stage.network().change(|state| state.stop(1));
+        stage.set(0, Condition::Running);
+        announce(0);
+        stage.parties[1] = stage.start(1);
+        vec![holder, stage.contend(1, 0, TTL, 300)]
+    });
+    assert!(broken.contains(&"S1"), "{broken:?}");
+}
+
+#[test]
+fn s1_one_sentinel_that_is_wrong_hung_or_dead_changes_nothing() {
+    assert_kept(SENTINEL, async |stage| {
+        let stranger = stage.network().change(|state| {
+            let stranger = state.fleet.add(Mode::Standalone);
+            state.fleet.servers[3].view[0].primary = stranger;
+            // The wrong sentinel answers first.
+            *state.link(1, 3) = routes::link((0, 0));
+            stranger
+        });
+        for condition in [Condition::Running, Condition::Paused, Condition::Stopped] {
+            stage.set(3, condition);
+            stage.parties[1] = stage.start(1);
+            pass(10_000).await;
+            stage.assert_locks(0).await;
+            stage.assert_locks(1).await;
+        }
+        assert_eq!(stage.network().state().fleet.servers[stranger].calls, 0);
+        Vec::new()
+    });
+}
+
+#[test]
+fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
+    assert_kept(SENTINEL, async |stage| {
+        stage.network().change(|state| state.stop(3));
+        stage.set(4, Condition::Paused);
+        stage.parties[1] = stage.start(1);
+        pass(10_000).await;
+        let cause = "no majority of the sentinels names the same primary; sentinel memory-";
+        for client in 0..2 {
+            assert!(stage.health(client).contains(cause), "{}", stage.health(client));
+            let lock = stage.parties[client].redlock.try_lock("free", Duration::from_secs(3));
+            assert!(lock.await.unwrap_err().is_retryable());
+        }
+        stage.set(4, Condition::Running);
+        Vec::new()
+    });
+}
+
+#[test]
+fn s9_a_url_that_leads_to_a_minority_of_the_sentinels_is_refused() {
+    assert_kept(SENTINEL, async |stage| {
+        let network = stage.network();
+        network.state().hosts[0].names.insert("alias".to_owned(), [3].into());
+        let connect = async |hosts: &str| {
+            let mut builder =
+                FifoRedlock::builder().nodes([format!("redis+sentinel://{hosts}/{SERVICE}")]);
+            builder.transport = Some(network.transport(0));
+            builder.connect().await
+        };
+        for hosts in ["memory-3", "memory-3,alias"] {
+            let refused = connect(hosts).await.unwrap_err().to_string();
+            assert!(refused.contains("the URL leads to only 1 of the 3 sentinels"), "{refused}");
+        }
+        connect("memory-3,memory-4").await.unwrap();
+        Vec::new()
+    });
+}
+
+#[test]
+fn connections_to_sentinels_are_kept_even_to_one_that_answers_last() {
+    assert_kept(SENTINEL, async |stage| {
+        let network = stage.network();
+        (0..CLIENTS).for_each(|host| *network.state().link(host, 3) = routes::link((100, 100)));
+        stage.parties[0] = stage.start(0);
+        let holder = stage.holder().await;
+        let to_sentinels = || {
+            let state = network.state();
+            Vec::from_iter(
+                state.connections.iter().filter(|(_, it)| it.server >= 3).map(|(id, _)| *id),
+            )
+        };
+        let before = to_sentinels();
+        pass(10_000).await;
+        assert_eq!((before.len(), &before), (3 * CLIENTS, &to_sentinels()));
+        vec![holder]
+    });
+}
+
+/// The pause is longer than the default time limit of 12 s.
+#[test]
+fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
+    assert_kept(Setup { lag: 15_000, ..USUAL }, async |stage| {
+        stage.parties.truncate(1);
+        stage.sim.with(|world| world.lives[1..].iter().for_each(Life::end));
+        let (listener, _listening) = Listener::listen();
+        stage.fail_over(CRASH, &[0]);
+        drop(stage.parties[0].redlock.lock("free", Duration::from_secs(3)).await.unwrap());
+        assert!(listener.only("failover").number("resumes_in_ms") > 0);
+        Vec::new()
+    });
+}
+
+#[test]
+fn l6_a_lone_server_keeps_its_leases_when_it_gets_a_replica_and_loses_it() {
+    assert_kept(Setup { topology: None, ..USUAL }, async |stage| {
+        let network = stage.network();
+        let has_marker = |server: usize| {
+            network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"))
+        };
+        let guard = stage.parties[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
+        assert!(!has_marker(0));
+        let replica = network.change(|state| state.fleet.add(Mode::Standalone));
+        network.change(|state| state.fleet.follow(replica, 0));
+        pass(10_000).await;
+        assert!(has_marker(replica));
+        network.change(|state| state.stop(replica));
+        pass(10_000).await;
+        assert!(guard.is_held());
+        Vec::new()
+    });
+}
+
+#[test]
+fn slots_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_names() {
+    assert_kept(
+        Setup { topology: Some(Topology::Cluster), partitions: 6, ..USUAL },
+        async |stage| {
+            let (client, ttl) = (stage.parties[0].redlock.clone(), Duration::from_secs(3));
+            let try_all = async || {
+                let tries =
+                    join_all((0..300).map(|name| client.try_lock(format!("invoice:{name}"), ttl)));
+                tries.await.iter().filter(|outcome| outcome.is_err()).count()
+            };
+            assert_eq!(try_all().await, 0);
+            stage.fail_over(CRASH, &[0; CLIENTS]);
+            pass(2500).await;
+            let is_paused = |it: &&crate::NodeHealth| {
+                matches!(it.problem(), Some(NodeError::Failover { .. } | NodeError::Down(_)))
+            };
+            assert_eq!(client.health().nodes().iter().filter(is_paused).count(), 2);
+            assert!((80..=120).contains(&try_all().await));
+            Vec::new()
+        },
+    );
+}

@@ -1,0 +1,152 @@
+//! What the caller is told: every cause has an error of its own, and none of them looks like "locked".
+
+use futures::FutureExt;
+use redlock_fifo::ErrorKind;
+use redlock_fifo::FifoRedlock;
+use redlock_fifo::testing::MemoryCluster;
+use std::{pin::pin, time::Duration};
+
+use crate::rig::{Outcome, PATIENCE, TTL, millis, secs, settle, with_defaults};
+
+#[tokio::test(start_paused = true)]
+async fn the_set_patience_ends_after_so_many_polls() {
+    let cluster = MemoryCluster::new(3);
+    let client = FifoRedlock::builder()
+        .memory(&cluster)
+        .fifo_retry_count(3)
+        .retry_delay(Duration::from_millis(50))
+        .fifo_retry_delay(Duration::from_millis(50))
+        .connect()
+        .await
+        .unwrap();
+    let _guard = client.lock("shorts", TTL).await.unwrap();
+    let outcome = client.lock("shorts", TTL).await;
+    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    let mut ticket = client.lock("shorts", TTL).enqueue().await.unwrap();
+    let outcome = ticket.acquire().await;
+    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    let outcome = ticket.acquire().await;
+    assert!(matches!(outcome.kind(), Err(ErrorKind::InvalidArgument(_))), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_line_is_said_to_be_full() {
+    let cluster = MemoryCluster::new(3);
+    let client =
+        FifoRedlock::builder().memory(&cluster).fifo_queue_length(2).connect().await.unwrap();
+    let _guard = client.lock("shorts", TTL).await.unwrap();
+    let _first = client.lock("shorts", TTL).enqueue().await.unwrap();
+    let _second = client.lock("shorts", TTL).enqueue().await.unwrap();
+    settle().await;
+    let outcome = client.lock("shorts", TTL).enqueue().await;
+    assert!(matches!(outcome.kind(), Err(ErrorKind::QueueFull { waiting: 2, .. })), "{outcome:?}");
+    let outcome = client.lock("shorts", TTL).wait_timeout(millis(300)).await;
+    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_nodes_are_named() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    cluster.node(0).stop();
+    cluster.node(2).stop();
+    let locked = client.lock("shorts", TTL).wait_timeout(millis(300)).await.map(drop);
+    let tried = client.try_lock("shorts", TTL).await.map(drop);
+    let queued = client.lock("shorts", TTL).wait_timeout(millis(300)).enqueue().await.map(drop);
+    let inspected = client.admin().inspect("shorts").await.map(drop);
+    for outcome in [locked, tried, queued, inspected] {
+        let Err(ErrorKind::NoQuorum { needed, failures, .. }) = outcome.kind() else {
+            panic!("{outcome:?}");
+        };
+        assert_eq!(needed, 2);
+        assert!(failures.len() >= 2, "{outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_shut_down_says_so() {
+    let cluster = MemoryCluster::new(3);
+    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let guard = other.lock("shorts", TTL).await.unwrap();
+    let mine = client.lock("trousers", TTL).await.unwrap();
+    let mut ticket = client.lock("shorts", TTL).enqueue().await.unwrap();
+    let waiting = tokio::spawn(client.lock("shorts", TTL));
+    settle().await;
+
+    let mut shutdown = pin!(client.shutdown(PATIENCE));
+    assert!(shutdown.as_mut().now_or_never().is_none());
+
+    let outcomes = [
+        waiting.await.unwrap().map(drop),
+        ticket.acquire().await.map(drop),
+        client.lock("shorts", TTL).await.map(drop),
+        client.try_lock("shorts", TTL).await.map(drop),
+        client.lock("shorts", TTL).enqueue().await.map(drop),
+    ];
+    for outcome in outcomes {
+        assert!(matches!(outcome.kind(), Err(ErrorKind::ShutDown)), "{outcome:?}");
+    }
+    mine.verify().await.unwrap();
+    mine.release().await.unwrap();
+    shutdown.await.unwrap();
+    guard.release().await.unwrap();
+    let again = other.try_lock("shorts", TTL).await.unwrap();
+    assert!(again.is_some(), "its places are free at once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unconfirmed_release_is_not_a_lost_lease() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let ttl = Duration::from_secs(2);
+    let guard = client.lock("shorts", ttl).await.unwrap();
+    cluster.node(0).stop();
+    cluster.node(1).stop();
+    let outcome = guard.release().await;
+    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_work_is_not_thrown_away_for_an_unconfirmed_release() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let outcome = client
+        .lock("shorts", Duration::from_secs(2))
+        .run(async |_| {
+            cluster.node(0).stop();
+            cluster.node(1).stop();
+            42
+        })
+        .await;
+    assert_eq!(outcome, Ok(42));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_lock_excludes_and_the_second_caller_learns_why() {
+    let cluster = MemoryCluster::new(3);
+    let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
+    let guard = client.lock("shorts", TTL).await.unwrap();
+    let refused = other.lock("shorts", TTL).wait_timeout(secs(2)).await;
+    match *refused.unwrap_err().kind() {
+        ErrorKind::TimedOut { position, holder_ttl, waited, .. } => {
+            assert!(waited > secs(2) / 2, "{waited:?}");
+            assert_eq!(position, 0);
+            let left = holder_ttl.expect("somebody holds");
+            assert!(Duration::ZERO < left && left <= TTL, "{left:?}");
+        }
+        ref kind => panic!("{kind:?}"),
+    }
+    assert!(other.try_lock("shorts", TTL).await.unwrap().is_none());
+    assert!(guard.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_second_caller_learns_how_many_are_ahead() {
+    let cluster = MemoryCluster::new(3);
+    let client = with_defaults(&cluster).await;
+    let _guard = client.lock("shorts", TTL).await.unwrap();
+    let _first = client.lock("shorts", TTL).enqueue().await.unwrap();
+    let _second = client.lock("shorts", TTL).enqueue().await.unwrap();
+    let third = client.lock("shorts", TTL).wait_timeout(secs(2)).await;
+    assert!(matches!(third.kind(), Err(ErrorKind::TimedOut { position: 2, .. })), "{third:?}");
+}

@@ -1,0 +1,56 @@
+//! A real primary with a replica, behind an address.
+
+use std::time::Duration;
+
+use redis::Value;
+use redlock_fifo::LockGuard;
+use test_support::{PATIENCE, connect, proxy::Proxy, sentinel::Group, soon, unhurried};
+use tokio::time::sleep;
+
+const TTL: Duration = Duration::from_secs(3);
+
+/// Asserts that the primary confirms a lease as soon as it can be asked.
+async fn assert_kept(guard: &LockGuard) {
+    soon("the lease is confirmed", async {
+        while let Err(error) = guard.verify().await {
+            assert!(error.is_retryable(), "{error}");
+            sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_documented_rights_suffice_for_a_failover() {
+    let Group { primary, replicas, .. } = Group::start(1).await;
+    let manual = include_str!("../../src/docs/settings.md");
+    let user = manual.lines().find(|line| line.starts_with("ACL SETUSER lock on")).unwrap();
+    [&primary, &replicas[0]].iter().for_each(|server| server.run(user));
+    let address = Proxy::to(&primary);
+    let url = address.url().replace("//", "//lock:password@");
+    let client = connect(unhurried().nodes([url]).restart_grace(TTL).address_lag(TTL)).await;
+    drop(soon("a lock", client.lock("r", TTL)).await.unwrap());
+
+    primary.run("FAILOVER");
+    primary.until_attached(&replicas[0]).await;
+    address.point_to(&[&replicas[0]]);
+    drop(soon("a lock", client.lock("r", TTL)).await.unwrap());
+    // The driver offers its name and version, and ignores a refusal.
+    let harmless = if primary.is_redis_6() { "client" } else { "client|setinfo" };
+    let refusals: Vec<std::collections::HashMap<String, Value>> =
+        redis::from_redis_value(replicas[0].command(&["ACL", "LOG"])).unwrap();
+    for refusal in refusals {
+        assert_eq!(refusal["object"], Value::BulkString(harmless.into()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn l6_a_lease_survives_a_primary_without_memory() {
+    let Group { primary, replicas: _replicas, .. } = Group::start(1).await;
+    let client = connect(unhurried().nodes([primary.url()]).restart_grace(Duration::ZERO)).await;
+    let guard = soon("a lock", client.lock("r", PATIENCE)).await.unwrap();
+    primary.run("CONFIG SET maxmemory 1");
+    // After this time, only a confirmation that the full server has stored lets its replies count.
+    sleep(TTL).await;
+    assert_kept(&guard).await;
+}

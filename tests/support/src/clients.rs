@@ -1,0 +1,155 @@
+//! Servers, clients of them, and conditions that are awaited.
+
+use std::{fmt::Debug, thread, time::Duration};
+
+use redlock_fifo::{Builder, Error, ErrorKind, FifoRedlock, NodeError};
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::{
+    Server,
+    events::{Listener, Told},
+};
+
+/// How long a test waits for what must come, on however busy a machine.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The present moment. All processes of a machine share this clock.
+pub fn now() -> Duration {
+    let now = clock_gettime(ClockId::Monotonic);
+    let (secs, nanos) = (u64::try_from(now.tv_sec), u32::try_from(now.tv_nsec));
+    Duration::new(secs.expect("positive"), nanos.expect("below a second"))
+}
+
+/// Waits until `what` holds.
+pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = now() + PATIENCE;
+    while !holds() {
+        assert!(now() < deadline, "still not: {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// That many servers. They start at once, so that clients take them for a new deployment even on a busy machine.
+pub fn servers(count: usize) -> Vec<Server> {
+    let starting: Vec<_> = (0..count).map(|_| thread::spawn(Server::start)).collect();
+    starting.into_iter().map(|server| server.join().expect("it starts")).collect()
+}
+
+/// A builder without nodes that sets no bounds on waiting.
+pub fn patient() -> Builder {
+    FifoRedlock::builder().fifo_retry_count(None).fifo_queue_length(None)
+}
+
+/// The same with `servers` for nodes.
+pub fn builder(servers: &[Server]) -> Builder {
+    patient().nodes(urls(servers))
+}
+
+/// A client of all of `servers`, that waits without bounds.
+pub async fn client(servers: &[Server]) -> FifoRedlock {
+    builder(servers).connect().await.expect("connected")
+}
+
+pub fn urls(servers: &[Server]) -> Vec<String> {
+    servers.iter().map(Server::url).collect()
+}
+
+/// All keys on all servers but the counter of `resource`.
+pub fn residue(servers: &[Server], resource: &str) -> Vec<String> {
+    let counter = format!("{{{resource}}}:redlock-fifo:seq");
+    let keys = servers.iter().flat_map(Server::keys);
+    keys.filter(|key| *key != counter).collect()
+}
+
+/// A client whose calls do not time out on a busy machine.
+pub fn unhurried() -> Builder {
+    patient().node_timeout(Duration::from_secs(10))
+}
+
+pub async fn connect(builder: Builder) -> FifoRedlock {
+    builder.connect().await.expect("connected")
+}
+
+/// Whether every node of this client can vote.
+pub fn all_vote(redlock: &FifoRedlock) -> bool {
+    redlock.health().nodes().iter().all(|node| node.problem().is_none())
+}
+
+/// Why each node failed, in a call that must have found no quorum.
+#[track_caller]
+pub fn causes<T: Debug>(outcome: &Result<T, Error>) -> Vec<NodeError> {
+    let Err(ErrorKind::NoQuorum { failures, .. }) = outcome.as_ref().map_err(Error::kind) else {
+        panic!("expected no quorum: {outcome:?}");
+    };
+    failures.iter().map(|(_, cause)| cause.clone()).collect()
+}
+
+/// All that was told under `name`.
+pub fn told(listener: &Listener, name: &str) -> Vec<Told> {
+    let mut told = listener.told();
+    told.retain(|told| told.name() == name);
+    told
+}
+
+/// The first event of that name, once there is one.
+pub async fn awaited(listener: &Listener, name: &str) -> Told {
+    until(name, || !told(listener, name).is_empty()).await;
+    told(listener, name).remove(0)
+}
+
+/// How many clients listen on a server.
+pub fn listening(server: &Server) -> usize {
+    let channels = server.command(&["PUBSUB", "CHANNELS", "redlock-fifo:????????????"]);
+    channels.as_sequence().expect("a list").len()
+}
+
+/// How many are connected besides the one who asks.
+pub fn connections(server: &Server) -> usize {
+    server.text(&["CLIENT", "LIST"]).lines().count() - 1
+}
+
+/// How many scripts the server has been asked to run so far.
+pub fn calls(server: &Server) -> u64 {
+    server.commandstats()["evalsha"]
+}
+
+/// How many wait for `r` on this server.
+pub fn waiting(server: &Server) -> i64 {
+    waiting_for(server, "r")
+}
+
+fn waiting_for(server: &Server, name: &str) -> i64 {
+    server.number(&["ZCARD", &format!("{{{name}}}:redlock-fifo:queue")])
+}
+
+/// All that is left on the servers, but counters.
+pub fn left(servers: &[Server]) -> Vec<String> {
+    let keys = servers.iter().flat_map(Server::keys);
+    keys.filter(|key| !key.ends_with(":redlock-fifo:seq")).collect()
+}
+
+/// Waits until the line of `r` has this length on all servers.
+pub async fn until_in_line(servers: &[Server], length: i64) {
+    until_in_line_for(servers, "r", length).await;
+}
+
+/// The same for any name.
+pub async fn until_in_line_for(servers: &[Server], name: &str, length: i64) {
+    until("all stand in line", || servers.iter().all(|it| waiting_for(it, name) == length)).await;
+}
+
+/// Awaits something that must happen.
+pub async fn soon<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
+    let outcome = tokio::time::timeout(PATIENCE, future).await;
+    outcome.unwrap_or_else(|_| panic!("timed out: {what}"))
+}
+
+/// Like [`until`], for a condition that has to be awaited.
+pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let looks = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    soon(what, looks).await;
+}

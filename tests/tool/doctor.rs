@@ -1,0 +1,290 @@
+//! `doctor`, on deployments that are sound and on those that are not.
+
+use std::time::Duration;
+
+use redlock_fifo::Builder;
+use serde_json::{Value, json};
+use test_support::{Server, builder, connect, proxy::Proxy, servers, unhurried, until, urls};
+
+use super::{
+    command,
+    groups::{cluster, host, sentinels},
+    outcome,
+};
+
+const TTL: Duration = Duration::from_secs(600);
+
+/// Every password in these tests contains this.
+const SECRET: &str = "s3cret";
+
+/// What `doctor` prints, and its exit code. Only the test of slow nodes lets the round trip matter.
+fn doctor(nodes: &str, options: &str) -> (String, Option<i32>) {
+    let args = ["doctor", "--nodes", nodes].into_iter().chain(options.split_whitespace());
+    let mut tool = command(&[], &Vec::from_iter(args));
+    if options.contains("--user") {
+        tool.env("REDISCLI_AUTH", SECRET);
+    }
+    let (told, complaints, code) = outcome(tool.spawn().expect("it runs"));
+    assert_eq!(complaints, "");
+    assert!(!told.contains(SECRET), "{told}");
+    (told, code)
+}
+
+/// Checks that the errors and warnings are exactly the `expected` ones, and that the expected notes are there. Each is
+/// written as `level check: part of the problem`. Returns the report.
+#[track_caller]
+fn finds(nodes: &str, options: &str, expected: &[&str]) -> Value {
+    let (told, code) = doctor(nodes, &format!("--json {options}"));
+    let report: Value = serde_json::from_str(&told).expect("JSON");
+    let mut findings = report["findings"].as_array().expect("a list").clone();
+    for line in expected {
+        let (kind, part) = line.split_once(": ").expect("a kind");
+        let (level, check) = kind.split_once(' ').expect("a check");
+        let place = findings.iter().position(|it| {
+            it["level"] == level && it["check"] == check && text(&it["problem"]).contains(part)
+        });
+        findings.remove(place.unwrap_or_else(|| panic!("no {line:?} in {told}")));
+    }
+    assert!(findings.iter().all(|it| it["level"] == "note"), "more than {expected:?} in {told}");
+    let ok = expected.iter().all(|line| line.starts_with("note"));
+    assert_eq!((&report["ok"], code), (&json!(ok), Some(i32::from(!ok))), "{told}");
+    report
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().expect("a text")
+}
+
+fn run(server: &Server, line: &str) {
+    server.command(&line.split_whitespace().collect::<Vec<_>>());
+}
+
+/// The line of `INFO` that counts all changes to keys.
+fn changes(server: &Server) -> String {
+    let info = server.text(&["INFO", "persistence"]);
+    info.lines().find(|line| line.starts_with("rdb_changes_since")).expect("a count").to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
+    let servers = servers(3);
+    let nodes = urls(&servers).join(",");
+    let notes = ["note clients: no client was found", "note nodes: a restart of the only server"];
+    let report = finds(&servers[0].url(), "unused", &notes);
+    assert_eq!(report["servers"][0]["failover_pause_ms"], json!(null));
+    assert!(changes(&servers[0]).ends_with(":0"));
+
+    let redlock = connect(unhurried().nodes(urls(&servers))).await;
+    let _held = redlock.lock("nightly", TTL).label("job 7").await.expect("free");
+    let _waits = redlock.lock("nightly", TTL).enqueue().await.expect("room");
+    let _reads = redlock.lock("{tenant}:config", TTL).shared().await.expect("free");
+    let _permit = redlock.semaphore("vendor", 3).acquire(TTL).await.expect("free");
+    let report = finds(&nodes, "nightly vendor", &[]);
+    assert_eq!(report["findings"], json!([]));
+    assert_eq!(report["servers"].as_array().map(Vec::len), Some(3));
+    let (told, code) = doctor(&nodes, "");
+    assert!(told.ends_with("\nno problems found\n") && code == Some(0), "{told}");
+}
+
+#[test]
+fn a_wrong_list_of_nodes_is_found() {
+    let server = Server::start_tcp(&[]);
+    let (port, socket) = (server.url(), server.socket_url());
+    let expected =
+        ["error nodes: lead to the same server", "warning nodes: 2 nodes survive no more"];
+    finds(&format!("{port},{socket}"), "", &expected);
+
+    let nodes = format!("{port},redis://:{SECRET}@127.0.0.1:1");
+    let report = finds(&nodes, "", &["error reach: refused", expected[1]]);
+    let [node, problem, advice] =
+        ["node", "problem", "advice"].map(|field| text(&report["findings"][0][field]));
+    assert_eq!(node, "redis://127.0.0.1:1/0");
+    let (told, code) = doctor(&nodes, "");
+    assert!(told.contains(&format!("\nerror: {node}: {problem}\n  {advice}\n")), "{told}");
+    assert!(told.contains(&format!(" at {}, round trip ", host(&server))), "{told}");
+    assert!(told.ends_with("\n1 error, 1 warning\n") && code == Some(1), "{told}");
+}
+
+#[test]
+fn a_slow_round_trip_is_found() {
+    let server = Server::start();
+    let proxy = Proxy::to(&server);
+    proxy.set_delay(Duration::from_millis(110));
+    finds(&proxy.url(), "--node-timeout 500ms", &["warning round_trip: a round trip takes"]);
+}
+
+#[test]
+fn the_documented_user_passes_and_each_missing_right_is_found() {
+    let manual = include_str!("../../src/docs/settings.md");
+    let user = manual.lines().find(|line| line.starts_with("ACL SETUSER lock on")).expect("a user");
+    let user = user.replace("on >password", &format!("reset on >{SECRET}"));
+    let server = Server::start_tcp(&[]);
+    let with = |rule: &str, instead: &str, options: &str, expected: &[&str]| {
+        assert!(user.contains(rule), "{rule}");
+        run(&server, &user.replace(rule, instead));
+        finds(&server.url(), &format!("--user lock {options}"), expected);
+    };
+    with("", "", "", &["note clients: were not compared", "note keys: not all keys"]);
+    with("+zadd", "", "", &["error rights: zadd"]);
+    with("&redlock-fifo:*", "", "", &["warning rights: cannot be notified"]);
+    with("+subscribe", "", "", &["warning rights: cannot be notified"]);
+    with("+pubsub|numsub", "", "", &["warning rights: a waiter has died"]);
+    with("~*", "~app:* ~{app:*", "--key-prefix app: a", &[]);
+    with("~*", "~app:*", "--key-prefix app:", &["warning rights: may not access the key {app:"]);
+    with("~*", "~app:*", "--key-prefix app: a", &["error rights: may not access the key {app:a}"]);
+
+    let refused = ["error rights: password is missing or wrong"];
+    with(SECRET, "another", "", &refused);
+    run(&server, &format!("CONFIG SET requirepass {SECRET}"));
+    finds(&server.url(), "", &refused);
+    finds(&format!("redis://:wrong-{SECRET}@{}", host(&server)), "", &refused);
+    finds(&format!("redis://:{SECRET}@{}", host(&server)), "", &[]);
+}
+
+#[test]
+fn a_server_that_refuses_writes_or_evicts_keys_is_found() {
+    let server = Server::start();
+    let with = |setting: &str, expected: &[&str]| {
+        run(&server, &format!("CONFIG SET {setting}"));
+        finds(&server.url(), "", expected);
+    };
+    with("min-replicas-to-write 1", &["error writes: NOREPLICAS"]);
+    run(&server, "CONFIG SET min-replicas-to-write 0");
+    // Without a limit, the policy has no effect.
+    with("maxmemory-policy volatile-ttl", &[]);
+    with("maxmemory 1gb", &["error eviction: the server evicts keys (volatile-ttl)"]);
+    with("maxmemory-policy noeviction", &[]);
+    with("maxmemory 1", &["error writes: OOM"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_version_hidden_replication_ids_and_a_wrong_clock_are_found() {
+    let servers = servers(3);
+    let old = Proxy::replacing(&servers[0], &["INFO", "server"], &["ECHO", "redis_version:6.0.20"]);
+    finds(&old.url(), "", &["error server: 6.0.20"]);
+    let hiding = Proxy::replacing(&servers[0], &["INFO", "replication"], &["ECHO", "role:master"]);
+    let hidden = "warning replication: lacks the replication ids";
+    finds(&hiding.url(), "", &[hidden]);
+
+    let time = "return { tostring(redis.call('TIME')[1] + 100), '0' }";
+    let ahead = Proxy::replacing(&servers[1], &["TIME"], &["EVAL", time, "0"]);
+    let nodes = [servers[2].url(), ahead.url(), hiding.url()].join(",");
+    let clock = format!("clocks: the clock of {} is", ahead.url().replace("redis://", ""));
+    finds(&nodes, "--restart-grace 150", &[&format!("error {clock}"), hidden]);
+    finds(&nodes, "--restart-grace 250", &[&format!("warning {clock}"), hidden]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_balancer_in_front_of_several_servers_is_found() {
+    let servers = servers(2);
+    let balancer = Proxy::to(&servers[0]);
+    balancer.point_to(&[&servers[0], &servers[1]]);
+    finds(&balancer.url(), "", &["error server: leads to several servers"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
+    let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
+    let sentinels = sentinels(&primary);
+    let hosts = sentinels.each_ref().map(host).join(",");
+    let (direct, group) = (primary.url(), format!("redis+sentinel://{hosts}/locks"));
+    finds(&group, "", &["warning replication: has no replica"]);
+
+    let replica = Server::start_tcp(&[]);
+    run(&replica, &format!("REPLICAOF {}", host(&primary).replace(':', " ")));
+    let info = |server: &Server| server.text(&["INFO", "replication"]);
+    until("the replica is online", || info(&replica).contains("master_link_status:up")).await;
+    let pause = |nodes: &str, options: &str| {
+        let server = &finds(nodes, options, &[])["servers"][0];
+        assert_eq!((text(&server["address"]), &server["replicas"]), (&*host(&primary), &json!(1)));
+        server["failover_pause_ms"].as_u64().expect("a pause")
+    };
+    let watched = pause(&group, "");
+    assert!((30_001..40_000).contains(&watched), "{watched}");
+    // Only a client without sentinels must wait for the address to follow.
+    assert_eq!(pause(&direct, "--restart-grace 40 --address-lag 7"), watched + 17_000);
+    assert_eq!(primary.keys(), [""; 0], "doctor joins no term");
+
+    finds(&direct, "--restart-grace 0", &["warning replication: restart_grace is zero"]);
+    finds(&replica.url(), "", &["error replication: is a replica"]);
+    let with_dead = format!("redis+sentinel://{hosts},127.0.0.1:1/locks");
+    finds(&with_dead, "", &["warning sentinel: 127.0.0.1:1"]);
+    run(&replica, "CONFIG SET maxmemory 1gb");
+    run(&replica, "CONFIG SET maxmemory-policy allkeys-lru");
+    finds(&group, "", &[&format!("error eviction: the replica {} evicts", host(&replica))]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_disagree_are_found() {
+    let servers = servers(3);
+    let nodes = urls(&servers).join(",");
+    let odd = |builder: Builder| {
+        let lagging = builder.address_lag(Duration::from_secs(9)).slots(2);
+        lagging.restart_grace(Duration::from_secs(7))
+    };
+    let _usual = connect(builder(&servers)).await;
+    let _unrelated = connect(odd(builder(&servers[..1])).key_prefix("app:")).await;
+    let other_database = format!("{}?db=1", servers[0].url());
+    let _elsewhere = connect(odd(unhurried().nodes([other_database]))).await;
+    finds(&nodes, "--restart-grace 8", &["note clients: but 8s here"]);
+
+    let _lone = connect(builder(&servers[..1])).await;
+    let list = "warning clients: list of nodes is different";
+    finds(&nodes, "", &[list]);
+    let _odd = connect(odd(builder(&servers)).cold_start_grace(true)).await;
+    let settings = ["restart_grace", "cold_start_grace", "address_lag", "slots"];
+    let [a, b, c, d] = settings.map(|setting| format!("error clients: {setting} is "));
+    finds(&nodes, "", &[list, &a, &b, &c, &d]);
+}
+
+#[test]
+fn wrong_keys_under_the_prefix_are_found_and_left_alone() {
+    let server = Server::start();
+    for line in [
+        "SET {app:a}:redlock-fifo:queue text",
+        "SET {app:b}:redlock-fifo:seq 9007199254740992 EX 600",
+        "SET app:b forever",
+        "HSET app:{c}:redlock-fifo:permits:redlock-fifo:waiters field value",
+        "LPUSH app:named item",
+        "SET {other:a}:redlock-fifo:queue text",
+    ] {
+        run(&server, line);
+    }
+    let before = changes(&server);
+    let expected = [
+        "error keys: {app:a}:redlock-fifo:queue is a string, not a zset",
+        "error keys: {app:b}:redlock-fifo:seq is not a number below 2^53",
+        "error keys: app:b never expires",
+        "error keys: permits:redlock-fifo:waiters is a hash, not a zset",
+        "error keys: app:named is a list, not a string",
+    ];
+    finds(&server.url(), "--key-prefix app:", &expected[..4]);
+    finds(&server.url(), "--key-prefix app: named", &expected);
+    assert_eq!(changes(&server), before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_checked_in_all_slots() {
+    let server = cluster().await;
+    let (url, options) = (
+        format!("redis+cluster://{}", host(&server)),
+        "--key-prefix app: --slots 3 --restart-grace 0",
+    );
+    let builder = unhurried().nodes([&url]).key_prefix("app:").slots(3);
+    let redlock = connect(builder.restart_grace(Duration::ZERO)).await;
+    let names = ["invoice:0", "invoice:1", "invoice:2"];
+    let held = redlock.lock_all(names, TTL).await.expect("free");
+    finds(&url, options, &["note replication: too few shards"]);
+
+    let keys = server.keys();
+    let stems = keys.iter().filter_map(|key| key.strip_suffix(":seq"));
+    let wrong = stems.map(|stem| {
+        run(&server, &format!("SET {stem}:queue text"));
+        format!("error keys: {stem}:queue is a string")
+    });
+    let [a, b, c] = wrong.collect::<Vec<_>>().try_into().expect("three counters");
+    finds(&url, options, &[&a, &b, &c]);
+    // The URL of a single member leads into the cluster too.
+    finds(&server.url(), options, &[&a, &b, &c, "warning clients: list of nodes is different"]);
+    drop(held);
+}

@@ -1,0 +1,55 @@
+//! The program for operators, run on real servers.
+
+// A test may fail by panicking.
+#![allow(clippy::unwrap_used)]
+
+mod doctor;
+mod groups;
+mod locks;
+mod readers;
+#[cfg(target_os = "linux")]
+mod run;
+
+use std::{
+    io::{BufRead, BufReader, Read},
+    process::{Child, Command, Stdio},
+    sync::mpsc,
+    thread,
+};
+
+use test_support::{PATIENCE, Server, urls};
+
+fn start(servers: &[Server], args: &[&str]) -> Child {
+    command(servers, args).spawn().expect("it runs")
+}
+
+fn command(servers: &[Server], args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_redlock-fifo"));
+    // The program asks only once, and the machine may be busy.
+    if !args.contains(&"--node-timeout") {
+        command.args(["--node-timeout", "10s"]);
+    }
+    command.args(args).env_remove("REDIS_URLS").env_remove("REDISCLI_AUTH");
+    if !servers.is_empty() {
+        command.env("REDIS_URLS", urls(servers).join(","));
+    }
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// What it printed, what it told of itself, and its exit code.
+fn outcome(child: Child) -> (String, String, Option<i32>) {
+    let (sender, ended) = mpsc::channel();
+    thread::spawn(move || sender.send(child.wait_with_output()));
+    let output = ended.recv_timeout(PATIENCE).expect("it ends in time");
+    let output = output.expect("it ends");
+    let text = |bytes| String::from_utf8(bytes).expect("a text");
+    (text(output.stdout), text(output.stderr), output.status.code())
+}
+
+fn first_line(from: &mut Option<impl Read>) -> String {
+    let mut line = String::new();
+    let mut reader = BufReader::new(from.as_mut().expect("piped"));
+    reader.read_line(&mut line).expect("a line");
+    line
+}

@@ -1,0 +1,210 @@
+//! `run`, on real servers: its options, its exit codes, and what the command inherits.
+
+mod family;
+mod job;
+mod terminal;
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use self::job::{Job, assert_busy, exists, is_stopped, send, successor, until, until_waiting};
+use test_support::{left, now, servers, waiting};
+
+/// A command that runs until it reads a line.
+const HOLD: &str = "echo ready; read _";
+
+fn ready(job: Job) -> Job {
+    assert_eq!(job.line(), "ready");
+    job
+}
+
+fn finish(job: Job) {
+    job.write("\n");
+    job.ends(0, &[]);
+}
+
+#[test]
+fn the_command_gets_the_token_and_open_files_and_its_exit_code_is_passed_on() {
+    let servers = servers(3);
+    let line = r#"echo piped | redlock-fifo run r -- sh -c "$SCRIPT" 7>&1"#;
+    let script = r#"cat; test "$FENCING_TOKEN" -gt 0 && echo seventh >&7; exit 7"#;
+    assert_eq!(Job::shell(&servers, line, script).ends(7, &["piped", "seventh"]), "");
+    Job::run(&servers, "r", "kill -9 $$").ends(128 + 9, &[]);
+    assert_eq!(left(&servers), [""; 0]);
+}
+
+#[test]
+fn programs_are_found_and_run_as_by_a_shell() {
+    let servers = servers(1);
+    let line = r#"cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT; echo "$SCRIPT" >plain
+        redlock-fifo run r -- ./absent; echo $?
+        redlock-fifo run r -- ./plain; echo $?
+        chmod +x plain; redlock-fifo run r -- ./plain 'a  b'; echo $?
+        PATH=$PWD:$PATH redlock-fifo run r -- plain found; echo $?
+        SHELL=echo redlock-fifo run r -c text"#;
+    let printed = ["127", "126", "a  b", "3", "found", "3", "-c text"];
+    let told = Job::shell(&servers, line, r#"echo "$1"; exit 3"#).ends(0, &printed);
+    assert!(told.starts_with("redlock-fifo: ./absent: "), "{told}");
+    assert_eq!(left(&servers), [""; 0]);
+}
+
+#[test]
+fn a_usage_error_runs_nothing() {
+    let servers = servers(1);
+    // Without `--` the command would be taken for a name.
+    for args in ["r ls", "-- ls", "r --", "r -c ls -- ls"] {
+        Job::shell(&servers, &format!("redlock-fifo run {args}"), "").ends(2, &[]);
+    }
+    for options in [
+        "r --timeout=-1",
+        "r --timeout soon",
+        "r --timeout 1 --no-wait",
+        "r --ttl 1ms",
+        "r --take 2",
+        "r --permits 2 --take 3",
+        "r --permits 2 --shared",
+        "r s --permits 2",
+        "r --max-hold 0",
+        "r --min-hold 2m --max-hold 1m",
+    ] {
+        Job::run(&servers, options, "echo ran").ends(2, &[]);
+    }
+    Job::run(&[], "r", "echo ran").fails(2, "no nodes: set REDIS_URLS");
+}
+
+#[test]
+fn a_busy_lock_has_an_exit_code_of_choice_and_can_be_silent() {
+    let servers = servers(1);
+    let first = ready(Job::run(&servers, "r", HOLD));
+    let refused = |options, code| Job::run(&servers, options, "echo ran").ends(code, &[]);
+    assert!(refused("r --no-wait", 1).starts_with("redlock-fifo: r is locked by "));
+    assert_eq!(refused("r -n -E 75 --quiet", 75), "");
+    // This is long enough for a notice.
+    let since = now();
+    assert_eq!(refused("r --timeout '1s 200ms' -E 0 -q", 0), "");
+    assert!(now() - since >= Duration::from_millis(1200));
+    finish(first);
+    assert_eq!(left(&servers), [""; 0]);
+}
+
+#[test]
+fn a_waiting_job_says_who_holds_the_lock_with_its_label() {
+    let servers = servers(1);
+    let first = ready(Job::run(&servers, "r --label 'release 7'", HOLD));
+    let second = Job::run(&servers, "r --timeout 5m", "echo ran");
+    let notice = second.notice();
+    assert!(notice.starts_with("redlock-fifo: waiting for r, which is held by "), "{notice}");
+    assert!(notice.ends_with(" [release 7]"), "{notice}");
+    finish(first);
+    second.ends(0, &["ran"]);
+}
+
+#[test]
+fn a_waiting_job_leaves_the_line_when_it_is_killed() {
+    let servers = servers(1);
+    let _first = ready(Job::run(&servers, "r", HOLD));
+    for (signal, code) in [(Signal::TERM, 128 + 15), (Signal::INT, -2), (Signal::KILL, -9)] {
+        let second = Job::run(&servers, "r", "echo ran");
+        until_waiting(&servers);
+        send(second.pid(), signal);
+        second.ends(code, &[]);
+        assert_eq!(waiting(&servers[0]), 0);
+    }
+}
+
+#[test]
+fn the_timeout_covers_the_wait_for_the_servers() {
+    let servers = servers(1);
+    servers[0].kill();
+    let job = Job::run(&servers, "r --timeout 1m", "echo ran");
+    // Servers that are away are an error, and not a busy lock.
+    let told = Job::run(&servers, "r --timeout 0.2 -E 0 --quiet", "echo ran").ends(69, &[]);
+    assert_ne!(told, "");
+    assert!(job.notice().contains("waiting for the servers"));
+    servers[0].restart();
+    job.ends(0, &["ran"]);
+}
+
+#[test]
+fn several_names_are_all_held() {
+    let servers = servers(1);
+    let both = ready(Job::run(&servers, "r s", HOLD));
+    assert_busy(&servers, "r");
+    assert_busy(&servers, "s t");
+    finish(both);
+    assert_eq!(left(&servers), [""; 0]);
+}
+
+#[test]
+fn commands_run_together_while_there_are_permits() {
+    let servers = servers(1);
+    let two = ready(Job::run(&servers, "r --permits 3 --take 2", HOLD));
+    assert_busy(&servers, "r --permits 3 --take 2");
+    let one = ready(Job::run(&servers, "r --permits 3", HOLD));
+    assert_busy(&servers, "r --permits 3");
+    finish(two);
+    Job::run(&servers, "r --permits 3 --take 2 --no-wait", "echo ran").ends(0, &["ran"]);
+    finish(one);
+}
+
+#[test]
+fn min_hold_keeps_the_lock_after_a_short_command_until_it_is_over_or_a_signal_comes() {
+    let servers = servers(1);
+    let since = now();
+    Job::run(&servers, "r --min-hold 500ms", "exit 3").ends(3, &[]);
+    assert!(now() - since >= Duration::from_millis(500));
+
+    let first = Job::run(&servers, "r --min-hold 1h", "echo $$; exit 3");
+    let command = first.process();
+    until("the command has ended", || !exists(command));
+    assert_busy(&servers, "r");
+    send(first.pid(), Signal::TERM);
+    first.ends(3, &[]);
+    assert_eq!(left(&servers), [""; 0]);
+}
+
+#[test]
+fn max_hold_ends_the_command_and_frees_the_lock() {
+    let servers = servers(1);
+    Job::run(&servers, "r --max-hold 1h", "exit 3").ends(3, &[]);
+    let since = now();
+    Job::run(&servers, "r --max-hold 300ms", "sleep 100 & sleep 100").fails(124, "--max-hold");
+    assert!(now() - since >= Duration::from_millis(300));
+    assert_eq!(left(&servers), [""; 0]);
+}
+
+#[test]
+fn usr1_goes_to_the_command_alone_and_hup_to_all_its_processes() {
+    let servers = servers(1);
+    let script = "sleep 100 & trap 'echo USR1' USR1; trap 'exit 3' HUP; echo $!
+        until wait $!; do test $? = 138 && kill -0 $! || exit 4; done";
+    let job = Job::run(&servers, "r", script);
+    let child = job.process();
+    send(job.pid(), Signal::USR1);
+    assert_eq!(job.line(), "USR1");
+    let next = successor(&servers, &[child]);
+    send(job.pid(), Signal::HUP);
+    job.ends(3, &[]);
+    next.ends(0, &[]);
+}
+
+#[test]
+fn a_stopped_command_still_gets_term() {
+    let servers = servers(1);
+    let job = Job::run(&servers, "r", "trap 'exit 3' TERM; echo $$; kill -STOP $$; read _");
+    let command = job.process();
+    until("the command is stopped", || is_stopped(command));
+    send(job.pid(), Signal::TERM);
+    job.ends(3, &[]);
+}
+
+#[test]
+fn hup_stays_ignored_under_nohup() {
+    let servers = servers(1);
+    let line = r#"exec nohup redlock-fifo run r -c "$SCRIPT""#;
+    let job = ready(Job::shell(&servers, line, "kill -HUP 0 $PPID; echo ready; read _"));
+    // A HUP that was passed on would arrive first.
+    send(job.pid(), Signal::TERM);
+    job.ends(128 + 15, &[]);
+}
