@@ -20,9 +20,9 @@ use futures::{
 use tokio::sync::oneshot;
 
 use crate::{
-    driver::Table,
+    driver::{Table, partitions::Client},
     error::{Error, ErrorKind, NodeError},
-    node::wire::{self, Invocation, Report},
+    node::codec::{self, Invocation, Report},
     proto::{
         id::{self, Origin, uuid_of},
         quorum::Quorum,
@@ -31,7 +31,6 @@ use crate::{
         timing::LEAST_INTERVAL,
     },
     runtime::spawn,
-    slots::Client,
     telemetry,
 };
 
@@ -186,7 +185,7 @@ impl Admin {
                 Mode::Exclusive | Mode::Shared => Resource::lock(prefix, name)?,
             };
             let call = Invocation::revoke(&resource, id, handoff == Handoff::Now);
-            let answers = ask_all(table, |node| node.ask(call.clone(), wire::revoked)).await?;
+            let answers = ask_all(table, |node| node.ask(call.clone(), codec::revoked)).await?;
             let revoked = answers.iter().filter(|answer| **answer == Ok(true)).count();
             let (tally, needed) =
                 (Tally { agreed: revoked, ..tally(&answers) }, table.quorum().size());
@@ -452,7 +451,7 @@ pub(crate) async fn inspect(
     resources: &[Resource],
 ) -> Result<Inspection, ErrorKind> {
     let reports = |node: Asked| {
-        let ask = |resource| node.clone().ask(Invocation::inspect(resource), wire::report);
+        let ask = |resource| node.clone().ask(Invocation::inspect(resource), codec::report);
         try_join_all(resources.iter().map(ask))
     };
     let nodes = table.nodes.iter().zip(ask_quorum(table, reports).await?);
@@ -514,7 +513,7 @@ struct Asked {
 }
 
 impl Asked {
-    async fn ask<T>(self, call: Invocation, parse: wire::Parse<T>) -> Result<T, NodeError> {
+    async fn ask<T>(self, call: Invocation, parse: codec::Parse<T>) -> Result<T, NodeError> {
         let Table { nodes, settings, clock, limits, .. } = &*self.table;
         let (node, deadline) = (&nodes[self.index], clock.now().plus(settings.timing.node_timeout));
         let answer = node.call(node.status().link?.epoch, call, deadline).await;
@@ -532,7 +531,7 @@ async fn scan(node: Asked, caller: Weak<()>) -> Result<BTreeSet<String>, NodeErr
     };
     let (mut names, mut cursor) = (BTreeSet::new(), Some(0));
     while let Some(from) = cursor.filter(|_| caller.strong_count() > 0) {
-        let (keys, next) = node.clone().ask(Invocation::list(prefix, from), wire::page).await?;
+        let (keys, next) = node.clone().ask(Invocation::list(prefix, from), codec::page).await?;
         names.extend(keys.into_iter().filter_map(ours));
         cursor = next;
     }

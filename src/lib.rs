@@ -81,45 +81,36 @@
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod acquisition;
 pub mod admin;
-mod builder;
 mod client;
-#[cfg(feature = "serde")]
-mod config;
 mod driver;
 mod error;
-mod guard;
 mod health;
 mod lock;
 mod node;
 mod proto;
 mod runtime;
-mod semaphore;
 mod settings;
-mod slots;
 mod telemetry;
 #[cfg(feature = "test-util")]
 pub mod testing;
-mod ticket;
-mod waiter;
 
 #[cfg(test)]
 mod tests;
 
-pub use builder::Builder;
 pub use client::FifoRedlock;
+pub use client::builder::Builder;
 #[cfg(feature = "serde")]
-pub use config::Config;
+pub use client::config::Config;
+pub use client::semaphore::Semaphore;
 pub use error::{BuildError, Error, ErrorKind, LeaseLost, NodeError, StillHeld, WrongServer};
-pub use guard::{Lease, LockGuard, Lost};
 pub use health::{Health, NodeHealth};
-pub use lock::LockRequest;
+pub use lock::guard::{Lease, LockGuard, Lost};
+pub use lock::request::LockRequest;
+pub use lock::ticket::{Positions, Ticket};
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use node::probe;
-pub use semaphore::Semaphore;
-pub use ticket::{Positions, Ticket};
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file links at the end of
 // the page, which are for reading the repository.

@@ -5,6 +5,7 @@
 //! task runs on the runtime that created the client. It ends when the last handle is gone and nothing is left to
 //! release. If it stops earlier, every call to the client fails.
 
+pub(crate) mod partitions;
 mod queues;
 mod table;
 
@@ -31,7 +32,7 @@ use crate::{
     error::{Error, ErrorKind, LeaseLost, NodeError},
     node::{
         Context, Node, Pushed,
-        wire::{self, Invocation},
+        codec::{self, Invocation},
     },
     proto::{
         id::ClientId,
@@ -170,7 +171,7 @@ fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Answered> {
     let invocation = Invocation::batch(&batch.commands, batch.node_deadline);
     // If Tokio's cooperative budget ran out between two calls, a new request could overtake a release.
     let call = unconstrained(table.nodes[batch.node].call(batch.epoch, invocation, batch.deadline));
-    call.map(|answers| (batch, answers.map(|answers| wire::replies(&answers)))).boxed()
+    call.map(|answers| (batch, answers.map(|answers| codec::replies(&answers)))).boxed()
 }
 
 fn on_answered(table: &Table, (batch, outcome): Answered, calls: &Calls) {

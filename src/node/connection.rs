@@ -15,10 +15,10 @@ use redis::{
 use tokio::sync::Notify;
 
 use super::{
-    fault,
+    codec::Invocation,
+    error,
+    failover::Belief,
     handshake::{info, is_from_run},
-    term::Belief,
-    wire::Invocation,
 };
 use crate::{error::NodeError, proto::time::Time, runtime::Owned};
 
@@ -63,7 +63,7 @@ impl Connection {
     pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), NodeError> {
         if let Self::Supplied { run_id, .. } = self {
             let missing = "the server reports no run id, which a supplied connection needs (pass its URL instead)";
-            *run_id = Some(found.ok_or_else(|| fault::unsupported(missing))?.into());
+            *run_id = Some(found.ok_or_else(|| error::unsupported(missing))?.into());
         }
         Ok(())
     }

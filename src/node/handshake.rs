@@ -7,10 +7,10 @@ use redis::{Cmd, RedisResult, Value, cmd};
 
 use super::{
     Context,
+    codec::{self, Edition, Invocation, Script, digest},
     connection::Connection,
-    fault,
-    term::{Replica, Replication},
-    wire::{self, Edition, Invocation, Script, digest},
+    error,
+    failover::{Replica, Replication},
 };
 use crate::{
     error::NodeError,
@@ -60,24 +60,24 @@ pub(super) async fn shake(
     }
     let sent = context.clock.now();
     let mut replies =
-        connection.requests(cmds).await.map_err(|error| fault::in_handshake(&error))?;
+        connection.requests(cmds).await.map_err(|error| error::in_handshake(&error))?;
     let received = context.clock.now();
     // Only operators read the name, so the server may refuse it.
     replies.truncate(5 + Script::PRELOADED.len());
     let Ok([server, replication, memory, time, write, loads @ ..]) =
         <[_; 5 + Script::PRELOADED.len()]>::try_from(replies)
     else {
-        return Err(fault::not_redis());
+        return Err(error::not_redis());
     };
 
     let identity = Identity::of(server, replication)?;
     if identity.is_in_cluster && connection.tag().is_none() {
-        return Err(fault::cluster_node());
+        return Err(error::cluster_node());
     }
     if identity.is_replica {
-        return Err(fault::replica());
+        return Err(error::replica());
     }
-    let millis = wire::time(&has(time, "time")?).ok_or_else(fault::not_redis)?;
+    let millis = codec::time(&has(time, "time")?).ok_or_else(error::not_redis)?;
     let into = Duration::from_millis(millis % 1000);
     for load in loads {
         has(load, "script|load")?;
@@ -110,16 +110,16 @@ pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
 
 /// Why the server refused an [`empty_write`]. A user who may not access its key may still access the real lock keys.
 pub(super) fn refusal(reply: RedisResult<Value>) -> Option<NodeError> {
-    reply.err().filter(|error| error.code() != Some("NOPERM")).as_ref().map(fault::failure)
+    reply.err().filter(|error| error.code() != Some("NOPERM")).as_ref().map(error::failure)
 }
 
 /// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
     let replies = connection.requests(vec![info("server"), info("replication")]).await;
-    let replies = replies.map_err(|error| fault::in_handshake(&error))?;
-    let [server, replication] = replies.try_into().map_err(|_| fault::not_redis())?;
+    let replies = replies.map_err(|error| error::in_handshake(&error))?;
+    let [server, replication] = replies.try_into().map_err(|_| error::not_redis())?;
     let identity = Identity::of(server, replication)?;
-    if identity.is_replica { Err(fault::replica()) } else { Ok(identity.run_id) }
+    if identity.is_replica { Err(error::replica()) } else { Ok(identity.run_id) }
 }
 
 /// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts see no subscriber
@@ -131,20 +131,20 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeE
     let reply = match connection.invoke(&run).await {
         Ok(reply) => reply,
         // The user has no access to the probe's keys, but may still have access to the real lock keys.
-        Err(error) if error.code() == Some("NOPERM") && !fault::is_forbidden(&error) => {
+        Err(error) if error.code() == Some("NOPERM") && !error::is_forbidden(&error) => {
             return Ok(true);
         }
-        Err(error) => return Err(fault::missing(&error, "evalsha")),
+        Err(error) => return Err(error::missing(&error, "evalsha")),
     };
-    let found = wire::text(&reply).map(|found| found.split_once(' ').unwrap_or((found, "")));
+    let found = codec::text(&reply).map(|found| found.split_once(' ').unwrap_or((found, "")));
     match found {
         Some(("", "")) => Ok(true),
         Some(("unheard", "")) => Ok(false),
         Some((command, why)) if is_word(command) => {
             let command = command.to_ascii_lowercase();
-            Err(if why == "unknown" { fault::unknown(&command) } else { fault::lacking(&command) })
+            Err(if why == "unknown" { error::unknown(&command) } else { error::lacking(&command) })
         }
-        _ => Err(fault::not_redis()),
+        _ => Err(error::not_redis()),
     }
 }
 
@@ -160,8 +160,8 @@ async fn subscribe(
     };
     match own.clone().subscribe(&*context.channel).await {
         Ok(()) => Ok(true),
-        Err(error) if fault::refuses_pushes(&error) => Ok(false),
-        Err(error) => Err(fault::in_handshake(&error)),
+        Err(error) if error::refuses_pushes(&error) => Ok(false),
+        Err(error) => Err(error::in_handshake(&error)),
     }
 }
 
@@ -173,7 +173,7 @@ pub(super) fn info(section: &str) -> Cmd {
 }
 
 fn has(reply: RedisResult<Value>, command: &str) -> Result<Value, NodeError> {
-    reply.map_err(|error| fault::missing(&error, command))
+    reply.map_err(|error| error::missing(&error, command))
 }
 
 fn is_word(text: &str) -> bool {
@@ -224,7 +224,7 @@ impl Identity {
         let server = info_text(&has(server, "info")?)?;
         let replication = has(replication, "info")?;
         let server = |key| field(&server, key);
-        let version = server("redis_version").ok_or_else(fault::not_redis)?;
+        let version = server("redis_version").ok_or_else(error::not_redis)?;
         let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
         if !valkey && parse_version(version) < Some(OLDEST) {
             let version = Some(version).filter(|version| is_version(version)).unwrap_or("unknown");
@@ -233,7 +233,7 @@ impl Identity {
         // Valkey 8 renamed this field.
         let mode = server("redis_mode").or_else(|| server("server_mode"));
         if mode == Some("sentinel") {
-            return Err(fault::unsupported(
+            return Err(error::unsupported(
                 "the server is a sentinel (use a redis+sentinel:// URL)",
             ));
         }
@@ -314,7 +314,7 @@ fn info_text(reply: &Value) -> Result<String, NodeError> {
         // The reply includes the path of the server's binary, which need not be UTF-8.
         Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
         Value::VerbatimString { text, .. } => Ok(text.clone()),
-        _ => Err(fault::not_redis()),
+        _ => Err(error::not_redis()),
     }
 }
 
@@ -324,7 +324,7 @@ fn field<'a>(info: &'a str, key: &str) -> Option<&'a str> {
 }
 
 fn too_old(version: &str) -> NodeError {
-    fault::unsupported(format!("the server is too old: {version} (6.2 or later is required)"))
+    error::unsupported(format!("the server is too old: {version} (6.2 or later is required)"))
 }
 
 fn parse_version(version: &str) -> Option<(u32, u32)> {
@@ -410,8 +410,8 @@ mod tests {
         let cases = [
             (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
             (SERVER.replace("7.0.15", "hunter 2"), MASTER, too_old("unknown")),
-            (SERVER.replace("redis_version", "x"), MASTER, fault::not_redis()),
-            (SERVER.replace("standalone", "sentinel"), MASTER, fault::unsupported(sentinel)),
+            (SERVER.replace("redis_version", "x"), MASTER, error::not_redis()),
+            (SERVER.replace("standalone", "sentinel"), MASTER, error::unsupported(sentinel)),
         ];
         for (server, replication, expected) in cases {
             assert_eq!(identity(&server, replication), Err(expected), "{server}");

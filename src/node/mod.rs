@@ -2,21 +2,21 @@
 //!
 //! Only this module and the fake server in `testing` know the types of redis-rs.
 
-pub(crate) mod address;
+pub(crate) mod codec;
 mod connection;
-mod dial;
-mod fault;
+mod discovery;
+mod error;
+pub(crate) mod failover;
 mod handshake;
 mod primary;
 #[cfg(feature = "cli")]
 pub mod probe;
-pub(crate) mod redis;
 mod session;
-mod source;
-pub(crate) mod term;
+pub(crate) mod supervisor;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
-pub(crate) mod wire;
+mod transport;
+pub(crate) mod url;
 
 use std::{
     pin::pin,
@@ -25,20 +25,20 @@ use std::{
 };
 
 use ::redis::Value;
+pub(crate) use discovery::Source;
 use futures::future::BoxFuture;
 pub(crate) use handshake::label;
-pub(crate) use source::Source;
 use tokio::{
     sync::{Notify, mpsc},
     time::timeout,
 };
 #[cfg(feature = "test-util")]
 pub(crate) use {
-    dial::Transport,
-    source::{HASH_SLOTS, hash_slot},
+    discovery::{HASH_SLOTS, hash_slot},
+    transport::Transport,
 };
 
-pub(crate) use self::redis::Node;
+pub(crate) use self::supervisor::Node;
 use crate::{
     error::NodeError,
     proto::{message::Push, nodes::NodeClock, quorum::NodeIndex, time::Time},

@@ -8,15 +8,15 @@ use tokio::time::timeout;
 
 use super::{
     Context,
-    address::Address,
+    codec::{self, Invocation},
     connection::Connection,
-    dial::Endpoint,
-    fault,
+    discovery::Finder,
+    error,
+    failover::{Primary, Replica, Replication, Witness},
     handshake::{self, info},
-    source::Finder,
-    term::{Primary, Replica, Replication, Witness},
     timeout_at,
-    wire::{self, Invocation},
+    transport::Endpoint,
+    url::Address,
 };
 use crate::{error::NodeError, proto::resource::marker_key};
 
@@ -37,7 +37,7 @@ impl Primary for Reached<'_> {
         let Context { clock, settings, .. } = self.context;
         timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), async {
             let reply =
-                self.connection.invoke(&script).await.map_err(|error| fault::failure(&error))?;
+                self.connection.invoke(&script).await.map_err(|error| error::failure(&error))?;
             Ok((reply, self.replication(self.connection).await?))
         })
         .await
@@ -101,11 +101,11 @@ impl Reached<'_> {
 
     async fn replication(&self, server: &Connection) -> Result<Replication, NodeError> {
         let reply =
-            server.request(&info("replication")).await.map_err(|error| fault::failure(&error))?;
+            server.request(&info("replication")).await.map_err(|error| error::failure(&error))?;
         handshake::replication(&reply).ok_or(NodeError::Garbled)
     }
 }
 
 async fn clock(server: &Connection) -> Option<u64> {
-    wire::time(&server.request(&cmd("TIME")).await.ok()?)
+    codec::time(&server.request(&cmd("TIME")).await.ok()?)
 }

@@ -11,11 +11,11 @@ use tokio::time::timeout;
 use super::{
     Context, Source,
     connection::Connection,
-    dial::Endpoint,
-    fault,
+    discovery::Finder,
+    error,
+    failover::{BELIEF, Replica},
     handshake::{run_id, shake},
-    source::Finder,
-    term::{BELIEF, Replica},
+    transport::Endpoint,
 };
 use crate::{
     error::NodeError,
@@ -73,7 +73,7 @@ pub fn keys(prefix: &str, name: &str) -> Vec<String> {
 pub(crate) async fn probe(source: Source, context: Context) -> Probe {
     let (node, finder) = (source.name(context.index), Finder::new(source, context.clone()));
     let server = match server(&finder, &context).await {
-        Err(error) if error == fault::cluster_node() && finder.enter_cluster() => {
+        Err(error) if error == error::cluster_node() && finder.enter_cluster() => {
             server(&finder, &context).await
         }
         server => server,
@@ -95,7 +95,7 @@ async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError>
     let greeted = timeout(endpoint.patience(context), greet).await;
     let (found, connection) = greeted.unwrap_or(Err(NodeError::TimedOut))?;
     let (Connection::Own { own, tag, .. }, Some(address)) = (connection, endpoint.address()) else {
-        return Err(fault::unsupported("a supplied connection cannot be examined"));
+        return Err(error::unsupported("a supplied connection cannot be examined"));
     };
     let trial = async |_| {
         timeout(endpoint.patience(context), run_id(&endpoint.open(context).await.ok()?))
@@ -104,7 +104,7 @@ async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError>
             .ok()
     };
     if join_all((0..TRIALS).map(trial)).await.into_iter().flatten().any(|it| it != found.run_id) {
-        return Err(fault::several_servers());
+        return Err(error::several_servers());
     }
     let replicas = found.replication.iter().flat_map(|replication| &replication.replicas);
     let replicas = join_all(replicas.map(|replica| reach(&endpoint, replica, context))).await;

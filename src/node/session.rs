@@ -1,7 +1,7 @@
 //! A session: one connection on which a handshake succeeded, and the calls over it.
 //!
 //! A session ends for good at its first sign of trouble: the connection broke, an answer made no sense, or several
-//! calls in a row were not answered. The supervisor ([`redis`](super::redis)) then opens another session. Calls in
+//! calls in a row were not answered. The supervisor ([`redis`](super::supervisor)) then opens another session. Calls in
 //! flight run until their deadlines.
 
 use std::{
@@ -15,13 +15,13 @@ use tokio::time::timeout;
 
 use super::{
     Context, SharedClock,
+    codec::{self, Invocation, Script},
     connection::{Connection, Liveness},
-    dial::{Dialled, Endpoint},
-    fault,
+    error,
+    failover::{DEPOSED, Replication, Term},
     handshake::{self, ServerInfo},
-    term::{DEPOSED, Replication, Term},
     timeout_at,
-    wire::{self, Invocation, Script},
+    transport::{Dialled, Endpoint},
 };
 use crate::{
     error::NodeError,
@@ -114,7 +114,7 @@ impl Session {
         // A reply of the wrong shape may be another call's, so later replies may be shifted too.
         let answers = invocation.answers(reply, &self.node_clock, sent, received);
         let answers = answers.inspect_err(|error| self.judge(error))?;
-        answers.iter().filter_map(wire::failure).for_each(|error| self.judge(&error));
+        answers.iter().filter_map(codec::failure).for_each(|error| self.judge(&error));
         if let Some(belief) = belief.filter(|belief| !belief.covers(received)) {
             // The commands have run, but on a server that may have been replaced.
             let covered = timeout_at(self.clock, deadline, belief.wait_for(received).map(Ok));
@@ -123,7 +123,7 @@ impl Session {
         Ok(answers)
     }
 
-    /// Runs a script. Requests use the server's own [copy](wire::Edition) of theirs, so `NOSCRIPT` means that either the
+    /// Runs a script. Requests use the server's own [copy](codec::Edition) of theirs, so `NOSCRIPT` means that either the
     /// scripts were flushed, or another server has answered (S9).
     async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
         let failed = |error| self.failed(&error);
@@ -185,7 +185,7 @@ impl Session {
         let now = self.clock.now();
         self.liveness.heard(now);
         let read = replies.next().and_then(Result::ok).unwrap_or(Value::Nil);
-        if let Some(millis) = wire::time(&read) {
+        if let Some(millis) = codec::time(&read) {
             self.node_clock.learn(millis, sent, now);
         }
         if checks_run && read != Value::Nil {
@@ -209,7 +209,7 @@ impl Session {
         if error.code().is_some() {
             self.liveness.heard(self.clock.now());
         }
-        let failure = fault::failure(error);
+        let failure = error::failure(error);
         self.judge(&failure);
         failure
     }
@@ -221,7 +221,7 @@ impl Session {
             NodeError::Garbled => self.liveness.lose("an answer was not understood"),
             _ if failure.is_deposed() => self.liveness.lose(DEPOSED),
             // Name the cause now, because the next handshake may miss it by chance.
-            _ if *failure == fault::several_servers() => {
+            _ if *failure == error::several_servers() => {
                 self.liveness.lose("the address leads to several servers");
             }
             // The next handshake will report the details.

@@ -10,7 +10,7 @@ use super::{
     resp::{Reply, bulk, count},
     store::Outcome,
 };
-use crate::node::wire::Script;
+use crate::node::codec::Script;
 
 /// Prepares an interpreter, and returns the function that runs one script in it.
 const SANDBOX: &str = r#"

@@ -26,7 +26,7 @@ use self::{
     store::Store,
 };
 use crate::{
-    node::{Transport, wire},
+    node::{Transport, codec},
     proto::resource::{self, Resource, SEMAPHORE, marker_key},
 };
 
@@ -280,7 +280,7 @@ impl MemoryNode {
         self.with_server(|server, now| server.store.command(now, words)).map(|reply| match reply {
             redis::Value::Okay => Some("OK".to_owned()),
             redis::Value::Int(number) => Some(number.to_string()),
-            reply => wire::text(&reply).map(str::to_owned),
+            reply => codec::text(&reply).map(str::to_owned),
         })
     }
 

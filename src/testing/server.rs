@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     node::{
+        codec::{Script, sha1},
         hash_slot,
-        wire::{Script, sha1},
     },
     runtime::{Clock, MEMORY_EPOCH_MILLIS, Rng},
 };

@@ -9,7 +9,7 @@ mod simulation;
 use redis::Value;
 
 use crate::{
-    node::wire::{self, Invocation},
+    node::codec::{self, Invocation},
     testing::{
         lua::{self, Message},
         store::Store,
@@ -27,7 +27,7 @@ fn invoke(
     subscribers: impl Fn(&str) -> usize,
 ) -> (Value, Vec<Message>) {
     let call = invocation.encode("", None);
-    let words = wire::words(&call).into_iter().skip(2).map(str::from_utf8);
+    let words = codec::words(&call).into_iter().skip(2).map(str::from_utf8);
     let words: Vec<&str> = words.collect::<Result<_, _>>().expect("text");
     let access = |words: &[&str]| store.command((micros / 1000) as i64, words);
     let (reply, messages) = lua::run(invocation.script, &words, micros, subscribers, access);

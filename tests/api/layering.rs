@@ -7,15 +7,9 @@ use std::{
 
 /// From top to bottom. The modules of one line do not import each other, except in the line of `client`.
 const LAYERS: &[&[&str]] = &[
-    &["config"],
-    // A client names its builder and its semaphores, and they and the operators' calls name the client.
-    &["admin", "builder", "client", "semaphore"],
+    // A client names the operators' calls, and they name the client.
+    &["admin", "client"],
     &["lock"],
-    &["ticket"],
-    &["acquisition"],
-    &["waiter"],
-    &["slots"],
-    &["guard"],
     &["driver", "testing"],
     &["node"],
     &["health", "settings", "telemetry"],
@@ -104,8 +98,9 @@ fn imports_run_downward_only() {
 #[test]
 fn only_the_nodes_name_the_redis_crate() {
     for (file, text) in sources() {
-        let allowed =
-            file.starts_with("node/") || file.starts_with("testing/") || file == "builder.rs";
+        let allowed = file.starts_with("node/")
+            || file.starts_with("testing/")
+            || file == "client/builder.rs";
         let names = text.contains("use redis::") || text.contains("redis::aio");
         assert!(allowed || !names, "{file} names the redis crate");
     }
@@ -128,12 +123,12 @@ fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
 #[test]
 fn few_files_spawn() {
     let spawners = [
-        "acquisition.rs",
+        "lock/acquisition.rs",
         "admin.rs",
         "driver/mod.rs",
-        "node/dial.rs",
-        "node/redis.rs",
-        "node/source.rs",
+        "node/transport.rs",
+        "node/supervisor.rs",
+        "node/discovery.rs",
     ];
     for (file, text) in sources() {
         let allowed = file == "runtime.rs" || file == "testing/network.rs";

@@ -13,7 +13,7 @@ const TTL: Duration = Duration::from_secs(9);
 
 #[test]
 fn the_page_lists_every_event_above_debug_and_no_other() {
-    let source = include_str!("../../src/telemetry.rs");
+    let source = include_str!("../../src/telemetry/mod.rs");
     let source = source.split("#[cfg(test)]").next().unwrap();
     let mut told = BTreeSet::new();
     for call in ["tell!(", "info!(", "warn!(", "error!("] {

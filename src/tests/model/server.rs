@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     error::NodeError,
-    node::wire::{self, Invocation},
+    node::codec::{self, Invocation},
     proto::{
         id::Kind,
         message::{Command, List, Op, Push, Reply},
@@ -170,10 +170,10 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
     let batch = Invocation::batch(slice::from_ref(&command), deadline);
     let (reply, messages) = invoke(&batch, store, micros, subscribers);
 
-    let (_, answers) = wire::envelope(reply).expect("a clock and answers");
-    let reply = wire::replies(&answers).pop().map(|reply| reply.expect("no command fails"));
+    let (_, answers) = codec::envelope(reply).expect("a clock and answers");
+    let reply = codec::replies(&answers).pop().map(|reply| reply.expect("no command fails"));
     let mut reply = reply.ok_or(NodeError::Late);
-    let pushes = messages.iter().map(|message| wire::push(&message.payload).expect("a push"));
+    let pushes = messages.iter().map(|message| codec::push(&message.payload).expect("a push"));
     let mut pushes: Vec<Push> = pushes.filter(|_| lie != Lie::TellsNobody).collect();
     if lie == Lie::RepeatsItsCounter {
         pushes.iter_mut().for_each(|push| push.counter = 1 << 52);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::subject::{Subject, id, resource_of};
 use crate::{
     error::{NodeError, WrongServer},
-    node::wire::{self, Invocation},
+    node::codec::{self, Invocation},
     proto::{
         message::{Command, Reply},
         resource::Resource,
@@ -29,7 +29,7 @@ fn a_batch_mixes_commands_and_one_that_fails_spares_the_rest() {
     subject.play("redis RPUSH s x\n redis RPUSH {t}:redlock-fifo:seq x");
     let steps = ["enqueue a", "enqueue a name=s", "enqueue a name=t", "release a", "confirm a"];
     let commands = steps.map(|step| subject.command(step));
-    let replies = wire::replies(&subject.batch(&commands));
+    let replies = codec::replies(&subject.batch(&commands));
     assert!(matches!(replies[0], Ok(Reply::Voted { .. })));
     let error = || Err(NodeError::NotALock);
     assert_eq!(
@@ -102,7 +102,7 @@ fn a_foreign_value_is_cut_short() {
     assert!(value == "x".repeat(1024) && left > Duration::from_secs(500));
     subject.server.command(&["PERSIST", "r"]);
     assert_eq!(
-        wire::report(&subject.call(&Invocation::inspect(&lock)).1),
+        codec::report(&subject.call(&Invocation::inspect(&lock)).1),
         Err(NodeError::NotALock)
     );
 }
@@ -111,7 +111,7 @@ fn a_foreign_value_is_cut_short() {
 fn resources(subject: &mut Subject, prefix: &str) -> (Vec<String>, usize) {
     let (mut keys, mut pages, mut next) = (BTreeSet::new(), 0, Some(0));
     while let Some(cursor) = next {
-        let page = wire::page(&subject.call(&Invocation::list(prefix, cursor)).1);
+        let page = codec::page(&subject.call(&Invocation::list(prefix, cursor)).1);
         let (found, cursor) = page.expect("a page");
         keys.extend(found);
         (pages, next) = (pages + 1, cursor);
@@ -157,6 +157,6 @@ fn names_are_found_page_by_page_among_many_other_keys() {
     assert!(found == names && pages > 10, "{} names in {pages} pages", found.len());
 
     subject.play("redis ACL SETUSER default -scan");
-    let refused = wire::page(&subject.call(&Invocation::list("", 0)).1);
+    let refused = codec::page(&subject.call(&Invocation::list("", 0)).1);
     assert_eq!(refused, Err(WrongServer::MissingRights("scan".to_owned()).into()));
 }

@@ -9,7 +9,7 @@ use test_support::Server;
 use super::rig::{PATIENCE, Rig, until};
 use crate::{
     error::NodeError,
-    node::{Source, wire::Invocation},
+    node::{Source, codec::Invocation},
     proto::message::{Op, Reply},
     settings::Settings,
 };

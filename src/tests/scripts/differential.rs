@@ -9,7 +9,7 @@ use redis::Value;
 
 use super::subject::{MINUTE, Subject, age, all_keys, client_of, id, resource_of};
 use crate::{
-    node::wire::{self, Invocation},
+    node::codec::{self, Invocation},
     proto::message::Command,
     testing::store::Store,
     tests::invoke,
@@ -156,10 +156,10 @@ impl Pair {
         let (fake, messages) =
             invoke(invocation, &mut self.fake, now * 1000, |it| (it == channel).into());
         let (real, fake) =
-            (Value::Array(real), Value::Array(wire::envelope(fake).expect("answers").1));
+            (Value::Array(real), Value::Array(codec::envelope(fake).expect("answers").1));
         assert!(is_alike(&real, &fake), "{real:?}, but {fake:?}, after {:#?}", self.past);
         let heard = messages.iter().filter(|message| message.channel == channel);
-        let pushes: Vec<_> = heard.filter_map(|message| wire::push(&message.payload)).collect();
+        let pushes: Vec<_> = heard.filter_map(|message| codec::push(&message.payload)).collect();
         assert_eq!(self.real.pushes(), pushes, "after {:#?}", self.past);
     }
 }

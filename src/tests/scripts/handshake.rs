@@ -13,7 +13,7 @@ use test_support::{Server, proxy::Proxy};
 use super::rig::{Rig, address, impatient, until};
 use crate::{
     error::{NodeError, WrongServer},
-    node::wire::Script,
+    node::codec::Script,
     runtime::Clock,
     settings::Settings,
 };

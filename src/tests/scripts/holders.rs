@@ -1,7 +1,7 @@
 //! Confirmations, repairs, and leases that an operator takes away.
 
 use super::subject::{Subject, id, play, resource_of};
-use crate::node::wire::{self, Invocation};
+use crate::node::codec::{self, Invocation};
 
 #[test]
 fn s4_a_confirmation_never_shortens_a_vote_and_never_creates_one() {
@@ -127,7 +127,7 @@ fn the_value_of_a_shared_key_stands_for_all_its_readers() {
     let mut subject = Subject::new();
     subject.play("enqueue a:shared => voted\n enqueue b:shared => voted");
     let all = Invocation::revoke(&resource_of(&id("a"), "r"), "redlock-fifo:shared", false);
-    assert_eq!(wire::revoked(&subject.call(&all).1), Ok(true));
+    assert_eq!(codec::revoked(&subject.call(&all).1), Ok(true));
     subject.play("confirm a:shared => gone\n confirm b:shared => gone");
     subject.play("state => taken away:10 |");
 }

@@ -9,9 +9,9 @@ use crate::{
     error::{NodeError, WrongServer},
     node::{
         Call, Context, Inbox, Node, Source,
-        address::Address,
-        redis::Roster,
-        wire::{self, Invocation},
+        codec::{self, Invocation},
+        supervisor::Roster,
+        url::Address,
     },
     proto::{
         message::{Command, Op, Reply},
@@ -109,7 +109,7 @@ impl Rig {
     }
 
     pub(super) async fn run(&self, op: Op, request: &str, name: &str) -> Result<Reply, NodeError> {
-        wire::replies(&self.call(op, request, name, PATIENCE).await?).remove(0)
+        codec::replies(&self.call(op, request, name, PATIENCE).await?).remove(0)
     }
 
     /// Asks for a lock that must be free.

@@ -23,7 +23,7 @@ use test_support::Server;
 use uuid::Uuid;
 
 use crate::{
-    node::wire::{self, Invocation, Report, Script},
+    node::codec::{self, Invocation, Report, Script},
     proto::{
         id::{ClientId, HolderId, Kind, uuid_of},
         message::{Command, Op, Push, Reply},
@@ -82,7 +82,7 @@ impl Subject {
             .encode(invocation.script.hash(), None)
             .query(&mut self.connection)
             .expect("no script fails");
-        wire::envelope(packed).expect("a clock and answers")
+        codec::envelope(packed).expect("a clock and answers")
     }
 
     pub(super) fn batch(&mut self, commands: &[Command]) -> Vec<Value> {
@@ -90,11 +90,11 @@ impl Subject {
     }
 
     pub(super) fn run(&mut self, command: Command) -> Reply {
-        wire::replies(&self.batch(&[command])).remove(0).expect("no error")
+        codec::replies(&self.batch(&[command])).remove(0).expect("no error")
     }
 
     pub(super) fn inspect(&mut self, resource: &Resource) -> Report {
-        wire::report(&self.call(&Invocation::inspect(resource)).1).expect("a report")
+        codec::report(&self.call(&Invocation::inspect(resource)).1).expect("a report")
     }
 
     /// The pushes since the last call of this method.
@@ -103,7 +103,7 @@ impl Subject {
         let mut next = || {
             let message = self.listener.recv_response().expect("a message");
             let [_, _, payload]: [String; 3] = from_redis_value(message).expect("a message");
-            (payload != "end").then(|| wire::push(&payload).expect("a push"))
+            (payload != "end").then(|| codec::push(&payload).expect("a push"))
         };
         std::iter::from_fn(&mut next).collect()
     }
@@ -191,7 +191,7 @@ impl Subject {
             }
         };
         let mut answers = self.batch(&commands);
-        for (command, reply) in commands.into_iter().zip(wire::replies(&answers)) {
+        for (command, reply) in commands.into_iter().zip(codec::replies(&answers)) {
             self.is_semaphore = command.resource.is_semaphore();
             assert_ne!(reply, Err(crate::error::NodeError::Garbled), "{step}");
             if let Ok(Reply::Waiting { number, .. } | Reply::Voted { counter: number, .. }) = reply

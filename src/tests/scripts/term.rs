@@ -9,8 +9,8 @@ use super::subject::{MINUTE, Subject};
 use crate::{
     error::NodeError,
     node::{
-        term::{Replica, Replication},
-        wire::{self, Invocation, Mark, Marker},
+        codec::{self, Invocation, Mark, Marker},
+        failover::{Replica, Replication},
     },
     testing::store::Store,
     tests::invoke,
@@ -63,9 +63,9 @@ impl Group {
         let invocation = Invocation::term(KEY, mark, run_id, replication, replicas);
         let (now, answers) = self.real.call(&invocation);
         let (reply, _) = invoke(&invocation, &mut self.fake, now * 1000, |_| 0);
-        assert_eq!(wire::envelope(reply.clone()), Some((now, answers)));
+        assert_eq!(codec::envelope(reply.clone()), Some((now, answers)));
         assert_eq!(self.stored().as_deref(), self.fake.get(now as i64, KEY).expect("a string"));
-        wire::marker(reply).expect("an answer")
+        codec::marker(reply).expect("an answer")
     }
 
     fn join(&mut self, run_id: &str, replication: &Replication) -> Marker {
@@ -219,5 +219,5 @@ fn a_full_server_keeps_its_marker_and_a_replica_refuses_it() {
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let (now, answers) = group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1), 1));
     let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(answers).collect());
-    assert_eq!(wire::marker(reply), Err(NodeError::deposed()));
+    assert_eq!(codec::marker(reply), Err(NodeError::deposed()));
 }

@@ -17,7 +17,7 @@ use super::{
     world::World,
 };
 use crate::{
-    node::wire,
+    node::codec,
     proto::resource::Resource,
     testing::{
         network::{Exchange, Network},
@@ -253,13 +253,13 @@ impl World {
             let earliest = Duration::from_millis(now - 1);
             self.servers[node].change(|it| it.busy_until = it.busy_until.max(earliest) + cost);
         }
-        let (_, answers) = wire::envelope(reply.clone()).expect("a reply of the right shape");
+        let (_, answers) = codec::envelope(reply.clone()).expect("a reply of the right shape");
         match answers.len() {
             0 => count("late request refused"),
             1 => {}
             _ => count("batch of several"),
         }
-        let (replies, before) = (wire::replies(&answers), self.history.notes.len());
+        let (replies, before) = (codec::replies(&answers), self.history.notes.len());
         // By resource: the calls that have asked, and whether each is a newcomer.
         let mut callers: BTreeMap<usize, BTreeMap<u16, bool>> = BTreeMap::new();
         for (Asked { key, name, id, is_first }, reply) in asked.into_iter().zip(replies) {

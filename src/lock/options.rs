@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    driver::{Entry, Step},
+    driver::{Entry, Step, partitions::Client},
     error::{Error, ErrorKind, NodeError},
     proto::{
         id::{HolderId, Kind, is_printable},
@@ -16,7 +16,6 @@ use crate::{
         timing::{PAUSE, valid_ttl},
     },
     runtime::Rng,
-    slots::Client,
     telemetry,
 };
 

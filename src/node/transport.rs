@@ -12,10 +12,10 @@ use tokio::{net::lookup_host, time::timeout};
 #[cfg(feature = "tls")]
 use super::tls;
 use super::{
-    Context,
-    address::Address,
+    Context, codec,
     connection::{Connection, Liveness},
-    fault, wire,
+    error,
+    url::Address,
 };
 use crate::{error::NodeError, runtime::Owned};
 #[cfg(feature = "test-util")]
@@ -153,8 +153,8 @@ impl Endpoint {
                 liveness,
                 listens,
             })),
-            Err(error) if listens && fault::refuses_pushes(&error) => Ok(None),
-            Err(error) => Err(fault::no_connection(&error)),
+            Err(error) if listens && error::refuses_pushes(&error) => Ok(None),
+            Err(error) => Err(error::no_connection(&error)),
         }
     }
 }
@@ -235,7 +235,7 @@ fn client(
     if address.is_encrypted() {
         return tls::client(info, &context.settings.tls);
     }
-    Client::open(info).map_err(|error| fault::no_connection(&error))
+    Client::open(info).map_err(|error| error::no_connection(&error))
 }
 
 /// Without `nodelay` a slow server costs 40 ms more. Without `linger` of zero, the bytes left in the socket of an
@@ -260,7 +260,7 @@ fn listener(
             PushKind::Message
                 if liveness.belief.get().is_none_or(|it| it.covers(context.clock.now())) =>
             {
-                if let Some(push) = message(&context.channel, &push).and_then(wire::push) {
+                if let Some(push) = message(&context.channel, &push).and_then(codec::push) {
                     context.inbox.push((context.index, epoch, push));
                 }
             }
@@ -275,7 +275,7 @@ fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
     let [on, payload] = push.data.as_slice() else {
         return None;
     };
-    if wire::text(on)? == channel { wire::text(payload) } else { None }
+    if codec::text(on)? == channel { codec::text(payload) } else { None }
 }
 
 #[cfg(test)]

@@ -21,8 +21,9 @@ use redis::Value;
 use tokio::sync::{Notify, watch};
 
 use super::{
-    Context, HEARTBEAT, fault,
-    wire::{self, Invocation, Mark, Marker},
+    Context, HEARTBEAT,
+    codec::{self, Invocation, Mark, Marker},
+    error,
 };
 use crate::{
     error::NodeError,
@@ -246,7 +247,7 @@ impl Term {
             id: if *begins == 0 {
                 run.id
             } else {
-                wire::digest(&format!("{}{previous:?}", self.run_id)) | 1
+                codec::digest(&format!("{}{previous:?}", self.run_id)) | 1
             },
             // Another server of the group may be older, so this is never a new deployment (R5).
             earliest_start: Time::ORIGIN,
@@ -321,7 +322,7 @@ impl Term {
         let script = Invocation::term(&key, mark, &self.run_id, &self.replication, replicas);
         let (reply, replication) = primary.mark(script).await?;
         let is_same = replication.is_primary && replication.id == self.replication.id;
-        self.marker = wire::marker(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
+        self.marker = codec::marker(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
         (self.heard, self.replication) = (self.context.clock.now(), replication);
         Ok(())
     }
@@ -440,7 +441,7 @@ impl Belief {
     /// The error for an answer that no confirmation covers.
     pub(crate) fn doubt(&self) -> NodeError {
         let doubt = "no look-up confirms that the server is still the primary";
-        fault::down(doubt, self.state.borrow().failure.as_ref())
+        error::down(doubt, self.state.borrow().failure.as_ref())
     }
 
     fn confirm(&self, as_of: Time) {

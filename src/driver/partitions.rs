@@ -16,7 +16,7 @@ use crate::{
     driver::{Admits, Driver, Table},
     error::{ErrorKind, StillHeld},
     health::Health,
-    node::wire::digest,
+    node::codec::digest,
 };
 
 /// What all handles of one client share.

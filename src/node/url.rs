@@ -7,7 +7,7 @@ use redis::{
     parse_redis_url,
 };
 
-use super::source::Source;
+use super::discovery::Source;
 
 /// The port of a sentinel, unless its URL names one.
 const SENTINEL_PORT: u16 = 26_379;

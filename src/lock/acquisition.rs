@@ -24,10 +24,12 @@ use futures::{
 use crate::{
     driver::{Entry, Watch},
     error::{Error, ErrorKind, LeaseLost},
-    guard::{LockGuard, confirmed, release},
+    lock::{
+        guard::{LockGuard, confirmed, release},
+        options::{Limit, Options, Wait, recorded, turn},
+    },
     proto::{request::Hold, resource::Resource, time::Time},
     runtime::{Clock, Owned, spawn},
-    waiter::{Limit, Options, Wait, recorded, turn},
 };
 
 /// The places and leases of a call that has no guard yet.

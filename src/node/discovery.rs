@@ -20,11 +20,11 @@ use tokio::time::timeout;
 
 use super::{
     Context,
-    address::Address,
+    codec::{self, Shards},
     connection::Connection,
-    dial::Endpoint,
-    fault,
-    wire::{self, Shards},
+    error,
+    transport::Endpoint,
+    url::Address,
 };
 use crate::{
     error::NodeError,
@@ -178,7 +178,7 @@ impl Finder {
             }
             (Source::Cluster(seeds), Some(slot)) => self.owner(seeds, slot).await?,
             (Source::Address(address), None) => (**address).clone(),
-            (Source::Cluster(_), None) => return Err(fault::no_cluster()),
+            (Source::Cluster(_), None) => return Err(error::no_cluster()),
         };
         Ok(Endpoint::Own {
             address: Box::new(address),
@@ -215,16 +215,16 @@ impl Finder {
             )
             .await;
             let unknown =
-                || fault::unsupported(format!("it does not know the service `{service}`"));
+                || error::unsupported(format!("it does not know the service `{service}`"));
             let primary = primary?;
-            let (host, port) = wire::host_and_port(&primary).ok_or_else(unknown)?;
+            let (host, port) = codec::host_and_port(&primary).ok_or_else(unknown)?;
             Ok(View {
                 primary: login.at(host, port).ok_or(NodeError::Garbled)?,
-                voters: wire::sentinels(&about?).ok_or(NodeError::Garbled)?,
-                voter: wire::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
+                voters: codec::sentinels(&about?).ok_or(NodeError::Garbled)?,
+                voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
             })
         };
-        view.await.map_err(|error| fault::at("sentinel", sentinel.server(), error))
+        view.await.map_err(|error| error::at("sentinel", sentinel.server(), error))
     }
 
     /// The primary that serves `slot`.
@@ -243,7 +243,7 @@ impl Finder {
             .retain(|server, _| seeds.iter().all(|seed| seed.server() != server));
         let mut owner = self.first_view(seeds, slot).await;
         // A seed that is only cut off may still be the primary for other clients. One that has stopped cannot.
-        if owner.as_ref().is_err_and(|error| *error == fault::not_listening()) {
+        if owner.as_ref().is_err_and(|error| *error == error::not_listening()) {
             let members = [self.shards(), lock(&self.replicas).clone()].concat();
             owner = self.first_view(&members, slot).await;
         }
@@ -254,14 +254,14 @@ impl Finder {
     }
 
     /// The primary that serves `slot`, according to the first of `members` that answers. Fails with
-    /// [`not_listening`](fault::not_listening) only if they all do.
+    /// [`not_listening`](error::not_listening) only if they all do.
     async fn first_view(&self, members: &[Address], slot: &Slot) -> Result<Address, NodeError> {
         let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
-        let mut failure = fault::not_listening();
+        let mut failure = error::not_listening();
         while let Some(view) = views.next().await {
             match view {
                 Ok(view) => return Ok(view.primary),
-                Err(error) if error != fault::not_listening() => failure = error,
+                Err(error) if error != error::not_listening() => failure = error,
                 Err(_) => {}
             }
         }
@@ -272,7 +272,7 @@ impl Finder {
     async fn view(&self, member: &Address, slot: &Slot) -> Result<View, NodeError> {
         let reply = self.ask(member, cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots").await?;
         let Shards { primaries, replicas, owner } =
-            wire::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
+            codec::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
         let owner = owner
             .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
         let address = |(host, port): (&str, u16)| member.at(host, port);
@@ -289,7 +289,7 @@ impl Finder {
             match timeout(self.context.settings.timing.node_timeout, connection.request(&question))
                 .await
             {
-                Ok(reply) => reply.map_err(|error| fault::missing(&error, right)),
+                Ok(reply) => reply.map_err(|error| error::missing(&error, right)),
                 Err(_) => Err(NodeError::TimedOut),
             };
         reply.inspect_err(|_| drop(lock(&self.connections).remove(address.server())))
@@ -360,7 +360,7 @@ where
     }
     let (quorum, reached) = (Quorum::of(voters), named.len() + failures.len());
     if reached < quorum.size() {
-        return Err(fault::unsupported(format!(
+        return Err(error::unsupported(format!(
             "the URL leads to only {reached} of the {voters} {who}, and a failover is safe only if a majority is asked \
              (list each one's own address; if some no longer exist, run SENTINEL RESET)"
         )));
@@ -370,7 +370,7 @@ where
     let disagree = format!("no majority of the {who} names the same primary");
     Err(match failures.into_iter().next() {
         Some(error) if reached - lasting < quorum.size() => error,
-        cause => fault::down(&disagree, cause.as_ref()),
+        cause => error::down(&disagree, cause.as_ref()),
     })
 }
 

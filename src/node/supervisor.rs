@@ -22,14 +22,14 @@ use tokio::{
 
 use super::{
     Call, Context, HEARTBEAT,
-    dial::{CONNECT, Endpoint, Resolved},
-    fault,
+    codec::Invocation,
+    discovery::{Finder, Source},
+    error,
+    failover::{Belief, DEPOSED, Primary, REPLICA_MEMORY, Term},
     handshake::shake,
     primary::Reached,
     session::{REPLICATED, SWITCHED, Session},
-    source::{Finder, Source},
-    term::{Belief, DEPOSED, Primary, REPLICA_MEMORY, Term},
-    wire::Invocation,
+    transport::{CONNECT, Endpoint, Resolved},
 };
 use crate::{
     error::NodeError,
@@ -236,7 +236,7 @@ impl Supervisor {
         loop {
             match self.connect().await {
                 Ok(session) => self.serve(session).await,
-                Err(error) if error == fault::cluster_node() && self.finder.enter_cluster() => {}
+                Err(error) if error == error::cluster_node() && self.finder.enter_cluster() => {}
                 Err(error) => self.fail(error).await,
             }
             self.attempt = self.context.clock.now();
@@ -257,7 +257,7 @@ impl Supervisor {
         // The node's name does not tell which server of a group has failed.
         let named = |error: NodeError| match endpoint.address() {
             Some(address) if self.finder.is_group() && !error.is_lasting() => {
-                fault::at("primary", address.server(), error)
+                error::at("primary", address.server(), error)
             }
             _ => error,
         };
@@ -317,7 +317,7 @@ impl Supervisor {
             dialled.connection.tie_to(found.run_id.as_deref())?;
             let claim = self.roster.claim(context.index, &self.name, found.run_id.as_deref());
             claim.map_err(|other| {
-                fault::unsupported(format!(
+                error::unsupported(format!(
                     "the server is the same as node {other}, at a different address"
                 ))
             })?;
@@ -337,7 +337,7 @@ impl Supervisor {
             return Ok(None);
         };
         if session.is_supplied() {
-            return Err(fault::unsupported(
+            return Err(error::unsupported(
                 "the server has replicas, and a supplied connection cannot follow a failover safely (pass its URL instead)",
             ));
         }

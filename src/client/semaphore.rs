@@ -4,11 +4,10 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
     admin::{self, Mode},
+    driver::partitions::Client,
     error::Error,
-    lock::LockRequest,
+    lock::{options::resource, request::LockRequest},
     proto::id::Kind,
-    slots::Client,
-    waiter::resource,
 };
 
 /// A semaphore that processes share: it has a fixed number of permits. Returned by

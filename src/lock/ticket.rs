@@ -12,10 +12,9 @@ use futures::{
 };
 
 use crate::{
-    acquisition::Acquisition,
     driver::{Entry, Watch},
     error::{Error, ErrorKind},
-    guard::LockGuard,
+    lock::{acquisition::Acquisition, guard::LockGuard},
 };
 
 /// A place in line, kept until it is used, left or dropped.

@@ -7,7 +7,7 @@ use serde::{
     de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use crate::builder::Builder;
+use crate::client::builder::Builder;
 
 /// A client's settings, in a form that `serde` can read. Turn it into a [`Builder`] with `Builder::from`.
 ///

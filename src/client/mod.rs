@@ -1,19 +1,22 @@
 //! The client handle: [`FifoRedlock`].
 
+pub(crate) mod builder;
+#[cfg(feature = "serde")]
+pub(crate) mod config;
+pub(crate) mod semaphore;
+
 use std::{fmt, sync::Arc, time::Duration};
 
 #[cfg(feature = "test-util")]
 use crate::testing::MemoryCluster;
 use crate::{
     admin::Admin,
-    builder::Builder,
+    client::{builder::Builder, semaphore::Semaphore},
+    driver::partitions::Client,
     error::{BuildError, Error, StillHeld},
-    guard::LockGuard,
     health::Health,
-    lock::LockRequest,
+    lock::{guard::LockGuard, request::LockRequest},
     proto::id::Kind,
-    semaphore::Semaphore,
-    slots::Client,
 };
 
 /// A client of the lock: cheap to clone, shared by all tasks of a service.

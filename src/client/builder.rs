@@ -10,16 +10,15 @@ use crate::node::tls;
 use crate::testing::MemoryCluster;
 use crate::{
     client::FifoRedlock,
-    driver::Driver,
+    driver::{Driver, partitions::Client},
     error::{BuildError, NodeError},
-    node::{Context, Inbox, Node, Pushed, Source, address, label, redis::Roster},
+    node::{Context, Inbox, Node, Pushed, Source, label, supervisor::Roster, url},
     proto::{
         id::ClientId,
         nodes::{Nodes, Status},
     },
     runtime::{Clock, Rng},
     settings::{Secret, Settings},
-    slots::Client,
 };
 
 /// Builds a [`FifoRedlock`] from nodes and settings.
@@ -74,8 +73,8 @@ impl Builder {
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
     pub fn nodes(mut self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         for urls in urls {
-            for url in address::split(urls.as_ref()) {
-                match address::parse(url) {
+            for url in url::split(urls.as_ref()) {
+                match url::parse(url) {
                     Ok(source) => self.sources.push(source),
                     Err(reason) => {
                         let reason =

@@ -11,13 +11,15 @@ use std::{
 use futures::future::BoxFuture;
 
 use crate::{
-    acquisition::Acquisition,
+    driver::partitions::Client,
     error::{Error, ErrorKind},
-    guard::{Lease, LockGuard, is_under_lease},
+    lock::{
+        acquisition::Acquisition,
+        guard::{Lease, LockGuard, is_under_lease},
+        options::{Options, Wait},
+        ticket::Ticket,
+    },
     proto::id::Kind,
-    slots::Client,
-    ticket::Ticket,
-    waiter::{Options, Wait},
 };
 
 /// A request for a lock, for several locks or for permits, with its options. Returned by

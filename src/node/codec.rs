@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::LazyLock, time::Duration};
 
 use redis::{Arg, Cmd, Value, cmd};
 
-use super::{SharedClock, fault, term::Replication};
+use super::{SharedClock, error, failover::Replication};
 use crate::{
     error::NodeError,
     proto::{
@@ -284,8 +284,8 @@ pub(crate) fn envelope(reply: Value) -> Option<(u64, Vec<Value>)> {
 /// Why a command has failed, if its answer says so.
 pub(super) fn failure(answer: &Value) -> Option<NodeError> {
     match split(answer)? {
-        ("error", [message]) => Some(fault::in_script(&shown(message)?)),
-        ("forbidden", []) => Some(fault::lacking("scan")),
+        ("error", [message]) => Some(error::in_script(&shown(message)?)),
+        ("forbidden", []) => Some(error::lacking("scan")),
         _ => None,
     }
 }
