@@ -66,7 +66,9 @@ impl Error {
         failures.iter().any(|(_, error)| {
             matches!(
                 error,
-                NodeError::WrongServer(WrongServer::Tls(_) | WrongServer::Unsupported(_))
+                NodeError::WrongServer(
+                    WrongServer::Tls(_) | WrongServer::SeveralServers | WrongServer::Unsupported(_)
+                )
             )
         })
     }
@@ -231,6 +233,12 @@ pub enum NodeError {
     /// There is no connection; the cause of the last failed attempt is given.
     #[error("not connected ({0})")]
     Down(String),
+    /// The host is up, but no server listens at the address.
+    #[error("connection refused")]
+    ConnectionRefused,
+    /// The address leads to a replica. That may pass, because a failover may be under way.
+    #[error("the server is a replica, not the primary")]
+    Replica,
     /// No answer within `node_timeout`.
     #[error("no answer in time")]
     TimedOut,
@@ -315,6 +323,12 @@ pub enum WrongServer {
     /// The TLS handshake failed for this reason, such as a certificate that is untrusted, expired or for another host.
     #[error("the TLS handshake failed: {0}")]
     Tls(String),
+    /// The server is in a cluster, where a supplied connection cannot be used.
+    #[error("the server is part of a cluster (pass its URL instead of a connection)")]
+    InCluster,
+    /// The address is that of a load balancer, so clients could each get the lock from another server.
+    #[error("the address leads to several servers")]
+    SeveralServers,
     /// The server is unsuitable for this reason: it is not Redis, is too old, lacks a command, and the like.
     #[error("{0}")]
     Unsupported(String),

@@ -3,7 +3,10 @@
 //! Real nodes are timed by a clock that keeps running while the machine sleeps, because leases do so, too: closing a
 //! laptop must not make a lease look younger than it is (S3).
 
-use std::time::Duration;
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 #[cfg(feature = "test-util")]
 use tokio::time::Instant;
@@ -128,6 +131,11 @@ impl Rng {
         let draw = self.uuid().as_fields().0;
         most.mul_f64(f64::from(draw) / f64::from(u32::MAX))
     }
+}
+
+/// Locks a mutex. Poisoning is ignored, because it would only repeat the panic of another task.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs `task` in the background, on the runtime of the caller.

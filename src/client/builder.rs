@@ -12,7 +12,10 @@ use crate::{
     client::FifoRedlock,
     driver::{Driver, partitions::Client},
     error::{BuildError, NodeError},
-    node::{Context, Inbox, Node, Pushed, Source, label, supervisor::Roster, url},
+    node::{
+        Context, Inbox, Node, Pushed, Roster, label,
+        url::{self, Topology},
+    },
     proto::{
         id::ClientId,
         nodes::{Nodes, Status},
@@ -44,7 +47,7 @@ use crate::{
 #[derive(Clone, Default)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct Builder {
-    sources: Vec<Source>,
+    sources: Vec<Topology>,
     /// The first setting that was refused, which `connect` reports.
     refused: Option<BuildError>,
     #[cfg(feature = "test-util")]
@@ -95,7 +98,7 @@ impl Builder {
     ///
     /// A server is refused if it has replicas, is in a cluster, or reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
-        self.sources.push(Source::Supplied(manager));
+        self.sources.push(Topology::Supplied(manager));
         self
     }
 
@@ -397,7 +400,7 @@ impl Builder {
         self.settings.validate()?;
         refuse_twins(&self.sources)?;
         #[cfg(feature = "tls")]
-        tls::validate(&self.settings.tls, self.sources.iter().any(Source::is_encrypted))?;
+        tls::validate(&self.settings.tls, self.sources.iter().any(Topology::is_encrypted))?;
         #[cfg(feature = "test-util")]
         if self.memory.as_ref().is_some_and(|it| it.urls().len() != self.sources.len()) {
             return Err(BuildError::invalid("memory", "cannot be mixed with other nodes"));
@@ -531,7 +534,7 @@ impl Opened {
                 patience.filter(|patience| *patience > now).map_or(limit, |it| it.min(limit));
             tokio::select! {
                 biased;
-                () = inbox.bell.notified() => {}
+                () = inbox.notify.notified() => {}
                 () = clock.sleep_until(next) => {}
             }
         }
@@ -550,11 +553,11 @@ impl Opened {
 }
 
 /// Rejects an address that appears twice, because that server would have two votes.
-fn refuse_twins(sources: &[Source]) -> Result<(), BuildError> {
+fn refuse_twins(sources: &[Topology]) -> Result<(), BuildError> {
     let mut known = BTreeMap::new();
     for (second, source) in sources.iter().enumerate() {
         let server = match source {
-            Source::Address(address) => address.server().to_owned(),
+            Topology::Address(address) => address.server().to_owned(),
             source => source.name(second),
         };
         if let Some(first) = known.insert(server.clone(), second) {

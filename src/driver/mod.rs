@@ -23,7 +23,7 @@ use tokio::{
     task::{coop::consume_budget, unconstrained, yield_now},
 };
 
-pub(crate) use self::table::{Admits, Step, Table};
+pub(crate) use self::table::{Admits, Table};
 use self::{
     queues::Lane,
     table::{Signal, wait},
@@ -39,7 +39,7 @@ use crate::{
         message::{Command, Reply},
         nodes::Nodes,
         quorum::NodeIndex,
-        request::{Cx, End, Request},
+        request::{Cx, End, Failure, Polled, Request, Step},
         resource::Resource,
         time::Time,
         timing::LONGEST_SLEEP,
@@ -71,7 +71,7 @@ impl Driver {
     ) -> Self {
         telemetry::meter::describe();
         let table =
-            Arc::new(Table::new(nodes, known, context.settings, context.clock, context.inbox.bell));
+            Arc::new(Table::new(nodes, known, context.settings, context.clock, context.inbox));
         // Created outside the future, so that it fires even if the runtime drops the task before its first poll.
         let stop = StopOnDrop(table.clone());
         spawn(async move {
@@ -145,7 +145,7 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
             // Pushes come before answers, which may never run out. Pushes are few, and each may be a handoff.
             _ = pushes.recv_many(&mut pushed, PER_TURN), if !pushes.is_closed() => {}
             Some(call) = calls.next() => answered = Some(call),
-            () = table.bell.notified() => {}
+            () = table.inbox.notify.notified() => {}
             () = table.clock.sleep_until(wake_at) => {}
         }
         table.wake(pushed.drain(..));
@@ -230,18 +230,24 @@ impl Entry {
         self.table().remaining(self.key)
     }
 
-    /// Calls `look` until it is ready. Fails if the driver has stopped before then.
+    /// Polls the request until it is ready. Fails if the driver has stopped before then.
     pub(crate) async fn wait<T>(
         &self,
-        look: impl Fn(&mut Request, Cx<'_>) -> Step<Result<T, ErrorKind>>,
+        poll: impl Fn(&mut Request, Cx<'_>) -> Polled<T>,
     ) -> Result<T, Error> {
         let table = self.table();
-        let look = || match table.update(self.key, &look) {
-            Some(done @ Step::Ready(_)) => done,
+        let poll = || match table.update(self.key, &poll) {
+            Some(Step::Ready(Ok(value))) => Step::Ready(Ok(value)),
+            Some(Step::Ready(Err(Failure::Other(kind)))) => Step::Ready(Err(kind)),
+            // The nodes of a client that has stopped are not to blame.
             _ if table.is_stopped() => Step::Ready(Err(ErrorKind::Stopped)),
-            until => until.unwrap_or(Step::Until(Time::NEVER)),
+            Some(Step::Ready(Err(Failure::NoQuorum(tally)))) => {
+                Step::Ready(Err(table.no_quorum(tally)))
+            }
+            Some(Step::Until(time)) => Step::Until(time),
+            None => Step::Until(Time::NEVER),
         };
-        wait(&self.signal.changed, table.clock, look).await.map_err(|kind| kind.about(self.name()))
+        wait(&self.signal.changed, table.clock, poll).await.map_err(|kind| kind.about(self.name()))
     }
 
     pub(crate) fn watch(&self) -> Watch {

@@ -16,7 +16,7 @@ use crate::{
     driver::{Admits, Driver, Table},
     error::{ErrorKind, StillHeld},
     health::Health,
-    node::codec::digest,
+    proto::id::digest,
 };
 
 /// What all handles of one client share.

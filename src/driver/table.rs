@@ -23,13 +23,13 @@ use super::{
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     health::NodeHealth,
-    node::{Node, Pushed},
+    node::{Inbox, Node, Pushed},
     proto::{
         event::{EventKind, Subject},
         message::Reply,
         nodes::Nodes,
         quorum::{NodeIndex, PerNode, Quorum},
-        request::{Cx, End, Outlook, Purpose, Request, Tally},
+        request::{Cx, End, Outlook, Purpose, Request, Step, Tally},
         resource::Resource,
         time::Time,
         timing::{PAUSE, as_millis},
@@ -55,8 +55,7 @@ pub(crate) struct Table {
     /// When the client was made.
     made: Time,
     state: Mutex<State>,
-    /// Wakes the driver.
-    pub(super) bell: Arc<Notify>,
+    pub(super) inbox: Inbox,
     /// Wakes the callers that wait for the client as a whole: for its first connections, or for a shutdown.
     changed: Notify,
     /// Why the driver stopped.
@@ -152,7 +151,7 @@ impl Table {
         known: Nodes,
         settings: Arc<Settings>,
         clock: Clock,
-        bell: Arc<Notify>,
+        inbox: Inbox,
     ) -> Self {
         let state = State {
             settings: settings.clone(),
@@ -178,7 +177,7 @@ impl Table {
             limits,
             made: clock.now(),
             state: Mutex::new(state),
-            bell,
+            inbox,
             changed,
             stopped,
         }
@@ -214,7 +213,7 @@ impl Table {
         request: impl FnOnce(Cx<'_>) -> Request,
     ) -> Option<(Key, Arc<Signal>)> {
         self.with_state(|state| {
-            state.sync(&self.nodes);
+            state.apply_reports(&self.inbox);
             if !state.admits.request(is_nested) {
                 return None;
             }
@@ -245,7 +244,7 @@ impl Table {
         change: impl FnOnce(&mut Request, Cx<'_>) -> T,
     ) -> Option<T> {
         self.with_state(|state| {
-            state.sync(&self.nodes);
+            state.apply_reports(&self.inbox);
             state.update(key, change)
         })
     }
@@ -292,14 +291,14 @@ impl Table {
         state.asleep_until
     }
 
-    /// Begins a turn of the driver: reads the state of the nodes, and delivers pushes.
+    /// Begins a turn of the driver: applies the nodes' reports, and delivers pushes.
     pub(super) fn wake(&self, pushes: impl Iterator<Item = Pushed>) {
         self.with_state(|state| {
             (state.driver_ran, state.asleep_until) = (state.now, None);
-            state.sync(&self.nodes);
+            state.apply_reports(&self.inbox);
             for (node, epoch, push) in pushes {
                 if let Some(key) = state.keys.get(&push.request).copied() {
-                    state.change(key, |request, cx| request.on_push(node, epoch, push, cx));
+                    state.change(key, |request, cx| request.handle_push(node, epoch, push, cx));
                 }
             }
         });
@@ -312,9 +311,11 @@ impl Table {
         replies: impl Iterator<Item = Result<Reply, NodeError>>,
     ) {
         self.with_state(|state| {
+            // The reply has brought a reading of the node's clock.
+            state.known.read_clock(batch.node, &self.nodes[batch.node].status());
             *state.queues[batch.node].in_flight(batch.lane) -= batch.keys.len();
             for (key, reply) in batch.keys.iter().zip(replies) {
-                state.change(*key, |request, cx| request.on_reply(batch.node, reply, cx));
+                state.change(*key, |request, cx| request.handle_reply(batch.node, reply, cx));
             }
         });
     }
@@ -331,7 +332,7 @@ impl Table {
     pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
         while self.with_state(State::fire_timers) {}
         self.with_state(|state| {
-            state.sync(&self.nodes);
+            state.apply_reports(&self.inbox);
             for node in state.known.indices() {
                 Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
             }
@@ -360,20 +361,20 @@ impl Table {
     /// Lets the driver end once the table is empty.
     pub(super) fn close(&self) {
         self.lock().has_no_handles = true;
-        self.bell.notify_one();
+        self.inbox.notify.notify_one();
     }
 
     /// What this slot has learned of the nodes.
     pub(crate) fn known(&self) -> Nodes {
         self.with_state(|state| {
-            state.sync(&self.nodes);
+            state.apply_reports(&self.inbox);
             state.known.clone()
         })
     }
 
     pub(crate) fn health(&self) -> Vec<NodeHealth> {
         self.with_state(|state| {
-            state.sync(&self.nodes);
+            state.apply_reports(&self.inbox);
             let node = |(index, node): (NodeIndex, &Node)| NodeHealth {
                 name: node.name().to_owned(),
                 problem: (state
@@ -486,10 +487,13 @@ impl Table {
                 };
                 from = *key;
                 // The driver may be blocked, so the request's time is watched here, too.
-                let timer =
-                    row.request.timer(state.cx()).unwrap_or(limit).max(state.now.plus(PAUSE));
+                let timer = row
+                    .request
+                    .poll_timeout(state.cx())
+                    .unwrap_or(limit)
+                    .max(state.now.plus(PAUSE));
                 if row.request.ended().is_none() {
-                    state.change(from, Request::advance);
+                    state.change(from, Request::handle_timeout);
                 }
                 if state.now >= limit { Step::Ready(()) } else { Step::Until(timer.min(limit)) }
             })
@@ -508,7 +512,7 @@ impl Table {
         let (effects, now) = (std::mem::take(&mut state.effects), state.now);
         drop(state);
         if effects.wakes_driver {
-            self.bell.notify_one();
+            self.inbox.notify.notify_one();
         }
         effects.signals.iter().for_each(|signal| signal.changed.notify_waiters());
         if effects.wakes_client {
@@ -555,7 +559,7 @@ impl State {
 
         let request = &mut row.request;
         let is_over = !row.is_owned && request.is_finished(cx.now);
-        let (mut timer, mut next) = (request.timer(cx), Time::NEVER);
+        let (mut timer, mut next) = (request.poll_timeout(cx), Time::NEVER);
         for (node, queues) in self.queues.iter_mut().enumerate() {
             let queued = &mut row.queued[node];
             match request.due(node, cx) {
@@ -584,7 +588,7 @@ impl State {
             (self.asleep_until, effects.wakes_driver) = (Some(next), true);
         }
 
-        if let Some(End::Lost(why)) = request.ended() {
+        if let Some(why) = request.loss() {
             let _ = row.signal.lost.set(why);
         }
         let outlook = request.outlook(cx);
@@ -597,7 +601,7 @@ impl State {
         for ((sum, old), new) in sums.iter_mut().zip(&mut row.gauges).zip(gauges) {
             *sum += i32::from(new) - i32::from(std::mem::replace(old, new));
         }
-        effects.events.extend(request.take_events());
+        effects.events.extend(request.poll_events());
         effects.wakes_client |= self.admits != Admits::All && request.ended().is_some();
         if is_over {
             self.remove(key);
@@ -622,7 +626,7 @@ impl State {
     /// Like `change`, but applies the time first. A lease that has expired thus counts as lost, not as released.
     fn update<T>(&mut self, key: Key, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Option<T> {
         self.change(key, |request, cx| {
-            request.advance(cx);
+            request.handle_timeout(cx);
             change(request, cx)
         })
     }
@@ -640,12 +644,10 @@ impl State {
         self.effects.wakes_driver |= self.has_no_handles && self.rows.is_empty();
     }
 
-    /// Reads the state of the nodes. A connection that has come or gone concerns every request.
-    fn sync(&mut self, nodes: &[Node]) {
-        if nodes
-            .iter()
-            .enumerate()
-            .all(|(index, node)| self.known.read_clock(index, &node.status()))
+    /// Applies what the supervisors have reported. A connection that has come or gone concerns every request.
+    fn apply_reports(&mut self, inbox: &Inbox) {
+        let mut reports = inbox.take_reports();
+        if reports.iter().all(|(node, status)| self.known.read_clock(*node, status))
             && !self.known.have_clocks_changed(&self.settings.timing)
         {
             return;
@@ -659,7 +661,9 @@ impl State {
         };
         let (before, refusing) = (state(&self.known), lasting(&self.known));
         let were_ahead = self.known.clocks_ahead().to_vec();
-        let status = nodes.iter().map(|node| node.status()).collect();
+        let latest =
+            |node| reports.remove(&node).unwrap_or_else(|| self.known.status(node).clone());
+        let status = self.known.indices().map(latest).collect();
         self.known.update(status, self.now, &self.settings.timing);
         let are_ahead = self.known.clocks_ahead().iter();
         self.effects.clocks_ahead.extend(are_ahead.filter(|node| !were_ahead.contains(node)));
@@ -677,7 +681,7 @@ impl State {
         };
         let reconnected: PerNode<_> = self.known.indices().filter(is_new).collect();
         self.update_all(|request, _| {
-            reconnected.iter().for_each(|node| request.on_reconnect(*node))
+            reconnected.iter().for_each(|node| request.handle_reconnect(*node))
         });
     }
 
@@ -685,7 +689,7 @@ impl State {
     fn fire_timers(&mut self) -> bool {
         for _ in 0..BATCH {
             match self.timers.first() {
-                Some(&(at, key)) if at <= self.now => self.change(key, Request::advance),
+                Some(&(at, key)) if at <= self.now => self.change(key, Request::handle_timeout),
                 _ => return false,
             };
         }
@@ -701,7 +705,7 @@ impl State {
             if row.queued[node].purpose.take_if(|queued| *queued == purpose).is_none() {
                 continue;
             }
-            let command = self.change(key, |request, cx| request.transmit(node, cx)).flatten();
+            let command = self.change(key, |request, cx| request.poll_transmit(node, cx)).flatten();
             let (Some(command), Ok(link)) = (command, self.known.link(node)) else { continue };
             *self.queues[node].in_flight(lane) += 1;
             let deadline = self.now.plus(command.timeout);
@@ -728,13 +732,6 @@ impl State {
             }
         }
     }
-}
-
-/// What a waiting caller finds when it looks.
-pub(crate) enum Step<T> {
-    Ready(T),
-    /// Look again after a change, or at this time.
-    Until(Time),
 }
 
 /// Calls `look` until it is ready. The timer is the caller's own, so this works without the driver (S3).

@@ -21,14 +21,15 @@ use futures::{
     future::{join_all, try_join_all},
 };
 
+use super::{guard::LockGuard, options::Options};
 use crate::{
     driver::{Entry, Watch},
     error::{Error, ErrorKind, LeaseLost},
-    lock::{
-        guard::{LockGuard, confirmed, release},
-        options::{Limit, Options, Wait, recorded, turn},
+    proto::{
+        request::{Hold, Limit, Request, Wait},
+        resource::Resource,
+        time::Time,
     },
-    proto::{request::Hold, resource::Resource, time::Time},
     runtime::{Clock, Owned, spawn},
 };
 
@@ -76,7 +77,10 @@ impl Acquisition {
     pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
         self.ask_next()?;
         let entry = &self.asked[0];
-        self.options.attempts(entry, || recorded(entry, self.limit)).await?;
+        let most = entry.table().settings.fifo_queue_length.map_or(u64::MAX, u64::from);
+        self.options
+            .attempts(entry, |request, cx| request.poll_enqueue(self.limit, most, cx))
+            .await?;
         if self.limit.is_attempt {
             self.limit.wait = Wait::ONE_ATTEMPT;
         }
@@ -112,14 +116,14 @@ impl Acquisition {
         let entries = entries.chain(&self.asked);
         // An earlier name's lease may be lost, but no work has relied on it.
         let is_gone = |error: &Error| matches!(error.kind(), ErrorKind::Lost(_));
-        let outcomes = join_all(entries.map(release)).await;
+        let outcomes = join_all(entries.map(|entry| entry.wait(Request::poll_release))).await;
         outcomes.into_iter().filter_map(Result::err).find(|it| !is_gone(it)).map_or(Ok(()), Err)
     }
 
     /// Waits for the turn of the first request that has no lease yet.
     async fn turn(&self, hold: Option<Hold>) -> Result<u64, Error> {
         let entry = &self.asked[0];
-        self.options.attempts(entry, || turn(entry, self.limit, hold)).await
+        self.options.attempts(entry, |request, cx| request.poll_acquire(self.limit, hold, cx)).await
     }
 
     async fn all_names(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
@@ -225,7 +229,10 @@ impl Acquisition {
         let gives_up = if self.limit.is_attempt { now } else { self.limit.end(now) };
         let rounds = self.held.iter().zip(&self.rounds);
         let raised = rounds.filter_map(|((entry, _), round)| {
-            round.map(|it| self.options.attempts(entry, move || confirmed(entry, it, gives_up)))
+            round.map(|it| {
+                self.options
+                    .attempts(entry, move |request, cx| request.poll_confirm(it, gives_up, cx))
+            })
         });
         let raised = tokio::select! {
             biased;

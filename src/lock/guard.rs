@@ -18,10 +18,10 @@ use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use smallvec::SmallVec;
 
 use crate::{
-    driver::{Entry, Step, Watch},
+    driver::{Entry, Watch},
     error::{Error, ErrorKind, LeaseLost},
     proto::{
-        request::{AT_ONCE, Cx, End, Release, Request},
+        request::{AT_ONCE, Request},
         time::Time,
         timing::valid_ttl,
     },
@@ -204,8 +204,11 @@ impl LockGuard {
     /// nodes answered to tell; the lease lives on for what it has left. [`ErrorKind::Stopped`].
     #[doc(alias = "is_valid")]
     pub async fn verify(&self) -> Result<(), Error> {
-        self.on_all(|entry| confirmed(entry, entry.update(|request, _| request.ask_all()), AT_ONCE))
-            .await
+        self.on_all(|entry| {
+            let round = entry.update(|request, _| request.ask_all());
+            entry.wait(move |request, cx| request.poll_confirm(round, AT_ONCE, cx))
+        })
+        .await
     }
 
     /// Makes the lease last at least `ttl` from now. Later renewals ask for `ttl` or for the lock's own ttl, whichever
@@ -227,7 +230,8 @@ impl LockGuard {
         let ttl = valid_ttl(ttl).map_err(|kind| kind.about(self.name()))?;
         self.loss().map_or(Ok(()), Err)?;
         self.on_all(|entry| {
-            confirmed(entry, entry.update(|request, cx| request.extend(ttl, cx.now)), AT_ONCE)
+            let round = entry.update(|request, cx| request.extend(ttl, cx.now));
+            entry.wait(move |request, cx| request.poll_confirm(round, AT_ONCE, cx))
         })
         .await
     }
@@ -258,7 +262,7 @@ impl LockGuard {
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
         self.on_all(|entry| async {
-            if release(entry).await? {
+            if entry.wait(Request::poll_release).await? {
                 return Ok(());
             }
             entry.update(|request, _| request.note_unnoticed_loss(self.lease.token));
@@ -286,7 +290,7 @@ impl LockGuard {
     /// The error for the first name whose lease is lost by now.
     fn loss(&self) -> Option<Error> {
         self.entries.iter().find_map(|entry| {
-            Some(ErrorKind::Lost(entry.update(|request, _| lost(request))?).about(entry.name()))
+            Some(ErrorKind::Lost(entry.update(|request, _| request.loss())?).about(entry.name()))
         })
     }
 }
@@ -298,52 +302,6 @@ impl fmt::Debug for LockGuard {
             .field("fencing_token", &self.lease.token)
             .field("remaining", &self.remaining())
             .finish()
-    }
-}
-
-/// Waits until a quorum has confirmed the lease in `round`. The driver asks failing nodes again, so a lack of answers
-/// is an error only from `gives_up` on.
-pub(crate) async fn confirmed(entry: &Entry, round: u32, gives_up: Time) -> Result<(), Error> {
-    let look = |request: &mut Request, cx: Cx<'_>| {
-        let lease_end = request.timer(cx).unwrap_or(Time::NEVER);
-        Step::Ready(match (request.ended(), request.verdict(round, cx)) {
-            (Some(_), _) => Err(ErrorKind::Lost(lost(request).unwrap_or(LeaseLost::Released))),
-            (None, Some(Ok(()))) => Ok(()),
-            (None, Some(Err(_))) if cx.now < gives_up => {
-                return Step::Until(gives_up.min(lease_end));
-            }
-            // The nodes of a client that has stopped are not to blame.
-            (None, Some(Err(tally))) if !entry.table().is_stopped() => {
-                Err(entry.table().no_quorum(tally))
-            }
-            (None, _) => return Step::Until(lease_end),
-        })
-    };
-    entry.wait(look).await
-}
-
-/// Ends a request, and waits until the outcome of its release is certain. Returns false if too many nodes had nothing
-/// to release. The release continues if this future is dropped.
-pub(crate) async fn release(entry: &Entry) -> Result<bool, Error> {
-    let look = |request: &mut Request, cx: Cx<'_>| {
-        request.end(End::Done, cx);
-        Step::Ready(match (lost(request), request.release_outcome(cx)) {
-            (Some(why), _) => Err(ErrorKind::Lost(why)),
-            (None, Some(Release::Confirmed)) => Ok(true),
-            (None, Some(Release::Missing)) => Ok(false),
-            (None, Some(Release::Unconfirmed(tally))) if !entry.table().is_stopped() => {
-                Err(entry.table().no_quorum(tally))
-            }
-            (None, _) => return Step::Until(request.timer(cx).unwrap_or(Time::NEVER)),
-        })
-    };
-    entry.wait(look).await
-}
-
-fn lost(request: &Request) -> Option<LeaseLost> {
-    match request.ended()? {
-        End::Lost(why) => Some(why),
-        End::Done | End::NotFree | End::ShutDown => None,
     }
 }
 

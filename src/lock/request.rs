@@ -16,10 +16,10 @@ use crate::{
     lock::{
         acquisition::Acquisition,
         guard::{Lease, LockGuard, is_under_lease},
-        options::{Options, Wait},
+        options::Options,
         ticket::Ticket,
     },
-    proto::id::Kind,
+    proto::{id::Kind, request::Wait},
 };
 
 /// A request for a lock, for several locks or for permits, with its options. Returned by

@@ -7,14 +7,13 @@ use std::{collections::BTreeSet, sync::LazyLock, time::Duration};
 
 use redis::{Arg, Cmd, Value, cmd};
 
-use super::{SharedClock, error, failover::Replication};
+use super::{error, info::Replication};
 use crate::{
     error::NodeError,
     proto::{
-        id::{Kind, uuid_of},
+        id::{Kind, digest, uuid_of},
         message::{Command, List, Listed, Op, Push, Reply},
         resource::Resource,
-        time::Time,
         timing::as_millis,
     },
 };
@@ -241,19 +240,17 @@ impl Invocation {
     }
 
     /// Takes the script's reply apart, and returns the answers. The reply begins with a reading of the node's clock,
-    /// which `clock` learns.
+    /// which is passed to `learn`.
     pub(crate) fn answers(
         &self,
         reply: Value,
-        clock: &SharedClock,
-        sent: Time,
-        received: Time,
+        learn: impl FnOnce(u64),
     ) -> Result<Vec<Value>, NodeError> {
         let (millis, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
         if !answers.is_empty() && answers.len() != self.answers {
             return Err(NodeError::Garbled);
         }
-        clock.learn(millis, sent, received);
+        learn(millis);
         if answers.is_empty() { Err(NodeError::Late) } else { Ok(answers) }
     }
 }
@@ -534,12 +531,6 @@ pub(crate) fn push(payload: &str) -> Option<Push> {
     Some(Push { request: uuid_of(parts.next()?)?, stamp, counter })
 }
 
-/// Hashes with FNV-1a, which gives the same result in every process and version.
-pub(crate) fn digest(text: &str) -> u64 {
-    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
-}
-
 /// The answer of `TIME`, in milliseconds.
 pub(super) fn time(reply: &Value) -> Option<u64> {
     let [seconds, micros] = array(reply)? else {
@@ -606,7 +597,6 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::{proto::nodes::NodeClock, settings::Settings};
 
     const TOO_MUCH: i64 = 1 << 53;
     const ID: &str = "00000000-0000-0000-0000-000000000007:0a:100:c:0:2/3";
@@ -627,9 +617,7 @@ mod tests {
 
     /// The answers in the reply to a call of one command.
     fn answers(reply: Value) -> Result<Vec<Value>, NodeError> {
-        let clock =
-            SharedClock::new(NodeClock { micros: 0, at: Time::ORIGIN }, &Settings::default());
-        Invocation::list("", 0).answers(reply, &clock, Time::ORIGIN, Time::ORIGIN)
+        Invocation::list("", 0).answers(reply, drop)
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -15,16 +15,15 @@ use futures::{
     future::{BoxFuture, Shared, join3},
     stream::FuturesUnordered,
 };
-use redis::{Cmd, Value, aio::ConnectionManager, cmd};
+use redis::{Cmd, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
-    Context,
     codec::{self, Shards},
-    connection::Connection,
+    context::Context,
     error,
-    transport::Endpoint,
-    url::Address,
+    transport::{Connection, Endpoint},
+    url::{Address, Topology},
 };
 use crate::{
     error::NodeError,
@@ -32,7 +31,7 @@ use crate::{
         quorum::Quorum,
         resource::{self, has_tag},
     },
-    runtime::spawn,
+    runtime::{lock, spawn},
     settings::Settings,
 };
 
@@ -42,71 +41,22 @@ pub(crate) const HASH_SLOTS: usize = 16_384;
 /// With fewer shards than this, a majority of them would not outlast the failure of one.
 const LEAST_SHARDS: usize = 3;
 
-/// What a user has given as a node.
-#[derive(Clone)]
-pub(crate) enum Source {
-    /// A server, a service's address, or a member of a cluster.
-    Address(Box<Address>),
-    /// `login` tells how to log in to the primary that the sentinels know as `service`.
-    Sentinel {
-        sentinels: Vec<Address>,
-        service: String,
-        login: Box<Address>,
-    },
-    Cluster(Vec<Address>),
-    Supplied(ConnectionManager),
-}
-
-impl Source {
-    /// The name of the node, which has this `index` in the client's list.
-    pub(crate) fn name(&self, index: usize) -> String {
-        match self {
-            Self::Address(address) => address.name().to_owned(),
-            Self::Sentinel { sentinels, service, login } => {
-                format!("{}/{service}/{}", list("sentinel", sentinels), login.db())
-            }
-            Self::Cluster(seeds) => list("cluster", seeds),
-            Self::Supplied(_) => format!("connection {index}"),
-        }
-    }
-
-    /// Whether the crate connects by TLS.
-    #[cfg(feature = "tls")]
-    pub(crate) fn is_encrypted(&self) -> bool {
-        match self {
-            Self::Address(address) | Self::Sentinel { login: address, .. } => {
-                address.is_encrypted()
-            }
-            Self::Cluster(seeds) => seeds.iter().any(Address::is_encrypted),
-            Self::Supplied(_) => false,
-        }
-    }
-}
-
-/// The URL of several servers, in an order that does not depend on the user's.
-fn list(kind: &str, addresses: &[Address]) -> String {
-    let mut servers: Vec<_> = addresses.iter().map(Address::server).collect();
-    servers.sort_unstable();
-    let scheme = if addresses.iter().any(Address::is_encrypted) { "rediss" } else { "redis" };
-    format!("{scheme}+{kind}://{}", servers.join(","))
-}
-
 /// Looks up the server of one node.
-pub(super) struct Finder {
-    source: Source,
+pub(super) struct Discovery {
+    topology: Topology,
     context: Context,
     /// Set once the node is known to be in a cluster.
-    slot: OnceLock<Slot>,
+    slot: OnceLock<HashSlot>,
     /// The primaries that the cluster had at the last look-up.
     shards: Mutex<Vec<Address>>,
     /// The replicas that it had then.
     replicas: Mutex<Vec<Address>>,
     /// The connections to sentinels and to shards, by their addresses.
-    connections: Mutex<BTreeMap<String, Kept>>,
+    connections: Mutex<BTreeMap<String, PendingConnection>>,
 }
 
 /// A connection that is open, or being opened.
-type Kept = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
+type PendingConnection = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
 
 /// The primary according to one sentinel or one member of a cluster.
 struct View {
@@ -118,26 +68,27 @@ struct View {
 }
 
 /// The hash slot that has all keys of a node.
-struct Slot {
+struct HashSlot {
     number: usize,
     /// What each key begins with, so that it is in that slot.
     tag: Arc<str>,
 }
 
-impl Finder {
-    pub(super) fn new(source: Source, context: Context) -> Self {
+impl Discovery {
+    pub(super) fn new(topology: Topology, context: Context) -> Self {
         let (slot, shards, replicas, connections) = Default::default();
-        let finder = Self { source, context, slot, shards, replicas, connections };
-        if let Source::Cluster(_) = finder.source {
-            finder.enter_cluster();
+        let discovery = Self { topology, context, slot, shards, replicas, connections };
+        if let Topology::Cluster(_) = discovery.topology {
+            discovery.enter_cluster();
         }
-        finder
+        discovery
     }
 
     /// Notes that the node's address leads into a cluster. Returns false if that changes nothing.
     pub(super) fn enter_cluster(&self) -> bool {
-        let may_be_seed = matches!(self.source, Source::Address(_) | Source::Cluster(_));
-        may_be_seed && self.slot.set(Slot::new(&self.context.settings, self.context.slot)).is_ok()
+        let may_be_seed = matches!(self.topology, Topology::Address(_) | Topology::Cluster(_));
+        may_be_seed
+            && self.slot.set(HashSlot::new(&self.context.settings, self.context.slot)).is_ok()
     }
 
     /// Whether the server is one of a group, whatever it says of its replicas.
@@ -146,7 +97,7 @@ impl Finder {
     }
 
     pub(super) fn has_sentinels(&self) -> bool {
-        matches!(self.source, Source::Sentinel { .. })
+        matches!(self.topology, Topology::Sentinel { .. })
     }
 
     /// For how long a look-up may still lead to a primary after another has led to its successor. Two majorities of the
@@ -162,38 +113,36 @@ impl Finder {
 
     /// Where the node's server is now.
     pub(super) async fn find(&self) -> Result<Endpoint, NodeError> {
-        let address = match (&self.source, self.slot.get()) {
-            (Source::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
-            (Source::Sentinel { sentinels, service, login }, _) => {
-                let asks = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
+        let address = match (&self.topology, self.slot.get()) {
+            (Topology::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
+            (Topology::Sentinel { sentinels, service, login }, _) => {
+                let queries =
+                    sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
                 // If several addresses have led to one sentinel, new connections may do better.
-                let primary = majority("sentinels", asks).await;
+                let primary = majority("sentinels", queries).await;
                 if primary.as_ref().is_err_and(NodeError::is_lasting) {
                     lock(&self.connections).clear();
                 }
                 primary?
             }
-            (Source::Address(seed), Some(slot)) => {
+            (Topology::Address(seed), Some(slot)) => {
                 self.owner(std::slice::from_ref(seed), slot).await?
             }
-            (Source::Cluster(seeds), Some(slot)) => self.owner(seeds, slot).await?,
-            (Source::Address(address), None) => (**address).clone(),
-            (Source::Cluster(_), None) => return Err(error::no_cluster()),
+            (Topology::Cluster(seeds), Some(slot)) => self.owner(seeds, slot).await?,
+            (Topology::Address(address), None) => (**address).clone(),
+            (Topology::Cluster(_), None) => return Err(error::no_cluster()),
         };
-        Ok(Endpoint::Own {
-            address: Box::new(address),
-            tag: self.slot.get().map(|slot| slot.tag.clone()),
-        })
+        Ok(Endpoint::new(address, self.slot.get().map(|slot| slot.tag.clone())))
     }
 
     /// Asks every sentinel, and returns the errors. A look-up ends with its majority, and so may miss them.
     #[cfg(feature = "cli")]
     pub(super) async fn failing_sentinels(&self) -> Vec<NodeError> {
-        let Source::Sentinel { sentinels, service, login } = &self.source else {
+        let Topology::Sentinel { sentinels, service, login } = &self.topology else {
             return Vec::new();
         };
-        let asks = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
-        futures::future::join_all(asks).await.into_iter().filter_map(Result::err).collect()
+        let queries = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
+        futures::future::join_all(queries).await.into_iter().filter_map(Result::err).collect()
     }
 
     /// The primary of `service`, according to one sentinel.
@@ -203,15 +152,15 @@ impl Finder {
         service: &str,
         login: &Address,
     ) -> Result<View, NodeError> {
-        let ask = async |subcommand: &str, service: Option<&str>| {
-            let question = cmd("SENTINEL").arg(subcommand).arg(service).clone();
-            self.ask(sentinel, question, &format!("sentinel|{subcommand}")).await
+        let query = async |subcommand: &str, service: Option<&str>| {
+            let command = cmd("SENTINEL").arg(subcommand).arg(service).clone();
+            self.query(sentinel, command, &format!("sentinel|{subcommand}")).await
         };
         let view = async {
-            let (primary, about, id) = join3(
-                ask("get-master-addr-by-name", Some(service)),
-                ask("master", Some(service)),
-                ask("myid", None),
+            let (primary, details, id) = join3(
+                query("get-master-addr-by-name", Some(service)),
+                query("master", Some(service)),
+                query("myid", None),
             )
             .await;
             let unknown =
@@ -220,7 +169,7 @@ impl Finder {
             let (host, port) = codec::host_and_port(&primary).ok_or_else(unknown)?;
             Ok(View {
                 primary: login.at(host, port).ok_or(NodeError::Garbled)?,
-                voters: codec::sentinels(&about?).ok_or(NodeError::Garbled)?,
+                voters: codec::sentinels(&details?).ok_or(NodeError::Garbled)?,
                 voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
             })
         };
@@ -228,7 +177,7 @@ impl Finder {
     }
 
     /// The primary that serves `slot`.
-    async fn owner(&self, seeds: &[Address], slot: &Slot) -> Result<Address, NodeError> {
+    async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<Address, NodeError> {
         let vote = async |shards: Vec<Address>| {
             majority("shards", shards.iter().map(|shard| self.view(shard, slot))).await
         };
@@ -243,7 +192,7 @@ impl Finder {
             .retain(|server, _| seeds.iter().all(|seed| seed.server() != server));
         let mut owner = self.first_view(seeds, slot).await;
         // A seed that is only cut off may still be the primary for other clients. One that has stopped cannot.
-        if owner.as_ref().is_err_and(|error| *error == error::not_listening()) {
+        if owner.as_ref().is_err_and(|error| *error == NodeError::ConnectionRefused) {
             let members = [self.shards(), lock(&self.replicas).clone()].concat();
             owner = self.first_view(&members, slot).await;
         }
@@ -254,14 +203,14 @@ impl Finder {
     }
 
     /// The primary that serves `slot`, according to the first of `members` that answers. Fails with
-    /// [`not_listening`](error::not_listening) only if they all do.
-    async fn first_view(&self, members: &[Address], slot: &Slot) -> Result<Address, NodeError> {
+    /// [`NodeError::ConnectionRefused`] only if they all do.
+    async fn first_view(&self, members: &[Address], slot: &HashSlot) -> Result<Address, NodeError> {
         let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
-        let mut failure = error::not_listening();
+        let mut failure = NodeError::ConnectionRefused;
         while let Some(view) = views.next().await {
             match view {
                 Ok(view) => return Ok(view.primary),
-                Err(error) if error != error::not_listening() => failure = error,
+                Err(error) if error != NodeError::ConnectionRefused => failure = error,
                 Err(_) => {}
             }
         }
@@ -269,8 +218,9 @@ impl Finder {
     }
 
     /// The primary that serves `slot`, according to one member of the cluster. Remembers the members that it names.
-    async fn view(&self, member: &Address, slot: &Slot) -> Result<View, NodeError> {
-        let reply = self.ask(member, cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots").await?;
+    async fn view(&self, member: &Address, slot: &HashSlot) -> Result<View, NodeError> {
+        let reply =
+            self.query(member, cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots").await?;
         let Shards { primaries, replicas, owner } =
             codec::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
         let owner = owner
@@ -282,11 +232,16 @@ impl Finder {
         Ok(View { primary, voter: member.server().to_owned(), voters: 0 })
     }
 
-    /// Sends `question` over a connection that is kept for the next look-up. `right` names the permission that it needs.
-    async fn ask(&self, address: &Address, question: Cmd, right: &str) -> Result<Value, NodeError> {
+    /// Sends `command` over a connection that is kept for the next look-up. `right` names the permission that it needs.
+    async fn query(
+        &self,
+        address: &Address,
+        command: Cmd,
+        right: &str,
+    ) -> Result<Value, NodeError> {
         let connection = self.connection(address).await?;
         let reply =
-            match timeout(self.context.settings.timing.node_timeout, connection.request(&question))
+            match timeout(self.context.settings.timing.node_timeout, connection.request(&command))
                 .await
             {
                 Ok(reply) => reply.map_err(|error| error::missing(&error, right)),
@@ -297,11 +252,11 @@ impl Finder {
 
     /// The connection to `address`. A task opens it, because a look-up ends with its majority: the slowest server would
     /// otherwise be dialled anew each time. That task ends with the attempt.
-    fn connection(&self, address: &Address) -> Kept {
+    fn connection(&self, address: &Address) -> PendingConnection {
         let mut connections = lock(&self.connections);
         connections.retain(|_, kept| kept.peek().is_none_or(Result::is_ok));
         let open = || {
-            let endpoint = Endpoint::Own { address: Box::new(address.clone()), tag: None };
+            let endpoint = Endpoint::new(address.clone(), None);
             let context = self.context.clone();
             let kept = async move { endpoint.open(&context).await }.boxed().shared();
             drop(spawn(kept.clone().map(drop)));
@@ -311,7 +266,7 @@ impl Finder {
     }
 }
 
-impl Slot {
+impl HashSlot {
     /// The hash slot for the client's slot `index`. A prefix that has a hash tag decides it. Otherwise the client's slots
     /// lie evenly among the cluster's, so that shards of equal size get equal shares.
     fn new(settings: &Settings, index: usize) -> Self {
@@ -338,14 +293,14 @@ pub(crate) fn hash_slot(key: &str) -> usize {
     usize::from(crc16::State::<crc16::XMODEM>::calculate(tag.as_bytes())) % HASH_SLOTS
 }
 
-/// The primary that a majority names, as soon as there is one. There are at least as many voters as `asks`.
-async fn majority<F>(who: &str, asks: impl Iterator<Item = F>) -> Result<Address, NodeError>
+/// The primary that a majority names, as soon as there is one. There are at least as many voters as `queries`.
+async fn majority<F>(who: &str, queries: impl Iterator<Item = F>) -> Result<Address, NodeError>
 where
     F: Future<Output = Result<View, NodeError>>,
 {
-    let mut asks: FuturesUnordered<F> = asks.collect();
-    let (mut voters, mut named, mut failures) = (asks.len(), BTreeMap::new(), Vec::new());
-    while let Some(answer) = asks.next().await {
+    let mut queries: FuturesUnordered<F> = queries.collect();
+    let (mut voters, mut named, mut failures) = (queries.len(), BTreeMap::new(), Vec::new());
+    while let Some(answer) = queries.next().await {
         match answer {
             Ok(View { primary, voter, voters: known }) => {
                 voters = voters.max(known);
@@ -374,10 +329,6 @@ where
     })
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -393,7 +344,7 @@ mod tests {
     fn slots_lie_evenly_and_never_change() {
         let slots = |slots| {
             (0..slots)
-                .map(move |index| Slot::new(&Settings { slots, ..Settings::default() }, index))
+                .map(move |index| HashSlot::new(&Settings { slots, ..Settings::default() }, index))
         };
         for count in [3, 6, 30, 255] {
             let on =

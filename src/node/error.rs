@@ -5,7 +5,7 @@
 
 use std::error::Error;
 
-use redis::{ErrorKind, RedisError};
+use redis::{ErrorKind, RedisError, RedisResult, Value};
 
 use crate::error::{NodeError, WrongServer};
 
@@ -39,7 +39,7 @@ pub(super) fn in_script(message: &str) -> NodeError {
 /// Why a connection could not be opened.
 pub(super) fn no_connection(error: &RedisError) -> NodeError {
     if error.is_connection_refusal() {
-        return not_listening();
+        return NodeError::ConnectionRefused;
     }
     // This is the operating system's text about an address. It does not contain the login.
     if error.is_io_error() {
@@ -56,6 +56,11 @@ pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
         Some("ERR") => unknown(command),
         _ => in_handshake(error),
     }
+}
+
+/// The reply to a `command` that a node must support.
+pub(super) fn required(reply: RedisResult<Value>, command: &str) -> Result<Value, NodeError> {
+    reply.map_err(|error| missing(&error, command))
 }
 
 /// Like [`failure`], but a garbled answer in a handshake means that the server is not Redis.
@@ -118,20 +123,6 @@ pub(super) fn down(problem: &str, cause: Option<&NodeError>) -> NodeError {
     })
 }
 
-/// The host is up, but no server runs at the address.
-pub(super) fn not_listening() -> NodeError {
-    NodeError::Down("connection refused".to_owned())
-}
-
-/// A failover may be under way, so this can pass.
-pub(super) fn replica() -> NodeError {
-    NodeError::Down("the server is a replica, not the primary".to_owned())
-}
-
-pub(super) fn cluster_node() -> NodeError {
-    unsupported("the server is part of a cluster (pass its URL instead of a connection)")
-}
-
 pub(super) fn no_cluster() -> NodeError {
     unsupported("the server is not part of a cluster (use a redis:// URL)")
 }
@@ -145,15 +136,11 @@ pub(super) fn at(kind: &str, server: &str, error: NodeError) -> NodeError {
     }
 }
 
-pub(super) fn several_servers() -> NodeError {
-    unsupported("the address leads to several servers")
-}
-
 fn refusal(code: &str, detail: &str) -> NodeError {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
         // The script was just loaded, so a different server must have answered.
-        "NOSCRIPT" => several_servers(),
+        "NOSCRIPT" => WrongServer::SeveralServers.into(),
         "ERR" if detail.starts_with("DB index is out of range") => {
             unsupported("the server has no such database")
         }
@@ -177,7 +164,7 @@ fn clean(code: &str) -> &str {
 mod tests {
     use std::io;
 
-    use redis::{Value, parse_redis_value};
+    use redis::parse_redis_value;
 
     use super::*;
 
@@ -235,6 +222,6 @@ mod tests {
     fn an_unreachable_address_is_explained_by_the_system() {
         let error = RedisError::from(io::Error::from(io::ErrorKind::ConnectionRefused));
         assert_eq!(failure(&error), NodeError::Broken);
-        assert_eq!(no_connection(&error), NodeError::Down("connection refused".to_owned()));
+        assert_eq!(no_connection(&error), NodeError::ConnectionRefused);
     }
 }

@@ -1,146 +1,63 @@
-//! A replicated group as one node, whose primaries serve in terms.
+//! Failovers: a replicated group is one node, whose primaries serve in *terms*.
 //!
-//! A successor may lack any number of writes, and its predecessor may go on answering. Three rules keep their votes apart:
+//! A new primary may lack any number of writes, and the old one may go on replying. Three rules keep their votes apart:
 //!
-//! - **Belief.** An answer or a push counts only if it arrives within [`BELIEF`] of a moment at which the server was
-//!   confirmed to be the primary, because a look-up begun then reached it. The clients share their look-ups through the
-//!   marker. Replicas confirm nothing: a primary cannot tell whether those that it lists are all that it has had.
-//! - **Overlap.** The first client to reach a successor records in the marker (`scripts/term.lua`) that its term begins one
-//!   overlap later. By then nobody believes the predecessor any more. Until then the node is down.
-//! - **Grace.** To the protocol, a term's beginning is a server's start, so the restart grace outlasts the old leases (R5).
+//! - **Primary lease.** A reply or a push counts only within [`PRIMARY_LEASE`] of a look-up that reached this server. The
+//!   clients share their look-ups through the *term record* (`scripts/term.lua`). Replicas confirm nothing, because a
+//!   primary cannot tell whether one of them has been promoted.
+//! - **Takeover delay.** The first client to reach a new primary records that its term begins after a delay. By then the
+//!   old primary's lease is over for every client. Until then the node is down.
+//! - **Grace.** The protocol treats the beginning of a term as a restart, so the restart grace outlasts the old leases (R5).
 //!
-//! A planned failover loses nothing. If the predecessor testifies to that, the term begins at once, and continues the
-//! predecessor's grace.
-//!
-//! This module does no I/O of its own: it talks to a [`Primary`], which the simulation provides too.
+//! A planned failover loses nothing. If the old primary testifies to that, the term begins at once, and continues the
+//! old primary's grace.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
-use redis::Value;
-use tokio::sync::{Notify, watch};
+use futures::{
+    StreamExt,
+    future::{join_all, ready},
+    stream::FuturesUnordered,
+};
+use redis::{Value, cmd};
+use tokio::{sync::Notify, time::timeout};
 
 use super::{
-    Context, HEARTBEAT,
     codec::{self, Invocation, Mark, Marker},
-    error,
+    context::Context,
+    discovery::Discovery,
+    error, handshake,
+    info::{self, Replica, Replication},
+    liveness::PrimaryLease,
+    session::Session,
+    timing::{
+        HEARTBEAT, IDLE_LOOK_UP_AGE, LOOK_UP_AGE, PRIMARY_LEASE, RECHECK, REFRESH, REPLICA_MEMORY,
+        SETTLE, SHARED_LOOK_UP_AGE, timeout_at,
+    },
+    transport::Connection,
+    url::Address,
 };
 use crate::{
     error::NodeError,
     proto::{
+        id::digest,
         nodes::{NodeClock, Run},
         resource::marker_key,
         time::Time,
         timing::{Timing, scaled},
     },
-    runtime::{Clock, Rng},
+    runtime::Rng,
 };
-
-/// How often the marker is written, and the least interval between two look-ups.
-const BEAT: Duration = Duration::from_millis(500);
-
-/// A client looks the primary up if the marker's confirmation is older than this and a random part of a [`BEAT`]. Of
-/// many clients, only the first few to notice then do so.
-const SHARED_DOUBT: Duration = Duration::from_secs(1);
-
-/// How old a confirmation may get before the client looks the primary up, whatever the marker says.
-const DOUBT: Duration = Duration::from_secs(2);
 
 /// How many look-ups may be under way, so that one that stalls does not block the next.
 const MOST_LOOK_UPS: usize = 4;
 
-/// How long a confirmation lasts.
-pub(super) const BELIEF: Duration = Duration::from_secs(3);
-
-/// After this long without a call, the client beats only with each heartbeat, and doubts later. Its next call then waits
-/// for a look-up.
-const IDLE: Duration = Duration::from_secs(30);
-const IDLE_DOUBT: Duration = Duration::from_secs(5);
-
-/// How often a client that waits for a term looks for testimony.
-const RECHECK: Duration = Duration::from_millis(200);
-
-/// The least grace after testimony. Waiters need it to subscribe and put their places back, or others would pass them (R4).
-const SETTLE: Duration = Duration::from_secs(1);
-
-/// How long a replica that is away may still be promoted. `scripts/term.lua` assumes the same.
-pub(super) const REPLICA_MEMORY: Duration = Duration::from_secs(3600);
-
-/// The cause given for ending a connection to a server that is no longer the primary.
-pub(super) const DEPOSED: &str = "another server is the primary";
-
-/// What a server reports of its replication.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Replication {
-    pub(crate) is_primary: bool,
-    /// Names the stream of writes that the server makes or follows.
-    pub(crate) id: String,
-    /// The stream that this one continues without a gap: since a promotion, or since a demotion that lost nothing.
-    pub(crate) former_id: Option<String>,
-    /// How far the stream has got.
-    pub(crate) offset: u64,
-    pub(crate) replicas: Vec<Replica>,
-    /// Whether the server has had a replica lately, or a backup.
-    pub(crate) has_backlog: bool,
-}
-
-/// A replica, as its primary sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Replica {
-    pub(crate) host: String,
-    pub(crate) port: u16,
-    /// How much of the stream it has acknowledged.
-    pub(crate) offset: u64,
-}
-
-impl Replication {
-    /// Whether the server has a replica, or has been one.
-    pub(crate) fn has_peers(&self) -> bool {
-        self.former_id.is_some() || !self.replicas.is_empty()
-    }
-
-    /// How much of the stream all replicas have acknowledged; `None` if no replica is attached.
-    fn acknowledged(&self) -> Option<u64> {
-        self.replicas.iter().map(|replica| replica.offset).min()
-    }
-}
-
-/// What the previous term's server says of itself.
-#[derive(Clone, Debug)]
-pub(crate) struct Witness {
-    pub(crate) replication: Replication,
-    /// Whether it says that the marker's cluster slot is elsewhere.
-    pub(crate) has_moved_slot: bool,
-    /// The most by which the primary's clock can be ahead of this server's.
-    pub(crate) behind: Duration,
-}
-
-/// The server that a look-up has reached, and the ways to check on it.
-pub(crate) trait Primary: Sync {
-    /// Runs the script, and then reads the server's replication.
-    fn mark(
-        &self,
-        script: Invocation,
-    ) -> impl Future<Output = Result<(Value, Replication), NodeError>> + Send;
-
-    /// Looks the primary up again, and returns whether it is still this server.
-    fn is_current(&self) -> impl Future<Output = Result<bool, NodeError>> + Send;
-
-    /// What a replica says of its replication; `None` if it cannot be asked.
-    fn replication_of(&self, replica: &Replica)
-    -> impl Future<Output = Option<Replication>> + Send;
-
-    /// Looks for the run `run_id` among these replicas, and among the other shards of a cluster.
-    fn witness(
-        &self,
-        run_id: &str,
-        replicas: &[Replica],
-    ) -> impl Future<Output = Option<Witness>> + Send;
-}
+/// How often two clocks are compared. A slow round trip gives a poor bound, so the best of them counts.
+const READINGS: usize = 3;
 
 /// One client's knowledge of one primary's term.
 #[derive(Clone, Debug)]
-pub(crate) struct Term {
+pub(super) struct Term {
     context: Context,
     run_id: String,
     /// The last answer: when it came, and what it said.
@@ -156,15 +73,15 @@ pub(crate) struct Term {
 impl Term {
     /// Joins the term of `primary`, and begins one if it is new. `run` is the server's process. A look-up may still lead to
     /// a predecessor for `lag`.
-    pub(crate) async fn join(
-        primary: &impl Primary,
+    pub(super) async fn join(
+        primary: &Primary<'_>,
         context: &Context,
         (run_id, run): (&str, Run),
         replication: Replication,
         lag: Duration,
     ) -> Result<Self, NodeError> {
         let (now, overlap) =
-            (context.clock.now(), context.settings.timing.by_a_slow_clock(BELIEF + lag));
+            (context.clock.now(), context.settings.timing.by_a_slow_clock(PRIMARY_LEASE + lag));
         let (context, run_id) = (context.clone(), run_id.to_owned());
         let mut term = Self {
             context,
@@ -181,9 +98,9 @@ impl Term {
     }
 
     /// Waits until the term has begun. Meanwhile, `report` is told at intervals when votes will count at the latest.
-    pub(crate) async fn begin(
+    pub(super) async fn begin(
         &mut self,
-        primary: &impl Primary,
+        primary: &Primary<'_>,
         mut report: impl FnMut(Time),
     ) -> Result<(), NodeError> {
         let clock = self.context.clock;
@@ -194,7 +111,7 @@ impl Term {
                 biased;
                 pause = self.testimony(primary) => pause,
                 // A witness that cannot be reached must not delay the term.
-                () = clock.sleep_until(self.heard.plus(left.min(DOUBT))) => None,
+                () = clock.sleep_until(self.heard.plus(left.min(LOOK_UP_AGE))) => None,
             };
             if let Some(pause) = testimony {
                 // `time_of` deducts the drift from a span in the past, which would lengthen the pause by a part of the grace.
@@ -212,7 +129,7 @@ impl Term {
     }
 
     /// If the predecessor has handed over everything, how much grace the term still needs.
-    async fn testimony(&self, primary: &impl Primary) -> Option<Duration> {
+    async fn testimony(&self, primary: &Primary<'_>) -> Option<Duration> {
         let (own, previous) = (&self.replication, self.marker.previous.as_ref()?);
         let Witness { replication: its, has_moved_slot, behind } =
             primary.witness(&previous.run_id, &own.replicas).await?;
@@ -234,20 +151,20 @@ impl Term {
             && its.id == previous.id
             && has_moved_slot
             && (!own.has_backlog || own.acknowledged() >= Some(self.joined))
-            && (own.former_id.is_none() || previous.gap <= IDLE_DOUBT);
+            && (own.former_id.is_none() || previous.gap <= IDLE_LOOK_UP_AGE);
         // Keys expire by the clock, so here they end early. The grace must outlast the leases that allow for less drift.
         (has_stepped_down || has_handed_over)
             .then(|| SETTLE.max(self.timing().span_with_drift(behind)))
     }
 
     /// The term as the protocol sees it, from the server's process `run`.
-    pub(crate) fn run(&self, run: Run) -> Run {
+    pub(super) fn run(&self, run: Run) -> Run {
         let Marker { begins, previous, .. } = &self.marker;
         Run {
             id: if *begins == 0 {
                 run.id
             } else {
-                codec::digest(&format!("{}{previous:?}", self.run_id)) | 1
+                digest(&format!("{}{previous:?}", self.run_id)) | 1
             },
             // Another server of the group may be older, so this is never a new deployment (R5).
             earliest_start: Time::ORIGIN,
@@ -257,23 +174,25 @@ impl Term {
     }
 
     /// When the term's fresh votes count.
-    pub(crate) fn counts_from(&self) -> Time {
+    pub(super) fn counts_from(&self) -> Time {
         self.time_of(self.marker.since).plus(self.timing().grace())
     }
 
     /// Whether the marker names the run `run_id` as this term's predecessor.
-    pub(crate) fn follows(&self, run_id: &str) -> bool {
+    pub(super) fn follows(&self, run_id: &str) -> bool {
         self.marker.previous.as_ref().is_some_and(|previous| previous.run_id == run_id)
     }
 
-    /// Keeps `belief` up to date. Returns when the term is over.
-    pub(crate) async fn keep(mut self, primary: &impl Primary, belief: &Belief) {
+    /// Keeps `lease` up to date. Returns when the term is over.
+    pub(super) async fn keep(mut self, primary: &Primary<'_>, lease: &PrimaryLease) {
         let (is_due, is_done) = (Notify::new(), Notify::new());
         let beats = async {
             loop {
-                let sent = belief.clock.now();
-                match self.beat(primary, belief).await {
-                    Ok(age) if age > SHARED_DOUBT + Rng.up_to(BEAT) && !belief.is_idle() => {
+                let sent = primary.context.clock.now();
+                match self.beat(primary, lease).await {
+                    Ok(age)
+                        if age > SHARED_LOOK_UP_AGE + Rng.up_to(REFRESH) && !lease.is_idle() =>
+                    {
                         is_due.notify_waiters();
                     }
                     Err(error) if error.is_deposed() => return,
@@ -283,36 +202,36 @@ impl Term {
                     biased;
                     // Tell the other clients at once, so that they need no look-up of their own.
                     () = is_done.notified() => {}
-                    () = belief.rest(|_| sent, BEAT, HEARTBEAT) => {}
+                    () = lease.sleep(|| sent, REFRESH, HEARTBEAT) => {}
                 }
             }
         };
         tokio::select! {
             biased;
             () = beats => {}
-            () = look_up(primary, belief, &is_due, &is_done) => {}
+            () = look_up(primary, lease, &is_due, &is_done) => {}
         }
     }
 
     /// Shares this client's confirmation through the marker, adopts the latest of any client, and returns its age.
     async fn beat(
         &mut self,
-        primary: &impl Primary,
-        belief: &Belief,
+        primary: &Primary<'_>,
+        lease: &PrimaryLease,
     ) -> Result<Duration, NodeError> {
-        let (sent, drift) = (belief.clock.now(), self.timing().clock_drift_factor);
+        let (sent, drift) = (primary.context.clock.now(), self.timing().clock_drift_factor);
         let server_clock = NodeClock { micros: self.marker.now * 1000, at: self.heard };
-        let confirmed = server_clock.at(belief.state.borrow().confirmed, drift) / 1000;
+        let confirmed = server_clock.at(lease.confirmed(), drift) / 1000;
         self.mark(primary, Mark::Beat { confirmed }).await?;
         let age = Duration::from_millis(self.marker.now.saturating_sub(self.marker.confirmed));
         // The server measured the age after the beat was sent, however long the answer took.
-        belief.confirm(sent.minus(self.timing().by_a_slow_clock(age)));
-        belief.state.send_modify(|state| state.marked = sent);
+        lease.confirm(sent.minus(self.timing().by_a_slow_clock(age)));
+        lease.refresh(sent);
         Ok(age)
     }
 
     /// Runs the marker's script. Fails if the server is no longer in this term.
-    async fn mark(&mut self, primary: &impl Primary, mark: Mark) -> Result<(), NodeError> {
+    async fn mark(&mut self, primary: &Primary<'_>, mark: Mark) -> Result<(), NodeError> {
         let (key, heard) = (marker_key(&self.context.settings.key_prefix), self.heard);
         self.seen
             .extend(self.replication.replicas.iter().map(|it| ((it.host.clone(), it.port), heard)));
@@ -342,28 +261,29 @@ impl Term {
     }
 }
 
-/// Looks the primary up whenever that `is_due`, or the belief is getting old, and tells when a look-up `is_done`. Returns
+/// Looks the primary up whenever that `is_due`, or the lease is getting old, and tells when a look-up `is_done`. Returns
 /// when one has led to another server.
-async fn look_up(primary: &impl Primary, belief: &Belief, is_due: &Notify, is_done: &Notify) {
-    let (clock, mut open, mut last) = (belief.clock, FuturesUnordered::new(), Time::ORIGIN);
+async fn look_up(primary: &Primary<'_>, lease: &PrimaryLease, is_due: &Notify, is_done: &Notify) {
+    let (clock, mut open, mut last) =
+        (primary.context.clock, FuturesUnordered::new(), Time::ORIGIN);
     loop {
         let next = async {
-            clock.sleep_until(last.plus(BEAT)).await;
+            clock.sleep_until(last.plus(REFRESH)).await;
             tokio::select! {
                 biased;
                 () = is_due.notified() => {}
-                () = belief.rest(|state| state.confirmed, DOUBT, IDLE_DOUBT) => {}
+                () = lease.sleep(|| lease.confirmed(), LOOK_UP_AGE, IDLE_LOOK_UP_AGE) => {}
             }
         };
         tokio::select! {
             biased;
             Some((began, is_current)) = open.next() => match is_current {
                 Ok(true) => {
-                    belief.confirm(began);
+                    lease.confirm(began);
                     is_done.notify_one();
                 }
                 Ok(false) => return,
-                Err(error) => belief.state.send_modify(|state| state.failure = Some(error)),
+                Err(error) => lease.fail(error),
             },
             () = next, if open.len() < MOST_LOOK_UPS => {
                 let began = clock.now();
@@ -374,99 +294,111 @@ async fn look_up(primary: &impl Primary, belief: &Belief, is_due: &Notify, is_do
     }
 }
 
-/// Until when a client believes that the server on one connection is the primary.
-#[derive(Debug)]
-pub(crate) struct Belief {
-    clock: Clock,
-    state: watch::Sender<Grounds>,
+/// The server of a session, and the ways to check that it is the primary.
+pub(super) struct Primary<'a> {
+    pub(super) discovery: &'a Discovery,
+    pub(super) context: &'a Context,
+    pub(super) session: &'a Session,
 }
 
+/// What the previous term's server says of itself.
 #[derive(Clone, Debug)]
-struct Grounds {
-    /// The last moments at which the server had no successor, and at which it was in the same term.
-    confirmed: Time,
-    marked: Time,
-    /// When the last call was made.
-    used: Time,
-    /// Why the last look-up failed.
-    failure: Option<NodeError>,
+struct Witness {
+    replication: Replication,
+    /// Whether it says that the marker's cluster slot is elsewhere.
+    has_moved_slot: bool,
+    /// The most by which the primary's clock can be ahead of this server's.
+    behind: Duration,
 }
 
-impl Grounds {
-    fn as_of(&self) -> Time {
-        self.confirmed.min(self.marked)
+impl Primary<'_> {
+    /// Runs the script, and then reads the server's replication.
+    async fn mark(&self, script: Invocation) -> Result<(Value, Replication), NodeError> {
+        let Context { clock, settings, .. } = self.context;
+        timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), async {
+            let reply = self
+                .session
+                .connection
+                .invoke(&script)
+                .await
+                .map_err(|error| error::failure(&error))?;
+            Ok((reply, self.replication(&self.session.connection).await?))
+        })
+        .await
+    }
+
+    /// Looks the primary up again, and returns whether it is still this server.
+    pub(super) async fn is_current(&self) -> Result<bool, NodeError> {
+        let endpoint = self.discovery.find().await?;
+        if self.discovery.is_group() {
+            return Ok(endpoint.address().map(Address::server)
+                == self.session.endpoint.address().map(Address::server));
+        }
+        let limit = endpoint.connect_timeout(self.context);
+        let connection = endpoint.open(self.context).await?;
+        let is_same = async {
+            let found = handshake::run_id(&connection).await?;
+            let is_another = found
+                .as_deref()
+                .zip(self.session.found.run_id.as_deref())
+                .is_some_and(|(found, own)| found != own);
+            // Only a server that can be a node takes the place of this one.
+            if is_another {
+                handshake::handshake(&connection, self.context, false).await?;
+            }
+            Ok(!is_another)
+        };
+        timeout(limit, is_same).await.unwrap_or(Err(NodeError::TimedOut))
+    }
+
+    /// What a replica says of its replication; `None` if it cannot be asked.
+    async fn replication_of(&self, replica: &Replica) -> Option<Replication> {
+        let address = self.session.endpoint.address()?.at(&replica.host, replica.port)?;
+        self.replication(&self.session.endpoint.moved_to(address).open(self.context).await.ok()?)
+            .await
+            .ok()
+    }
+
+    /// Looks for the run `run_id` among these replicas, and among the other shards of a cluster.
+    async fn witness(&self, run_id: &str, replicas: &[Replica]) -> Option<Witness> {
+        let own = self.session.endpoint.address()?;
+        let replicas = replicas.iter().filter_map(|replica| own.at(&replica.host, replica.port));
+        let queries = replicas
+            .chain(self.discovery.shards())
+            .map(|address| self.query_witness(address, run_id));
+        queries.collect::<FuturesUnordered<_>>().filter_map(ready).next().await
+    }
+
+    /// What the server at `address` says, if it is the run `run_id`.
+    async fn query_witness(&self, address: Address, run_id: &str) -> Option<Witness> {
+        let witness = self.session.endpoint.moved_to(address).open(self.context).await.ok()?;
+        if !info::is_from_run(&witness.request(&info::command("server")).await.ok()?, run_id) {
+            return None;
+        }
+        // The slot first: a primary that is still the same afterwards has given it away, and not lost it.
+        let marker = witness
+            .request(cmd("GET").arg(witness.key(&marker_key(&self.context.settings.key_prefix))))
+            .await;
+        let has_moved_slot = marker.is_err_and(|error| error.code() == Some("MOVED"));
+        let replication = self.replication(&witness).await.ok()?;
+        let mut behind = Duration::MAX;
+        for _ in 0..READINGS {
+            // The later reading is the primary's, and the earlier one is rounded down.
+            let (earlier, later) = (clock(&witness).await?, clock(&self.session.connection).await?);
+            behind = behind.min(Duration::from_millis((later + 1).saturating_sub(earlier)));
+        }
+        Some(Witness { replication, has_moved_slot, behind })
+    }
+
+    async fn replication(&self, server: &Connection) -> Result<Replication, NodeError> {
+        let reply = server
+            .request(&info::command("replication"))
+            .await
+            .map_err(|error| error::failure(&error))?;
+        info::replication(&reply).ok_or(NodeError::Garbled)
     }
 }
 
-impl Belief {
-    /// The belief in a server that was reached by a look-up begun at `asked`, and whose term was joined afterwards.
-    pub(crate) fn new(clock: Clock, asked: Time) -> Self {
-        Self {
-            clock,
-            state: watch::Sender::new(Grounds {
-                confirmed: asked,
-                marked: asked,
-                used: clock.now(),
-                failure: None,
-            }),
-        }
-    }
-
-    /// Notes that a call is being made, so that the belief is kept fresh.
-    pub(crate) fn need(&self) {
-        let now = self.clock.now();
-        self.state
-            .send_if_modified(|state| now.since(std::mem::replace(&mut state.used, now)) >= IDLE);
-    }
-
-    /// Whether a message that has arrived at `received` counts.
-    pub(crate) fn covers(&self, received: Time) -> bool {
-        received < self.state.borrow().as_of().plus(BELIEF)
-    }
-
-    /// Waits until a message that has arrived at `received` counts. A later confirmation covers it as well.
-    pub(crate) async fn wait_for(&self, received: Time) {
-        let mut changes = self.state.subscribe();
-        while !self.covers(received) {
-            // This cannot fail, since `self` has the sender.
-            let _ = changes.changed().await;
-        }
-    }
-
-    /// Whether the attempts to confirm the primary are failing.
-    pub(crate) fn is_stale(&self) -> bool {
-        self.clock.now().since(self.state.borrow().as_of()) > IDLE_DOUBT + BEAT * 2
-    }
-
-    /// The error for an answer that no confirmation covers.
-    pub(crate) fn doubt(&self) -> NodeError {
-        let doubt = "no look-up confirms that the server is still the primary";
-        error::down(doubt, self.state.borrow().failure.as_ref())
-    }
-
-    fn confirm(&self, as_of: Time) {
-        self.state.send_modify(|state| {
-            if as_of > state.confirmed {
-                (state.confirmed, state.failure) = (as_of, None);
-            }
-        });
-    }
-
-    fn is_idle(&self) -> bool {
-        self.clock.now().since(self.state.borrow().used) >= IDLE
-    }
-
-    /// Sleeps until `busy` after the time `from`, or until `idle` after it while no calls are made.
-    async fn rest(&self, from: impl Fn(&Grounds) -> Time, busy: Duration, idle: Duration) {
-        let mut changes = self.state.subscribe();
-        loop {
-            let from = from(&changes.borrow_and_update());
-            let until = from.plus(if self.is_idle() { idle } else { busy });
-            tokio::select! {
-                biased;
-                () = self.clock.sleep_until(until) => return,
-                _ = changes.changed() => {}
-            }
-        }
-    }
+async fn clock(server: &Connection) -> Option<u64> {
+    codec::time(&server.request(&cmd("TIME")).await.ok()?)
 }

@@ -1,4 +1,4 @@
-//! What `redlock-fifo doctor` needs of the library: a node's server, found and greeted as a client would.
+//! What `redlock-fifo doctor` needs of the library: a node's server, found and checked as a client would.
 //!
 //! A probe joins no term and writes nothing. This is not part of the crate's API.
 
@@ -9,16 +9,17 @@ use redis::aio::MultiplexedConnection;
 use tokio::time::timeout;
 
 use super::{
-    Context, Source,
-    connection::Connection,
-    discovery::Finder,
-    error,
-    failover::{BELIEF, Replica},
-    handshake::{run_id, shake},
-    transport::Endpoint,
+    context::Context,
+    discovery::Discovery,
+    error, handshake,
+    info::Replica,
+    session::Session,
+    timing::PRIMARY_LEASE,
+    transport::{Connection, Endpoint},
+    url::Topology,
 };
 use crate::{
-    error::NodeError,
+    error::{NodeError, WrongServer},
     proto::resource::{Resource, marker_key},
 };
 
@@ -70,48 +71,43 @@ pub fn keys(prefix: &str, name: &str) -> Vec<String> {
     both.iter().flatten().flat_map(Resource::keys).map(str::to_owned).collect()
 }
 
-pub(crate) async fn probe(source: Source, context: Context) -> Probe {
-    let (node, finder) = (source.name(context.index), Finder::new(source, context.clone()));
-    let server = match server(&finder, &context).await {
-        Err(error) if error == error::cluster_node() && finder.enter_cluster() => {
-            server(&finder, &context).await
+pub(crate) async fn probe(topology: Topology, context: Context) -> Probe {
+    let (node, discovery) =
+        (topology.name(context.index), Discovery::new(topology, context.clone()));
+    let server = match server(&discovery, &context).await {
+        Err(NodeError::WrongServer(WrongServer::InCluster)) if discovery.enter_cluster() => {
+            server(&discovery, &context).await
         }
         server => server,
     };
-    Probe { node, server, sentinels: finder.failing_sentinels().await }
+    Probe { node, server, sentinels: discovery.failing_sentinels().await }
 }
 
-async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError> {
-    let endpoint = finder.find().await?;
-    let resolved = endpoint.resolve(context).await?;
-    let greet = async {
-        let (connection, listens) = match endpoint.dial(context, resolved.as_ref(), 0, true).await?
-        {
-            Some(dialled) => (dialled.connection, dialled.listens),
-            None => (endpoint.open(context).await?, false),
-        };
-        Ok((shake(&connection, context, listens).await?, connection))
-    };
-    let greeted = timeout(endpoint.patience(context), greet).await;
-    let (found, connection) = greeted.unwrap_or(Err(NodeError::TimedOut))?;
+async fn server(discovery: &Discovery, context: &Context) -> Result<Server, NodeError> {
+    let mut endpoint = discovery.find().await?;
+    endpoint.resolve(context).await?;
+    let Session { found, connection, .. } = Session::open(&endpoint, 0, context).await?;
     let (Connection::Own { own, tag, .. }, Some(address)) = (connection, endpoint.address()) else {
         return Err(error::unsupported("a supplied connection cannot be examined"));
     };
     let trial = async |_| {
-        timeout(endpoint.patience(context), run_id(&endpoint.open(context).await.ok()?))
-            .await
-            .ok()?
-            .ok()
+        timeout(
+            endpoint.connect_timeout(context),
+            handshake::run_id(&endpoint.clone().open(context).await.ok()?),
+        )
+        .await
+        .ok()?
+        .ok()
     };
     if join_all((0..TRIALS).map(trial)).await.into_iter().flatten().any(|it| it != found.run_id) {
-        return Err(error::several_servers());
+        return Err(WrongServer::SeveralServers.into());
     }
     let replicas = found.replication.iter().flat_map(|replication| &replication.replicas);
     let replicas = join_all(replicas.map(|replica| reach(&endpoint, replica, context))).await;
     let has_terms = found
         .replication
         .as_ref()
-        .is_some_and(|it| it.has_peers() || it.has_backlog || finder.is_group());
+        .is_some_and(|it| it.has_peers() || it.has_backlog || discovery.is_group());
     Ok(Server {
         connection: own,
         address: address.server().to_owned(),
@@ -121,9 +117,9 @@ async fn server(finder: &Finder, context: &Context) -> Result<Server, NodeError>
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,
-        terms: has_terms.then(|| (marker_key(&context.settings.key_prefix), BELIEF)),
-        shards: finder.shards().len(),
-        has_lag: !finder.has_sentinels(),
+        terms: has_terms.then(|| (marker_key(&context.settings.key_prefix), PRIMARY_LEASE)),
+        shards: discovery.shards().len(),
+        has_lag: !discovery.has_sentinels(),
     })
 }
 

@@ -1,81 +1,99 @@
 //! A session: one connection on which a handshake succeeded, and the calls over it.
 //!
 //! A session ends for good at its first sign of trouble: the connection broke, an answer made no sense, or several
-//! calls in a row were not answered. The supervisor ([`redis`](super::supervisor)) then opens another session. Calls in
+//! calls in a row were not answered. The [supervisor](super::supervisor) then opens another session. Calls in
 //! flight run until their deadlines.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures::FutureExt;
-use redis::{Cmd, RedisError, Value, cmd};
+use redis::{Cmd, PushInfo, PushKind, RedisError, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
-    Context, SharedClock,
     codec::{self, Invocation, Script},
-    connection::{Connection, Liveness},
+    context::Context,
     error,
-    failover::{DEPOSED, Replication, Term},
     handshake::{self, ServerInfo},
-    timeout_at,
-    transport::{Dialled, Endpoint},
+    info::{self, Replication},
+    liveness::{Liveness, SessionEnd},
+    timing::{TIMER_SLACK, timeout_at},
+    transport::{Connection, Endpoint, OnPush},
 };
 use crate::{
     error::NodeError,
-    proto::{nodes::Link, time::Time},
-    runtime::Clock,
+    proto::{
+        nodes::{Link, NodeClock},
+        time::Time,
+    },
+    runtime::{Clock, lock},
 };
-
-/// How late a timeout may fire in a process that is not overloaded.
-const LATE: Duration = Duration::from_millis(25);
-
-/// The cause given for ending a session so that the next one joins a term.
-pub(super) const REPLICATED: &str = "the server has got a replica";
-
-/// The cause given for ending a session whose proxy has kept the connection open, and switched to another server.
-pub(super) const SWITCHED: &str = "another server answers on the connection";
 
 /// A connection that has completed its handshake.
 pub(super) struct Session {
     pub(super) endpoint: Endpoint,
     pub(super) connection: Connection,
-    /// The server's term, if it is the primary of a group.
-    pub(super) term: Option<Term>,
     pub(super) epoch: u64,
     pub(super) found: ServerInfo,
     pub(super) liveness: Arc<Liveness>,
-    pub(super) node_clock: SharedClock,
+    /// The best reading of the server's clock.
+    node_clock: Mutex<NodeClock>,
     /// The write of a heartbeat, and why the server refused the last one.
     write: Cmd,
     refusal: Mutex<Option<NodeError>>,
     clock: Clock,
     node_timeout: Duration,
+    drift: f64,
 }
 
 impl Session {
-    pub(super) fn new(
-        endpoint: Endpoint,
-        dialled: Dialled,
-        found: ServerInfo,
+    /// Connects to a resolved `endpoint` and performs the handshake. The session has pushes, unless the server does not let
+    /// the client subscribe.
+    pub(super) async fn open(
+        endpoint: &Endpoint,
         epoch: u64,
         context: &Context,
-    ) -> Self {
-        Self {
-            write: handshake::empty_write(&dialled.connection, context),
-            endpoint,
-            connection: dialled.connection,
-            term: None,
+    ) -> Result<Self, NodeError> {
+        for listens in [true, false].into_iter().filter(|listens| !listens || endpoint.can_push()) {
+            let open = Self::try_open(endpoint, epoch, context, listens);
+            let opened = timeout(endpoint.connect_timeout(context), open).await;
+            if let Some(session) = opened.unwrap_or(Err(NodeError::TimedOut))? {
+                return Ok(session);
+            }
+        }
+        Err(NodeError::Broken)
+    }
+
+    /// Returns `None` if the client `listens`, but may not subscribe.
+    async fn try_open(
+        endpoint: &Endpoint,
+        epoch: u64,
+        context: &Context,
+        listens: bool,
+    ) -> Result<Option<Self>, NodeError> {
+        let liveness = Arc::<Liveness>::default();
+        let on_push = listens.then(|| on_push(context.clone(), epoch, liveness.clone()));
+        let Some(mut connection) = endpoint.connect(context, on_push).await? else {
+            return Ok(None);
+        };
+        let found = handshake::handshake(&connection, context, listens).await?;
+        connection.tie_to(found.run_id.as_deref())?;
+        Ok((found.listens == listens).then(|| Self {
+            write: handshake::empty_write(&connection, context),
+            endpoint: endpoint.clone(),
+            connection,
             epoch,
-            node_clock: SharedClock::new(found.clock, &context.settings),
+            node_clock: Mutex::new(found.clock),
             refusal: Mutex::new(found.refusal.clone()),
             found,
-            liveness: dialled.liveness,
+            liveness,
             clock: context.clock,
             node_timeout: context.settings.timing.node_timeout,
-        }
+            drift: context.settings.timing.clock_drift_factor,
+        }))
     }
 
     /// Whether the user supplied the connection.
@@ -92,7 +110,7 @@ impl Session {
     /// The connection as the protocol sees it.
     pub(super) fn link(&self) -> Link {
         let ServerInfo { run, listens: pushes, .. } = self.found;
-        Link { epoch: self.epoch, run, clock: self.node_clock.get(), pushes }
+        Link { epoch: self.epoch, run, clock: *lock(&self.node_clock), pushes }
     }
 
     /// Runs a script, and returns its answers.
@@ -101,8 +119,8 @@ impl Session {
         invocation: &Invocation,
         deadline: Time,
     ) -> Result<Vec<Value>, NodeError> {
-        let (sent, belief) = (self.clock.now(), self.liveness.belief.get());
-        belief.inspect(|belief| belief.need());
+        let (sent, lease) = (self.clock.now(), self.liveness.lease.get());
+        lease.inspect(|lease| lease.need());
         let call = self.invoke(invocation);
         let reply = timeout_at(self.clock, deadline, call).await.inspect_err(|error| {
             if *error == NodeError::TimedOut {
@@ -112,13 +130,13 @@ impl Session {
         let received = self.clock.now();
         self.liveness.heard(received);
         // A reply of the wrong shape may be another call's, so later replies may be shifted too.
-        let answers = invocation.answers(reply, &self.node_clock, sent, received);
+        let answers = invocation.answers(reply, |millis| self.learn_clock(millis, sent, received));
         let answers = answers.inspect_err(|error| self.judge(error))?;
         answers.iter().filter_map(codec::failure).for_each(|error| self.judge(&error));
-        if let Some(belief) = belief.filter(|belief| !belief.covers(received)) {
+        if let Some(lease) = lease.filter(|lease| !lease.covers(received)) {
             // The commands have run, but on a server that may have been replaced.
-            let covered = timeout_at(self.clock, deadline, belief.wait_for(received).map(Ok));
-            Box::pin(covered).await.map_err(|_| belief.doubt())?;
+            let covered = timeout_at(self.clock, deadline, lease.wait_for(received).map(Ok));
+            Box::pin(covered).await.map_err(|_| lease.error())?;
         }
         Ok(answers)
     }
@@ -135,7 +153,7 @@ impl Session {
             // Box this rare path, so that it does not enlarge the future of every call.
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 Box::pin(async {
-                    let server = self.connection.request(&handshake::info("server")).await;
+                    let server = self.connection.request(&info::command("server")).await;
                     self.expect_same_run(&server.map_err(failed)?)?;
                     self.connection
                         .load_and_run(self.found.batch.load(), call)
@@ -150,22 +168,22 @@ impl Session {
 
     /// Ends the session unless this reply to `INFO server` proves that the server is still the same.
     fn expect_same_run(&self, reply: &Value) -> Result<(), NodeError> {
-        if self.found.run_id.as_ref().is_some_and(|run_id| handshake::is_from_run(reply, run_id)) {
+        if self.found.run_id.as_ref().is_some_and(|run_id| info::is_from_run(reply, run_id)) {
             return Ok(());
         }
-        self.liveness.lose(SWITCHED);
-        Err(NodeError::Down(SWITCHED.to_owned()))
+        self.liveness.lose(SessionEnd::Switched);
+        Err(SessionEnd::Switched.into())
     }
 
     /// Sends a heartbeat, which finds out whether the server accepts writes. It also reads the server's clock, unless
     /// `checks_server` is set. Then it asks whether the server has got a replica or, if the server hides that, whether it
     /// is still the same one.
-    pub(super) async fn beat(&self, checks_server: bool) {
+    pub(super) async fn heartbeat(&self, checks_server: bool) {
         let sent = self.clock.now();
         let checks_run =
             checks_server && self.found.replication.is_none() && self.found.run_id.is_some();
         let read = match checks_server {
-            true => handshake::info(if checks_run { "server" } else { "replication" }),
+            true => info::command(if checks_run { "server" } else { "replication" }),
             false => cmd("TIME"),
         };
         let mut replies = match timeout(
@@ -186,23 +204,23 @@ impl Session {
         self.liveness.heard(now);
         let read = replies.next().and_then(Result::ok).unwrap_or(Value::Nil);
         if let Some(millis) = codec::time(&read) {
-            self.node_clock.learn(millis, sent, now);
+            self.learn_clock(millis, sent, now);
         }
         if checks_run && read != Value::Nil {
             let _ = self.expect_same_run(&read);
         }
-        if handshake::replication(&read).is_some_and(|it| self.is_replicated(&it)) {
-            self.liveness.lose(REPLICATED);
+        if info::replication(&read).is_some_and(|it| self.is_replicated(&it)) {
+            self.liveness.lose(SessionEnd::Replicated);
         }
         let refusal = replies.next().and_then(handshake::refusal);
         refusal.iter().for_each(|refusal| self.judge(refusal));
-        *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) = refusal;
+        *lock(&self.refusal) = refusal;
     }
 
     /// Why the server refused the last heartbeat's write, or why its answers do not count.
     pub(super) fn refusal(&self) -> Option<NodeError> {
-        let refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        refusal.or_else(|| Some(self.liveness.belief.get().filter(|it| it.is_stale())?.doubt()))
+        let refusal = lock(&self.refusal).clone();
+        refusal.or_else(|| Some(self.liveness.lease.get().filter(|it| it.is_stale())?.error()))
     }
 
     fn failed(&self, error: &RedisError) -> NodeError {
@@ -214,27 +232,71 @@ impl Session {
         failure
     }
 
-    /// Ends the session if `failure` shows that its connection is of no more use.
     fn judge(&self, failure: &NodeError) {
-        match failure {
-            NodeError::Broken => self.liveness.lose("the connection broke"),
-            NodeError::Garbled => self.liveness.lose("an answer was not understood"),
-            _ if failure.is_deposed() => self.liveness.lose(DEPOSED),
-            // Name the cause now, because the next handshake may miss it by chance.
-            _ if *failure == error::several_servers() => {
-                self.liveness.lose("the address leads to several servers");
-            }
-            // The next handshake will report the details.
-            NodeError::WrongServer(_) => self.liveness.lose("the server can no longer be used"),
-            _ => {}
-        }
+        SessionEnd::after(failure).inspect(|end| self.liveness.lose(*end));
+    }
+
+    /// See [`NodeClock::learn`].
+    fn learn_clock(&self, millis: u64, sent: Time, received: Time) {
+        lock(&self.node_clock).learn(millis, sent, received, self.drift);
     }
 
     fn unanswered(&self, started: Time) {
         // A timeout that fires late means that this process was busy, so the connection's task may not have run either.
         let waited = self.clock.now().since(started);
-        if waited <= self.node_timeout + LATE {
+        if waited <= self.node_timeout + TIMER_SLACK {
             self.liveness.unanswered(started, waited, self.node_timeout);
         }
+    }
+}
+
+/// Returns the handler that passes the pushes of the session `epoch` on to the driver.
+fn on_push(context: Context, epoch: u64, liveness: Arc<Liveness>) -> OnPush {
+    Box::new(move |push| {
+        match push.kind {
+            PushKind::Disconnection => liveness.lose(SessionEnd::Broken),
+            // A push from a primary that may have been replaced is dropped. The next poll finds its vote.
+            PushKind::Message
+                if liveness.lease.get().is_none_or(|it| it.covers(context.clock.now())) =>
+            {
+                if let Some(push) = message(&context.channel, &push).and_then(codec::push) {
+                    context.inbox.push((context.index, epoch, push));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    })
+}
+
+/// Returns the payload if `push` is a message on `channel`.
+fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
+    let [on, payload] = push.data.as_slice() else {
+        return None;
+    };
+    if codec::text(on)? == channel { codec::text(payload) } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bulk(text: &str) -> Value {
+        Value::BulkString(text.as_bytes().to_vec())
+    }
+
+    fn push(data: &[&str]) -> PushInfo {
+        PushInfo { kind: PushKind::Message, data: data.iter().map(|text| bulk(text)).collect() }
+    }
+
+    #[test]
+    fn only_messages_on_our_channel_count() {
+        assert_eq!(message("c", &push(&["c", "5 6 an id"])), Some("5 6 an id"));
+        assert_eq!(message("c", &push(&["d", "5 6 an id"])), None);
+        assert_eq!(message("c", &push(&["c"])), None);
+        assert_eq!(message("c", &push(&["c", "5 6 x", "more"])), None);
+        let unreadable = Value::BulkString(vec![b'1', b' ', 0xff]);
+        let data = vec![bulk("c"), unreadable];
+        assert_eq!(message("c", &PushInfo { kind: PushKind::Message, data }), None);
     }
 }

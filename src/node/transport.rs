@@ -1,68 +1,41 @@
-//! Opening a connection.
+//! Connections: resolving a host name, opening a connection or using the one that the user supplied, and sending commands.
 
 use std::{future::ready, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, Client, ProtocolVersion, PushInfo, PushKind, RedisFuture, RedisResult,
+    AsyncConnectionConfig, Client, Cmd, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
+    RedisFuture, RedisResult, Value,
     aio::{ConnectionManager, MultiplexedConnection, SendError},
     io::{AsyncDNSResolver, tcp::TcpSettings},
 };
 use tokio::{net::lookup_host, time::timeout};
 
+#[cfg(any(target_os = "linux", target_os = "android"))]
+use super::timing::USER_TIMEOUT;
 #[cfg(feature = "tls")]
 use super::tls;
-use super::{
-    Context, codec,
-    connection::{Connection, Liveness},
-    error,
-    url::Address,
-};
+use super::{codec::Invocation, context::Context, error, info, timing::CONNECT, url::Address};
+#[cfg(feature = "test-util")]
+use crate::runtime::spawn;
 use crate::{error::NodeError, runtime::Owned};
-#[cfg(feature = "test-util")]
-use {
-    crate::runtime::{Clock, spawn},
-    futures::future::BoxFuture,
-    tokio::io::DuplexStream,
-};
 
-/// More than redis-rs's 50 slots: concurrent calls that wait for a slot lose their order.
-const SLOTS: usize = 8192;
+/// More than redis-rs's 50: concurrent calls that wait for room in its buffer lose their order.
+const PIPELINE_BUFFER: usize = 8192;
 
-/// A peer that does not acknowledge data within this time is considered gone.
-#[cfg(any(target_os = "linux", target_os = "android"))]
-const USER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Handles a push. It runs on the connection's task, so it must never block or panic.
+pub(super) type OnPush = Box<dyn Fn(PushInfo) -> Result<(), SendError> + Send + Sync>;
 
-/// The minimum timeout for a connection attempt.
-pub(super) const CONNECT: Duration = Duration::from_secs(1);
-
-/// Name resolution and byte streams, which are all that tests replace.
-#[cfg(feature = "test-util")]
-pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
-    fn clock(&self) -> Clock;
-
-    fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
-
-    fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<DuplexStream>>;
-}
-
-/// The server that a look-up has found.
+/// The server that discovery has found.
 #[derive(Clone)]
 pub(super) enum Endpoint {
-    /// In a cluster, each key begins with `tag`.
     Own {
         address: Box<Address>,
+        /// In a cluster, what each key begins with.
         tag: Option<Arc<str>>,
+        /// What the host name stands for, once it has been resolved.
+        resolved: Option<Resolved>,
     },
     Supplied(ConnectionManager),
-}
-
-/// A fresh connection.
-pub(super) struct Dialled {
-    pub(super) connection: Connection,
-    /// Records when the connection ends.
-    pub(super) liveness: Arc<Liveness>,
-    /// Whether the connection can carry pushes.
-    pub(super) listens: bool,
 }
 
 /// What a host name stood for when it was looked up.
@@ -80,6 +53,10 @@ impl AsyncDNSResolver for Resolved {
 }
 
 impl Endpoint {
+    pub(super) fn new(address: Address, tag: Option<Arc<str>>) -> Self {
+        Self::Own { address: Box::new(address), tag, resolved: None }
+    }
+
     pub(super) fn address(&self) -> Option<&Address> {
         match self {
             Self::Own { address, .. } => Some(address),
@@ -90,31 +67,38 @@ impl Endpoint {
     /// The same keys on another server.
     pub(super) fn moved_to(&self, address: Address) -> Self {
         match self {
-            Self::Own { tag, .. } => Self::Own { address: Box::new(address), tag: tag.clone() },
+            Self::Own { tag, .. } => Self::new(address, tag.clone()),
             Self::Supplied(_) => self.clone(),
         }
     }
 
-    /// Opens a connection for a few questions, without pushes or a handshake.
-    pub(super) async fn open(&self, context: &Context) -> Result<Connection, NodeError> {
-        let resolved = self.resolve(context).await?;
-        let dialled =
-            timeout(self.patience(context), self.dial(context, resolved.as_ref(), 0, false)).await;
-        Ok(dialled.unwrap_or(Err(NodeError::TimedOut))?.ok_or(NodeError::Broken)?.connection)
+    /// Whether a connection can carry pushes, which needs RESP3.
+    pub(super) fn can_push(&self) -> bool {
+        self.address().is_some_and(|it| it.info().redis_settings().protocol().supports_resp3())
     }
 
-    /// Looks the host name up, if there is one. This is apart from dialling, whose timeout is made for round trips: a
+    /// Opens a connection for a few commands, without pushes or a handshake.
+    pub(super) async fn open(mut self, context: &Context) -> Result<Connection, NodeError> {
+        self.resolve(context).await?;
+        let opened = timeout(self.connect_timeout(context), self.connect(context, None)).await;
+        opened.unwrap_or(Err(NodeError::TimedOut))?.ok_or(NodeError::Broken)
+    }
+
+    /// Looks the host name up, if there is one. This is not part of connecting, whose timeout is made for round trips: a
     /// resolver may take seconds, and has timeouts of its own.
-    pub(super) async fn resolve(&self, context: &Context) -> Result<Option<Resolved>, NodeError> {
-        let Some(host) = self.address().and_then(Address::host_name) else { return Ok(None) };
-        match resolve(host, context).await {
-            Ok(found) => Ok(Some(Resolved(found))),
-            Err(error) => Err(NodeError::Down(format!("DNS: {error}"))),
+    pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), NodeError> {
+        if let Self::Own { address, resolved, .. } = self
+            && let Some(host) = address.host_name()
+        {
+            let found = resolve(host, context).await;
+            *resolved =
+                Some(Resolved(found.map_err(|error| NodeError::Down(format!("DNS: {error}")))?));
         }
+        Ok(())
     }
 
     /// The timeout for a connection attempt, which allows `node_timeout` per round trip (L6).
-    pub(super) fn patience(&self, context: &Context) -> Duration {
+    pub(super) fn connect_timeout(&self, context: &Context) -> Duration {
         context.settings.timing.node_timeout.saturating_mul(self.round_trips()).max(CONNECT)
     }
 
@@ -126,36 +110,141 @@ impl Endpoint {
         if self.address().is_some_and(Address::is_encrypted) { plain + 2 } else { plain }
     }
 
-    /// Opens the connection `epoch`, with support for pushes if `listen` is set. Returns `None` if the server or a proxy
-    /// refuses `HELLO`, which pushes require.
-    pub(super) async fn dial(
+    /// Opens a connection. Returns `None` if pushes are wanted, but the server or a proxy refuses the `HELLO` that they need.
+    pub(super) async fn connect(
         &self,
         context: &Context,
-        resolved: Option<&Resolved>,
-        epoch: u64,
-        listen: bool,
-    ) -> Result<Option<Dialled>, NodeError> {
-        let (address, tag) = match self {
-            Self::Own { address, tag } => (address, tag),
+        on_push: Option<OnPush>,
+    ) -> Result<Option<Connection>, NodeError> {
+        let (address, tag, resolved) = match self {
+            Self::Own { address, tag, resolved } => (address, tag.clone(), resolved.as_ref()),
             Self::Supplied(manager) => {
-                let connection = Connection::Supplied { manager: manager.clone(), run_id: None };
-                return Ok(Some(Dialled { connection, liveness: Arc::default(), listens: false }));
+                return Ok(Some(Connection::Supplied { manager: manager.clone(), run_id: None }));
             }
         };
-        let login = address.info().redis_settings();
-        let wanted = login.protocol();
-        let protocol = if listen { wanted } else { ProtocolVersion::RESP2 };
-        let listens = protocol.supports_resp3();
-        let liveness = Arc::default();
-        match open(address, resolved, protocol, context, epoch, &liveness).await? {
-            Ok((own, task)) => Ok(Some(Dialled {
-                connection: Connection::Own { own, tag: tag.clone(), _task: task.map(Arc::new) },
-                liveness,
-                listens,
-            })),
-            Err(error) if listens && error::refuses_pushes(&error) => Ok(None),
+        let wants_pushes = on_push.is_some();
+        match open(address, resolved, on_push, context).await? {
+            Ok((own, task)) => Ok(Some(Connection::Own { own, tag, _task: task.map(Arc::new) })),
+            Err(error) if wants_pushes && error::refuses_pushes(&error) => Ok(None),
             Err(error) => Err(error::no_connection(&error)),
         }
+    }
+}
+
+/// A connection that many calls share.
+#[derive(Clone)]
+pub(super) enum Connection {
+    /// Made and watched by this crate. It closes with its last handle, even if answers are outstanding.
+    Own {
+        own: MultiplexedConnection,
+        /// Set in a cluster: what each key begins with, so that all are in one hash slot.
+        tag: Option<Arc<str>>,
+        _task: Option<Arc<Owned>>,
+    },
+    /// Supplied by the user. The manager reconnects silently, perhaps to a server that has restarted.
+    Supplied {
+        manager: ConnectionManager,
+        /// The only run of the server whose answers are accepted; `None` during the handshake.
+        run_id: Option<Arc<str>>,
+    },
+}
+
+impl Connection {
+    /// Whether the user supplied this connection.
+    pub(super) fn is_supplied(&self) -> bool {
+        matches!(self, Self::Supplied { .. })
+    }
+
+    /// What each key begins with; `None` unless the server is in a cluster.
+    pub(super) fn tag(&self) -> Option<&str> {
+        match self {
+            Self::Own { tag, .. } => tag.as_deref(),
+            Self::Supplied { .. } => None,
+        }
+    }
+
+    /// The name that `key` has on this server.
+    pub(super) fn key(&self, key: &str) -> String {
+        format!("{}{key}", self.tag().unwrap_or_default())
+    }
+
+    /// Ties the connection to the run that the handshake found. The crate's own connection ends with that run anyway.
+    pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), NodeError> {
+        if let Self::Supplied { run_id, .. } = self {
+            let missing = "the server reports no run id, which a supplied connection needs (pass its URL instead)";
+            *run_id = Some(found.ok_or_else(|| error::unsupported(missing))?.into());
+        }
+        Ok(())
+    }
+
+    /// Sends one command.
+    pub(super) async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
+        match self {
+            Self::Own { own, .. } => own.clone().send_packed_command(cmd).await.and_then(refused),
+            Self::Supplied { .. } => {
+                // Box this path, so that it does not enlarge the future of every call.
+                let mut replies = Box::pin(self.requests(vec![cmd.clone()])).await?;
+                replies.pop().unwrap_or(Ok(Value::Nil))
+            }
+        }
+    }
+
+    /// Runs a script, and loads it if the server has forgotten it.
+    pub(super) async fn invoke(&self, invocation: &Invocation) -> RedisResult<Value> {
+        let call = invocation.encode(invocation.script.hash(), self.tag());
+        match self.request(&call).await {
+            Err(error) if error.code() == Some("NOSCRIPT") => {
+                // Box this rare path, so that it does not enlarge the future of every call.
+                Box::pin(self.load_and_run(invocation.script.load(), call)).await
+            }
+            reply => reply,
+        }
+    }
+
+    /// Loads a script and calls it in one pipeline, so that no flush comes between the two.
+    pub(super) async fn load_and_run(&self, load: Cmd, call: Cmd) -> RedisResult<Value> {
+        let mut replies = self.requests(vec![load, call]).await?.into_iter();
+        let (loaded, reply) = (replies.next(), replies.next().unwrap_or(Ok(Value::Nil)));
+        // If the script failed to load, report that error instead of the resulting `NOSCRIPT`.
+        reply.map_err(|error| loaded.and_then(Result::err).unwrap_or(error))
+    }
+
+    /// Sends commands in one round trip. A command that is refused does not hide the answers to the others.
+    ///
+    /// A pipeline travels over a single connection, so an `INFO` at its end tells which run has answered. If that is
+    /// another run, the commands fail as on a broken connection: they may have run, their answers do not count, and the
+    /// session ends (S2, S5).
+    pub(super) async fn requests(&self, cmds: Vec<Cmd>) -> RedisResult<Vec<RedisResult<Value>>> {
+        let mut pipeline = Pipeline::with_capacity(cmds.len() + 1);
+        for cmd in cmds {
+            pipeline.add_command(cmd);
+        }
+        let values = match self.clone() {
+            Self::Own { mut own, .. } => {
+                own.send_packed_commands(&pipeline, 0, pipeline.len()).await?
+            }
+            Self::Supplied { mut manager, run_id } => {
+                if run_id.is_some() {
+                    pipeline.add_command(info::command("server"));
+                }
+                let mut values = manager.send_packed_commands(&pipeline, 0, pipeline.len()).await?;
+                if let Some(run_id) = run_id
+                    && !values.pop().is_some_and(|server| info::is_from_run(&server, &run_id))
+                {
+                    return Err((ErrorKind::Io, "the server may have restarted").into());
+                }
+                values
+            }
+        };
+        Ok(values.into_iter().map(refused).collect())
+    }
+}
+
+/// Converts an error reply, which redis-rs returns as a value, into an `Err`.
+fn refused(value: Value) -> RedisResult<Value> {
+    match value {
+        Value::ServerError(error) => Err(error.into()),
+        value => Ok(value),
     }
 }
 
@@ -173,20 +262,17 @@ async fn resolve(host: (&str, u16), context: &Context) -> io::Result<Vec<SocketA
 async fn open(
     address: &Address,
     resolved: Option<&Resolved>,
-    protocol: ProtocolVersion,
+    on_push: Option<OnPush>,
     context: &Context,
-    epoch: u64,
-    liveness: &Arc<Liveness>,
 ) -> Result<RedisResult<(MultiplexedConnection, Option<Owned>)>, NodeError> {
     // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection attempt.
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
-        .set_pipeline_buffer_size(SLOTS);
-    let config = if protocol.supports_resp3() {
-        config.set_push_sender(listener(context.clone(), epoch, liveness.clone()))
-    } else {
-        config
+        .set_pipeline_buffer_size(PIPELINE_BUFFER);
+    let (config, protocol) = match on_push {
+        Some(on_push) => (config.set_push_sender(on_push), ProtocolVersion::RESP3),
+        None => (config, ProtocolVersion::RESP2),
     };
     let config = match resolved {
         Some(resolved) => config.set_dns_resolver(resolved.clone()),
@@ -245,61 +331,4 @@ fn tcp_settings() -> TcpSettings {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let tcp = tcp.set_user_timeout(USER_TIMEOUT);
     tcp
-}
-
-/// Returns the push handler. It runs on the connection's task, so it must never block or panic.
-fn listener(
-    context: Context,
-    epoch: u64,
-    liveness: Arc<Liveness>,
-) -> impl Fn(PushInfo) -> Result<(), SendError> + Send + Sync + 'static {
-    move |push| {
-        match push.kind {
-            PushKind::Disconnection => liveness.lose("the connection broke"),
-            // A push from a primary that may have been replaced is dropped. The next poll finds its vote.
-            PushKind::Message
-                if liveness.belief.get().is_none_or(|it| it.covers(context.clock.now())) =>
-            {
-                if let Some(push) = message(&context.channel, &push).and_then(codec::push) {
-                    context.inbox.push((context.index, epoch, push));
-                }
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-}
-
-/// Returns the payload if `push` is a message on `channel`.
-fn message<'a>(channel: &str, push: &'a PushInfo) -> Option<&'a str> {
-    let [on, payload] = push.data.as_slice() else {
-        return None;
-    };
-    if codec::text(on)? == channel { codec::text(payload) } else { None }
-}
-
-#[cfg(test)]
-mod tests {
-    use redis::Value;
-
-    use super::*;
-
-    fn bulk(text: &str) -> Value {
-        Value::BulkString(text.as_bytes().to_vec())
-    }
-
-    fn push(data: &[&str]) -> PushInfo {
-        PushInfo { kind: PushKind::Message, data: data.iter().map(|text| bulk(text)).collect() }
-    }
-
-    #[test]
-    fn only_messages_on_our_channel_count() {
-        assert_eq!(message("c", &push(&["c", "5 6 an id"])), Some("5 6 an id"));
-        assert_eq!(message("c", &push(&["d", "5 6 an id"])), None);
-        assert_eq!(message("c", &push(&["c"])), None);
-        assert_eq!(message("c", &push(&["c", "5 6 x", "more"])), None);
-        let unreadable = Value::BulkString(vec![b'1', b' ', 0xff]);
-        let data = vec![bulk("c"), unreadable];
-        assert_eq!(message("c", &PushInfo { kind: PushKind::Message, data }), None);
-    }
 }

@@ -4,13 +4,60 @@ use std::{fmt, net::IpAddr};
 
 use redis::{
     ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
-    parse_redis_url,
+    aio::ConnectionManager, parse_redis_url,
 };
-
-use super::discovery::Source;
 
 /// The port of a sentinel, unless its URL names one.
 const SENTINEL_PORT: u16 = 26_379;
+
+/// What a user has given as a node, which says how its server is found.
+#[derive(Clone)]
+pub(crate) enum Topology {
+    /// A server, a service's address, or a member of a cluster.
+    Address(Box<Address>),
+    /// `login` tells how to log in to the primary that the sentinels know as `service`.
+    Sentinel {
+        sentinels: Vec<Address>,
+        service: String,
+        login: Box<Address>,
+    },
+    Cluster(Vec<Address>),
+    Supplied(ConnectionManager),
+}
+
+impl Topology {
+    /// The name of the node, which has this `index` in the client's list.
+    pub(crate) fn name(&self, index: usize) -> String {
+        match self {
+            Self::Address(address) => address.name().to_owned(),
+            Self::Sentinel { sentinels, service, login } => {
+                format!("{}/{service}/{}", list("sentinel", sentinels), login.db())
+            }
+            Self::Cluster(seeds) => list("cluster", seeds),
+            Self::Supplied(_) => format!("connection {index}"),
+        }
+    }
+
+    /// Whether the crate connects by TLS.
+    #[cfg(feature = "tls")]
+    pub(crate) fn is_encrypted(&self) -> bool {
+        match self {
+            Self::Address(address) | Self::Sentinel { login: address, .. } => {
+                address.is_encrypted()
+            }
+            Self::Cluster(seeds) => seeds.iter().any(Address::is_encrypted),
+            Self::Supplied(_) => false,
+        }
+    }
+}
+
+/// The URL of several servers, in an order that does not depend on the user's.
+fn list(kind: &str, addresses: &[Address]) -> String {
+    let mut servers: Vec<_> = addresses.iter().map(Address::server).collect();
+    servers.sort_unstable();
+    let scheme = if addresses.iter().any(Address::is_encrypted) { "rediss" } else { "redis" };
+    format!("{scheme}+{kind}://{}", servers.join(","))
+}
 
 /// Splits a list of URLs at its commas, but not at those between the hosts of one URL.
 pub(crate) fn split(urls: &str) -> Vec<&str> {
@@ -28,10 +75,10 @@ pub(crate) fn split(urls: &str) -> Vec<&str> {
 }
 
 /// Parses the URL of a node. The error says what is wrong, without quoting it.
-pub(crate) fn parse(url: &str) -> Result<Source, &'static str> {
+pub(crate) fn parse(url: &str) -> Result<Topology, &'static str> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let Some((scheme, kind @ ("sentinel" | "cluster"))) = scheme.split_once('+') else {
-        return Address::parse(url).map(|address| Source::Address(Box::new(address)));
+        return Address::parse(url).map(|address| Topology::Address(Box::new(address)));
     };
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -51,7 +98,7 @@ pub(crate) fn parse(url: &str) -> Result<Source, &'static str> {
         .collect::<Result<Vec<_>, _>>()?;
     if kind == "cluster" {
         return if matches!(path, "" | "0") {
-            Ok(Source::Cluster(members))
+            Ok(Topology::Cluster(members))
         } else {
             Err("a cluster has only database 0")
         };
@@ -72,7 +119,7 @@ pub(crate) fn parse(url: &str) -> Result<Source, &'static str> {
     {
         return Err("it lists a sentinel twice");
     }
-    Ok(Source::Sentinel { sentinels: members, service: service.to_owned(), login })
+    Ok(Topology::Sentinel { sentinels: members, service: service.to_owned(), login })
 }
 
 /// The address of one server and how to log in there.
@@ -383,7 +430,7 @@ mod tests {
         ];
         for (query, expected) in cases {
             let url = format!("redis+sentinel://ann:p%2F,%40@a,b/one/3{query}");
-            let Ok(Source::Sentinel { sentinels, login, .. }) = parse(&url) else {
+            let Ok(Topology::Sentinel { sentinels, login, .. }) = parse(&url) else {
                 panic!("{url}")
             };
             assert_eq!(sentinels.iter().map(login_of).collect::<Vec<_>>(), [expected; 2]);
@@ -391,7 +438,7 @@ mod tests {
             assert_eq!(primary.name(), "redis://[::1]:7000/3");
             assert_eq!(login_of(&primary), (Some("ann"), Some("p/,@"), 3));
         }
-        let Ok(Source::Cluster(seeds)) = parse("redis+cluster://ann:p,%40@a,b") else { panic!() };
+        let Ok(Topology::Cluster(seeds)) = parse("redis+cluster://ann:p,%40@a,b") else { panic!() };
         assert!(seeds.iter().map(login_of).eq([(Some("ann"), Some("p,@"), 0); 2]));
     }
 

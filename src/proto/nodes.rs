@@ -137,7 +137,9 @@ impl Nodes {
     /// Takes the reading of a node's clock from `status`. Returns whether nothing else has changed.
     pub(crate) fn read_clock(&mut self, index: NodeIndex, status: &Status) -> bool {
         let known = &mut self.status[index];
-        if let (Ok(known), Ok(link)) = (&mut known.link, &status.link) {
+        if let (Ok(known), Ok(link)) = (&mut known.link, &status.link)
+            && known.epoch == link.epoch
+        {
             known.clock = link.clock;
         }
         known == status
@@ -176,6 +178,10 @@ impl Nodes {
     /// Why a connected node is not asked for a ticket or a first vote, if its clock is the reason.
     pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&NodeError> {
         self.clocks_ahead.contains(&index).then_some(&NodeError::ClockAhead)
+    }
+
+    pub(crate) fn status(&self, index: NodeIndex) -> &Status {
+        &self.status[index]
     }
 
     /// The connection to a node, or why there is none.

@@ -334,7 +334,7 @@ fn loss(mode: Meter<'_>, why: LeaseLost) {
 /// A call to a node failed.
 pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: Time) {
     let kind = match error {
-        NodeError::Down(_) => "down",
+        NodeError::Down(_) | NodeError::ConnectionRefused | NodeError::Replica => "down",
         NodeError::TimedOut => "timed_out",
         NodeError::Broken => "broken",
         NodeError::Refused(_) => "refused",

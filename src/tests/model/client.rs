@@ -16,7 +16,7 @@ use crate::{
         id::{ClientId, HolderId, Kind},
         message::{Op, Push, Reply},
         nodes::{Link, Nodes, Status},
-        request::{Cx, End, Hold, Request},
+        request::{Cx, End, Hold, Limit, Request, Step, Wait},
         resource::Resource,
         time::Time,
         timing::{Timing, as_millis},
@@ -103,7 +103,7 @@ impl Client {
         line.epoch = link.map_or(line.epoch, |link| link.epoch);
         self.update_nodes(cold);
         if link.is_some() {
-            self.with(now, |request, _| request.on_reconnect(node));
+            self.with(now, |request, _| request.handle_reconnect(node));
         }
     }
 
@@ -116,20 +116,20 @@ impl Client {
     pub(super) fn fail(&mut self, node: usize, error: NodeError, now: Time) -> Option<Call> {
         let (open, _) = self.lines[node].open.take()?;
         self.mishaps = self.mishaps.saturating_add(1);
-        self.with(now, |request, cx| request.on_reply(node, Err(error), cx));
+        self.with(now, |request, cx| request.handle_reply(node, Err(error), cx));
         if let Open::Sent(call) = open { Some(call) } else { None }
     }
 
     /// Polls the caller's future. Returns the token if that yields the guard.
     pub(super) fn poll(&mut self, is_try: bool, now: Time) -> Option<u64> {
         self.with(now, |request, cx| {
-            request.attend(now);
-            request.advance(cx);
-            let token = request.take(Some(Hold { auto_extend: true, max_hold: None }), cx);
-            if is_try && request.waits() && request.gives_up_at(Duration::ZERO, cx) <= now {
-                request.end(End::Done, cx);
+            request.handle_timeout(cx);
+            match request.poll_acquire(limit(is_try), Some(HOLD), cx) {
+                Step::Ready(Ok(token)) => return Some(token),
+                Step::Ready(Err(_)) if request.waits() => request.end(End::Done, cx),
+                Step::Ready(Err(_)) | Step::Until(_) => {}
             }
-            token
+            None
         })?
     }
 
@@ -138,7 +138,7 @@ impl Client {
         let Some(request) = &mut self.request else { return };
         let cx = cx(&self.nodes, now);
         for (node, line) in self.lines.iter_mut().enumerate() {
-            let Some(command) = request.transmit(node, cx) else { continue };
+            let Some(command) = request.poll_transmit(node, cx) else { continue };
             assert!(line.open.is_none(), "R1: a second call to one node");
             self.give_backs = self.give_backs.saturating_add((command.op == Op::GiveBack).into());
             let until = now.plus(command.timeout);
@@ -148,7 +148,7 @@ impl Client {
             line.stamp = command.stamp;
             line.open = Some((Open::Sent(Call { command, deadline }), until));
         }
-        request.take_events();
+        request.poll_events();
     }
 
     /// When the client has something to do next.
@@ -157,10 +157,10 @@ impl Client {
         let cx = cx(&self.nodes, now);
         let commands = self.nodes.indices().filter_map(|node| request.due(node, cx));
         let timeouts = self.lines.iter().filter_map(|line| Some(line.open.as_ref()?.1));
-        let limit = (is_try && request.waits())
-            .then(|| request.clone().gives_up_at(Duration::ZERO, cx))
-            .filter(|limit| *limit > now);
-        commands.chain(timeouts).chain(request.timer(cx)).chain(limit).min()
+        let polled = (is_try && request.waits())
+            .then(|| request.clone().poll_acquire(limit(is_try), None, cx));
+        let limit = if let Some(Step::Until(limit)) = polled { Some(limit) } else { None };
+        commands.chain(timeouts).chain(request.poll_timeout(cx)).chain(limit).min()
     }
 
     pub(super) fn is(&self, test: impl FnOnce(&Request) -> bool) -> bool {
@@ -170,6 +170,14 @@ impl Client {
     pub(super) fn holds(&self, now: Time) -> bool {
         self.is(|request| request.validity(now).is_some_and(|left| !left.is_zero()))
     }
+}
+
+const HOLD: Hold = Hold { auto_extend: true, max_hold: None };
+
+/// A try has a limit of its own, and other requests wait forever.
+fn limit(is_try: bool) -> Limit {
+    let wait = Wait::WhileMoving(is_try.then_some(Duration::ZERO));
+    Limit { wait, since: Time::ORIGIN, is_attempt: is_try }
 }
 
 fn cx(nodes: &Nodes, now: Time) -> Cx<'_> {

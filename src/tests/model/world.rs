@@ -138,7 +138,8 @@ impl World {
                 if self.scenario.lie == Lie::RestampsPushes && push.stamp > 0 {
                     push.stamp = line.stamp;
                 }
-                self.clients[me].with(now, |request, cx| request.on_push(node, epoch, push, cx));
+                self.clients[me]
+                    .with(now, |request, cx| request.handle_push(node, epoch, push, cx));
                 self.go_on(me);
             }
             Action::Stray(nth) => {
@@ -228,7 +229,7 @@ impl World {
             (client.lines[node].open.clone(), client.is_paused)
         {
             client.lines[node].open = None;
-            client.with(self.now, |request, cx| request.on_reply(node, reply, cx));
+            client.with(self.now, |request, cx| request.handle_reply(node, reply, cx));
             self.go_on(me);
         }
     }

@@ -9,7 +9,7 @@ use test_support::Server;
 use super::rig::{PATIENCE, Rig, until};
 use crate::{
     error::NodeError,
-    node::{Source, codec::Invocation},
+    node::{codec::Invocation, url::Topology},
     proto::message::{Op, Reply},
     settings::Settings,
 };
@@ -93,7 +93,7 @@ async fn somebody_elses_key_fails_the_command_and_not_the_connection() {
 async fn supplied(server: &Server) -> (Rig, ConnectionManager) {
     let client = redis::Client::open(server.url()).expect("a url");
     let manager = ConnectionManager::new(client).await.expect("a connection");
-    let rig = Rig::new(0, Source::Supplied(manager.clone()), Settings::default(), Arc::default());
+    let rig = Rig::new(0, Topology::Supplied(manager.clone()), Settings::default(), Arc::default());
     (rig.up().await, manager)
 }
 

@@ -8,10 +8,10 @@ use super::subject::{client_of, id, resource_of};
 use crate::{
     error::{NodeError, WrongServer},
     node::{
-        Call, Context, Inbox, Node, Source,
+        Context, Inbox, Node, Roster,
         codec::{self, Invocation},
-        supervisor::Roster,
-        url::Address,
+        supervisor::PendingCall,
+        url::{Address, Topology},
     },
     proto::{
         message::{Command, Op, Reply},
@@ -48,7 +48,7 @@ impl Rig {
 
     pub(super) fn new(
         index: usize,
-        source: Source,
+        source: Topology,
         settings: Settings,
         roster: Arc<Roster>,
     ) -> Self {
@@ -97,7 +97,7 @@ impl Rig {
     }
 
     /// A command of the request `request` for the lock `name`, over the present connection.
-    pub(super) fn call(&self, op: Op, request: &str, name: &str, timeout: Duration) -> Call {
+    pub(super) fn call(&self, op: Op, request: &str, name: &str, timeout: Duration) -> PendingCall {
         let (id, now, link) = (id(request), self.context.clock.now(), self.link().ok());
         let millis = link.map_or(0, |link| link.clock.at(now, 0.0) / 1000);
         let (resource, ttl, stamp) = (resource_of(&id, name), id.span(), (millis + 600_000) | 1);
@@ -120,8 +120,8 @@ impl Rig {
     }
 }
 
-pub(super) fn address(url: &str) -> Source {
-    Source::Address(Box::new(Address::parse(url).expect("a url")))
+pub(super) fn address(url: &str) -> Topology {
+    Topology::Address(Box::new(Address::parse(url).expect("a url")))
 }
 
 /// Waits until `condition` holds.

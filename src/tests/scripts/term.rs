@@ -10,7 +10,7 @@ use crate::{
     error::NodeError,
     node::{
         codec::{self, Invocation, Mark, Marker},
-        failover::{Replica, Replication},
+        info::{Replica, Replication},
     },
     testing::store::Store,
     tests::invoke,

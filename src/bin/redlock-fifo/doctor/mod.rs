@@ -94,7 +94,7 @@ fn unusable(error: &NodeError, report: &mut Report) {
         NodeError::Refused(code) if code == "NOREPLICAS" => {
             ("writes", "Bring the replicas back, or set min-replicas-to-write 0.")
         }
-        NodeError::Down(cause) if cause.contains("is a replica") => {
+        NodeError::Replica => {
             ("replication", "List only the primary. A primary and its replicas are one node.")
         }
         _ => ("reach", "Check that the server is running, and that this URL leads to the primary."),

@@ -1,0 +1,88 @@
+//! What a node knows of its client, and how it reports to the client's driver.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use tokio::sync::{Notify, mpsc};
+
+use crate::{
+    proto::{message::Push, nodes::Status, quorum::NodeIndex},
+    runtime::Clock,
+    settings::Settings,
+};
+#[cfg(feature = "test-util")]
+use {
+    futures::future::BoxFuture,
+    std::{io, net::SocketAddr},
+    tokio::io::DuplexStream,
+};
+
+/// What a node needs to know of its client.
+#[derive(Clone, Debug)]
+pub(crate) struct Context {
+    /// The node's place in the client's list.
+    pub(crate) index: NodeIndex,
+    /// The client's slot that the node serves.
+    pub(crate) slot: usize,
+    pub(crate) clock: Clock,
+    pub(crate) settings: Arc<Settings>,
+    /// The channel on which the client is notified of votes.
+    pub(crate) channel: Arc<str>,
+    /// The name of the client's connections; see [`label()`].
+    pub(crate) label: Arc<str>,
+    pub(crate) inbox: Inbox,
+    /// What takes the place of DNS and TCP in a test.
+    #[cfg(feature = "test-util")]
+    pub(crate) transport: Option<Arc<dyn Transport>>,
+}
+
+/// Name resolution and byte streams, which are all that tests replace.
+#[cfg(feature = "test-util")]
+pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
+    fn clock(&self) -> Clock;
+
+    fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
+
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<DuplexStream>>;
+}
+
+/// A push, after the node and the session that it came from.
+pub(crate) type Pushed = (NodeIndex, u64, Push);
+
+/// How the nodes reach the client's driver.
+#[derive(Clone, Debug)]
+pub(crate) struct Inbox {
+    pushes: mpsc::Sender<Pushed>,
+    /// The latest status of each node that has reported since the driver last looked.
+    reports: Arc<Mutex<BTreeMap<NodeIndex, Status>>>,
+    /// Wakes the driver.
+    pub(crate) notify: Arc<Notify>,
+}
+
+impl Inbox {
+    /// How many pushes can wait. A full inbox means that thousands of handoffs are pending.
+    const CAPACITY: usize = 16 * 1024;
+
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Pushed>) {
+        let (pushes, receiver) = mpsc::channel(Self::CAPACITY);
+        (Self { pushes, reports: Arc::default(), notify: Arc::default() }, receiver)
+    }
+
+    /// Delivers a push, or drops it if the inbox is full. The next poll then finds the vote, whereas waiting would
+    /// block the connection that the poll needs.
+    pub(crate) fn push(&self, pushed: Pushed) {
+        let _ = self.pushes.try_send(pushed);
+    }
+
+    /// Tells the driver a node's new status.
+    pub(super) fn report(&self, node: NodeIndex, status: Status) {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner).insert(node, status);
+        self.notify.notify_one();
+    }
+
+    pub(crate) fn take_reports(&self) -> BTreeMap<NodeIndex, Status> {
+        std::mem::take(&mut self.reports.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}

@@ -1,0 +1,176 @@
+//! What a client remembers of the servers that its nodes have led to. One server must not have two votes, and a server
+//! that replaces another must not vote at once (S5).
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use super::{
+    failover::Term,
+    liveness::SessionEnd,
+    session::Session,
+    timing::{REPLICA_MEMORY, UPTIME_ERROR},
+};
+use crate::{
+    proto::{quorum::NodeIndex, time::Time},
+    runtime::lock,
+};
+
+/// The servers that the nodes of one slot have reached.
+#[derive(Default)]
+pub(crate) struct Roster {
+    /// Two addresses can lead to one server, and then one failure would take two votes. Each node therefore claims the
+    /// run id of its server, and a second claim is refused.
+    claims: Mutex<BTreeMap<NodeIndex, Claim>>,
+    /// Shared by all slots of the client.
+    histories: Arc<Mutex<Histories>>,
+}
+
+/// By node and hash tag. In a cluster each slot has a tag and a server of its own; elsewhere all reach the same server.
+type Histories = BTreeMap<(NodeIndex, Option<String>), History>;
+
+struct Claim {
+    name: String,
+    run_id: Option<String>,
+}
+
+/// What a client has learned of the servers that a node has led to.
+#[derive(Default)]
+struct History {
+    former: Option<Former>,
+    /// Until when the node counts as replicated, whatever its server says. A primary that has restarted shows no trace of
+    /// its replicas, although one of them may have been promoted.
+    replicated_until: Time,
+}
+
+/// The server process that the latest session was connected to.
+struct Former {
+    run_id: Option<String>,
+    heard: Time,
+    /// When the connection ended; never, while it lasts. The server may have served other clients until then.
+    ended: Time,
+    /// Since when this server has received every command sent to the node.
+    up_since: Time,
+    /// Whether another server answered at its address while it was still connected.
+    moved: bool,
+}
+
+impl Former {
+    /// Whether a server whose earliest start is `earliest_start` certainly ran at the same time as this one.
+    fn was_beside(&self, earliest_start: Time) -> bool {
+        self.moved || earliest_start.plus(UPTIME_ERROR) <= self.heard
+    }
+}
+
+impl Roster {
+    pub(crate) fn for_another_slot(&self) -> Self {
+        Self { claims: Mutex::default(), histories: self.histories.clone() }
+    }
+
+    /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's name.
+    pub(super) fn claim(
+        &self,
+        index: NodeIndex,
+        name: &str,
+        run_id: Option<&str>,
+    ) -> Result<(), String> {
+        let mut claims = lock(&self.claims);
+        // The former claim ends even if the new one fails: otherwise two nodes that swapped their addresses would shut
+        // each other out for ever.
+        claims.remove(&index);
+        let is_same = |claim: &&Claim| run_id.is_some() && claim.run_id.as_deref() == run_id;
+        if let Some(other) = claims.values().find(is_same) {
+            return Err(other.name.clone());
+        }
+        let (name, run_id) = (name.to_owned(), run_id.map(str::to_owned));
+        claims.insert(index, Claim { name, run_id });
+        Ok(())
+    }
+
+    /// From when the server's grace runs. A replacement has missed its predecessor's commands, whatever its uptime (S5). If
+    /// both ran at the same time, the predecessor may have served other clients until now.
+    pub(super) fn start_of(
+        &self,
+        index: NodeIndex,
+        session: &Session,
+        term: Option<&Term>,
+        now: Time,
+    ) -> Time {
+        let (run, run_id) = (session.found.run, &session.found.run_id);
+        self.with_history(index, session, |history| {
+            let Some(former) = &history.former else { return run.latest_start };
+            let is_same = former.run_id == *run_id && (run_id.is_some() || !former.moved);
+            match term.zip(former.run_id.as_ref()) {
+                Some((term, former)) if term.follows(former) => run.latest_start,
+                _ if is_same => run.latest_start.max(former.up_since),
+                _ if former.was_beside(run.earliest_start) => now,
+                _ => run.latest_start.max(former.ended.min(now)),
+            }
+        })
+    }
+
+    /// Records the server of a session that ends at `ended`.
+    pub(super) fn remember_server(&self, index: NodeIndex, session: &Session, ended: Time) {
+        let former = Former {
+            run_id: session.found.run_id.clone(),
+            heard: session.liveness.last(),
+            ended,
+            up_since: session.found.run.latest_start,
+            moved: matches!(
+                session.liveness.cause(),
+                Some(SessionEnd::Moved | SessionEnd::Switched)
+            ),
+        };
+        self.with_history(index, session, |history| history.former = Some(former));
+    }
+
+    /// Records whether the server of a session has replicas at `now`.
+    pub(super) fn remember_replicas(&self, index: NodeIndex, session: &Session, now: Time) {
+        if session.found.replication.as_ref().is_some_and(|it| session.is_replicated(it)) {
+            let until = now.plus(REPLICA_MEMORY);
+            self.with_history(index, session, |history| history.replicated_until = until);
+        }
+    }
+
+    /// Whether the node has had replicas lately.
+    pub(super) fn was_replicated(&self, index: NodeIndex, session: &Session, now: Time) -> bool {
+        self.with_history(index, session, |history| now < history.replicated_until)
+    }
+
+    fn with_history<T>(
+        &self,
+        index: NodeIndex,
+        session: &Session,
+        act: impl FnOnce(&mut History) -> T,
+    ) -> T {
+        let mut histories = lock(&self.histories);
+        let tag = session.connection.tag().map(str::to_owned);
+        act(histories.entry((index, tag)).or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_claimed_by_one_node_only() {
+        let roster = Roster::default();
+        assert_eq!(roster.claim(0, "a", Some("x")), Ok(()));
+        assert_eq!(roster.claim(1, "b", Some("x")), Err("a".to_owned()));
+        assert_eq!(roster.claim(0, "a", Some("x")), Ok(()));
+        assert_eq!(roster.claim(0, "a", Some("y")), Ok(()));
+        assert_eq!(roster.claim(1, "b", Some("x")), Ok(()));
+    }
+
+    #[test]
+    fn nodes_that_swapped_their_addresses_find_each_other_again() {
+        let roster = Roster::default();
+        assert_eq!(roster.claim(0, "a", Some("x")), Ok(()));
+        assert_eq!(roster.claim(1, "b", Some("y")), Ok(()));
+        assert!(roster.claim(0, "a", Some("y")).is_err());
+        assert_eq!(roster.claim(1, "b", Some("x")), Ok(()));
+        assert_eq!(roster.claim(0, "a", Some("y")), Ok(()));
+    }
+}

@@ -1,0 +1,379 @@
+//! What a server says of itself in `INFO`: its identity, its replication, and whether it evicts keys.
+
+use std::time::Duration;
+
+use redis::{Cmd, RedisResult, Value, cmd};
+
+use super::error;
+use crate::{error::NodeError, proto::time::Time};
+
+/// The command that asks for one section of `INFO`.
+pub(super) fn command(section: &str) -> Cmd {
+    let mut info = cmd("INFO");
+    info.arg(section);
+    info
+}
+
+/// What a server reports of its replication.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Replication {
+    pub(crate) is_primary: bool,
+    /// Names the stream of writes that the server makes or follows.
+    pub(crate) id: String,
+    /// The stream that this one continues without a gap: since a promotion, or since a demotion that lost nothing.
+    pub(crate) former_id: Option<String>,
+    /// How far the stream has got.
+    pub(crate) offset: u64,
+    pub(crate) replicas: Vec<Replica>,
+    /// Whether the server has had a replica lately, or a backup.
+    pub(crate) has_backlog: bool,
+}
+
+/// A replica, as its primary sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Replica {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    /// How much of the stream it has acknowledged.
+    pub(crate) offset: u64,
+}
+
+impl Replication {
+    /// Whether the server has a replica, or has been one.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.former_id.is_some() || !self.replicas.is_empty()
+    }
+
+    /// How much of the stream all replicas have acknowledged; `None` if no replica is attached.
+    pub(super) fn acknowledged(&self) -> Option<u64> {
+        self.replicas.iter().map(|replica| replica.offset).min()
+    }
+}
+
+/// The oldest supported version.
+const OLDEST: (u32, u32) = (6, 2);
+
+/// A server's identity, as reported by `INFO`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Identity {
+    /// Identifies this run of the server; `None` if the server reports no run id.
+    pub(super) run_id: Option<String>,
+    uptime: Uptime,
+    pub(super) is_in_cluster: bool,
+    pub(super) is_replica: bool,
+    pub(super) replication: Option<Replication>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Uptime {
+    /// The wall clock was set back to before the server started.
+    Negative,
+    Seconds(u64),
+    /// The server reports no uptime, and is treated as just started.
+    Unsaid,
+}
+
+impl Identity {
+    /// Parses the *server* and *replication* sections, and rejects a server that cannot be a node.
+    pub(super) fn of(
+        server: RedisResult<Value>,
+        replication: RedisResult<Value>,
+    ) -> Result<Self, NodeError> {
+        let server = info_text(&error::required(server, "info")?)?;
+        let replication = error::required(replication, "info")?;
+        let server = |key| field(&server, key);
+        let version = server("redis_version").ok_or_else(error::not_redis)?;
+        let valkey = server("valkey_version").is_some() || server("server_name") == Some("valkey");
+        if !valkey && parse_version(version) < Some(OLDEST) {
+            let version = Some(version).filter(|version| is_version(version)).unwrap_or("unknown");
+            return Err(too_old(version));
+        }
+        // Valkey 8 renamed this field.
+        let mode = server("redis_mode").or_else(|| server("server_mode"));
+        if mode == Some("sentinel") {
+            return Err(error::unsupported(
+                "the server is a sentinel (use a redis+sentinel:// URL)",
+            ));
+        }
+        let uptime = server("uptime_in_seconds").and_then(|uptime| uptime.parse::<i64>().ok());
+        let uptime =
+            uptime.map(|uptime| u64::try_from(uptime).map_or(Uptime::Negative, Uptime::Seconds));
+        Ok(Self {
+            run_id: server("run_id").map(str::to_owned),
+            uptime: uptime.unwrap_or(Uptime::Unsaid),
+            is_in_cluster: mode == Some("cluster"),
+            is_replica: matches!(
+                field(&info_text(&replication)?, "role"),
+                Some("slave" | "replica")
+            ),
+            replication: self::replication(&replication),
+        })
+    }
+
+    /// The latest time at which the server can have started. The uptime counts whole wall-clock seconds, and `into` is
+    /// how far into the current second the server answered.
+    pub(super) fn up_since(&self, received: Time, into: Duration) -> Time {
+        match self.uptime {
+            Uptime::Seconds(seconds) => {
+                let up = Duration::from_secs(seconds) + into;
+                received.minus(up.saturating_sub(SECOND))
+            }
+            Uptime::Unsaid | Uptime::Negative => received,
+        }
+    }
+
+    /// The earliest time at which the server can have started. The server answered after `sent`, and a new second may
+    /// have begun between its reports of the uptime and the time.
+    pub(super) fn earliest_start(&self, sent: Time, received: Time, into: Duration) -> Time {
+        match self.uptime {
+            Uptime::Seconds(seconds) => sent.minus(Duration::from_secs(seconds) + into + SECOND),
+            Uptime::Unsaid => self.up_since(received, into),
+            Uptime::Negative => Time::default(),
+        }
+    }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Parses a reply to `INFO replication`. Returns `None` if fields are missing, as on some managed services.
+pub(super) fn replication(reply: &Value) -> Option<Replication> {
+    let info = info_text(reply).ok()?;
+    let replica = |line: &str| {
+        let fields = line
+            .strip_prefix("slave")?
+            .trim_start_matches(|it: char| it.is_ascii_digit())
+            .strip_prefix(':')?;
+        let field = |key| fields.trim().split(',').find_map(|field| field.strip_prefix(key));
+        // A replica that is still loading has acknowledged nothing.
+        let offset = field("offset=").filter(|_| field("state=") == Some("online"));
+        // A backup tool, such as `redis-cli --rdb`, is listed without a port, and cannot be promoted.
+        let port = field("port=")?.parse().ok().filter(|port| *port != 0)?;
+        let host = field("ip=")?.to_owned();
+        Some(Replica { host, port, offset: offset.and_then(|it| it.parse().ok()).unwrap_or(0) })
+    };
+    let former_id = field(&info, "master_replid2")?;
+    Some(Replication {
+        is_primary: field(&info, "role")? == "master",
+        id: field(&info, "master_replid")?.to_owned(),
+        former_id: former_id.bytes().any(|digit| digit != b'0').then(|| former_id.to_owned()),
+        offset: field(&info, "master_repl_offset")?.parse().ok()?,
+        replicas: info.lines().filter_map(replica).collect(),
+        has_backlog: field(&info, "repl_backlog_active") == Some("1"),
+    })
+}
+
+/// Whether this reply to `INFO server` comes from the run `run_id`.
+pub(super) fn is_from_run(reply: &Value, run_id: &str) -> bool {
+    info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
+}
+
+fn info_text(reply: &Value) -> Result<String, NodeError> {
+    match reply {
+        // The reply includes the path of the server's binary, which need not be UTF-8.
+        Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
+        Value::VerbatimString { text, .. } => Ok(text.clone()),
+        _ => Err(error::not_redis()),
+    }
+}
+
+fn field<'a>(info: &'a str, key: &str) -> Option<&'a str> {
+    let mut fields = info.lines().filter_map(|line| line.split_once(':'));
+    fields.find(|(name, _)| *name == key).map(|(_, value)| value.trim())
+}
+
+fn too_old(version: &str) -> NodeError {
+    error::unsupported(format!("the server is too old: {version} (6.2 or later is required)"))
+}
+
+fn parse_version(version: &str) -> Option<(u32, u32)> {
+    let mut parts = version.split('.');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+fn is_version(text: &str) -> bool {
+    let sound = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
+    text.len() <= 32 && text.bytes().all(sound)
+}
+
+/// How a server drops keys when its memory is full. All keys of this crate have a ttl, so every policy that drops keys
+/// may drop them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Eviction {
+    pub(super) policy: String,
+    /// The memory limit in bytes at which eviction starts.
+    pub(super) maxmemory: u64,
+}
+
+impl Eviction {
+    /// Reads the section *memory*. A missing value is no reason to refuse a node or to warn: a proxy may not know the
+    /// section.
+    pub(super) fn of(memory: RedisResult<Value>) -> Option<Self> {
+        let memory = info_text(&memory.ok()?).ok()?;
+        let policy = field(&memory, "maxmemory_policy").filter(|policy| is_policy(policy))?;
+        let maxmemory = field(&memory, "maxmemory")?.parse().ok()?;
+        // Without a limit, which is a server's default, the memory is never full, whatever the policy.
+        (policy != "noeviction" && maxmemory > 0)
+            .then(|| Self { policy: policy.to_owned(), maxmemory })
+    }
+}
+
+/// Whether `text` looks like a policy name. The name is logged, so arbitrary server output must not pass.
+fn is_policy(text: &str) -> bool {
+    let sound = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
+    (1..=32).contains(&text.len()) && text.bytes().all(sound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SERVER: &str = "# Server\r\nredis_version:7.0.15\r\nredis_mode:standalone\r\n\
+        run_id:0123abcd\r\nexecutable:/usr/bin/a:b\r\nuptime_in_seconds:31\r\n";
+    const MASTER: &str = "# Replication\r\nrole:master\r\n";
+
+    fn bulk(text: &str) -> RedisResult<Value> {
+        Ok(Value::BulkString(text.as_bytes().to_vec()))
+    }
+
+    fn identity(server: &str, replication: &str) -> Result<Identity, NodeError> {
+        Identity::of(bulk(server), bulk(replication))
+    }
+
+    #[test]
+    fn a_master_is_known_by_its_run_and_uptime() {
+        let found = identity(SERVER, MASTER).expect("a node");
+        assert_eq!(found.run_id.as_deref(), Some("0123abcd"));
+        let now = Time::default().plus(Duration::from_secs(100));
+        assert_eq!(now.since(found.up_since(now, Duration::ZERO)), Duration::from_secs(30));
+    }
+
+    #[test]
+    fn a_server_never_seems_to_have_started_before_it_did() {
+        let now = Time::default().plus(Duration::from_secs(100));
+        for server in [
+            SERVER.replace(":31", ":0"),
+            SERVER.replace(":31", ":-4"),
+            SERVER.replace("uptime", "up"),
+        ] {
+            assert_eq!(
+                identity(&server, MASTER).expect("a node").up_since(now, Duration::ZERO),
+                now
+            );
+        }
+    }
+
+    #[test]
+    fn a_server_that_cannot_be_a_node_is_told_apart() {
+        let sentinel = "the server is a sentinel (use a redis+sentinel:// URL)";
+        let cases = [
+            (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
+            (SERVER.replace("7.0.15", "hunter 2"), MASTER, too_old("unknown")),
+            (SERVER.replace("redis_version", "x"), MASTER, error::not_redis()),
+            (SERVER.replace("standalone", "sentinel"), MASTER, error::unsupported(sentinel)),
+        ];
+        for (server, replication, expected) in cases {
+            assert_eq!(identity(&server, replication), Err(expected), "{server}");
+        }
+        for version in ["6.2.0", "6.2", "8.0.0-rc1", "10.1"] {
+            assert!(identity(&SERVER.replace("7.0.15", version), MASTER).is_ok(), "{version}");
+        }
+        let valkey = SERVER.replace("7.0.15", "x") + "valkey_version:9.0.0\r\n";
+        let valkey = valkey.replace("redis_mode", "server_mode");
+        assert!(identity(&valkey, MASTER).is_ok());
+    }
+
+    #[test]
+    fn replicas_and_members_of_a_cluster_are_recognized() {
+        let kind = |server: &str, replication| {
+            let found = identity(server, replication).expect("a server");
+            (found.is_in_cluster, found.is_replica)
+        };
+        assert_eq!(kind(SERVER, MASTER), (false, false));
+        for role in ["role:slave\r\n", "role:replica\r\n"] {
+            assert_eq!(kind(SERVER, role), (false, true));
+        }
+        let cluster = SERVER.replace("standalone", "cluster");
+        for server in [cluster.replace("redis_mode", "server_mode"), cluster] {
+            assert_eq!(kind(&server, MASTER), (true, false));
+        }
+    }
+
+    const LONE: &str = "# Replication\r\nrole:master\r\nconnected_slaves:0\r\nmaster_replid:ab12\r\n\
+        master_replid2:0000\r\nmaster_repl_offset:70\r\nsecond_repl_offset:-1\r\nrepl_backlog_active:0\r\n";
+
+    fn replication_of(info: &str) -> Option<Replication> {
+        replication(&Value::BulkString(info.as_bytes().to_vec()))
+    }
+
+    #[test]
+    fn replication_is_in_use_after_a_promotion_or_a_replica() {
+        let of = |info: &str| replication_of(info).expect("all fields");
+        let lone = Replication {
+            is_primary: true,
+            id: "ab12".to_owned(),
+            offset: 70,
+            ..Replication::default()
+        };
+        assert_eq!(of(LONE), lone);
+        assert!(!lone.has_peers());
+        let (promoted, left) =
+            (of(&LONE.replace(":0000", ":00c0")), of(&LONE.replace("active:0", "active:1")));
+        assert_eq!(promoted.former_id.as_deref(), Some("00c0"));
+        assert!(promoted.has_peers() && left.has_backlog);
+        let replica = of(&(LONE.replace("role:master", "role:slave") + "slave_repl_offset:70\r\n"));
+        assert_eq!(replica, Replication { is_primary: false, ..lone });
+    }
+
+    #[test]
+    fn only_a_replica_that_is_online_has_acknowledged_anything() {
+        let info = format!(
+            "{LONE}slave0:ip=10.0.0.1,port=6380,state=online,offset=56,lag=0\r\n\
+             slave1:ip=::1,port=6381,state=wait_bgsave,offset=56,lag=0\r\n\
+             slave2:ip=10.0.0.9,port=0,state=wait_bgsave,offset=0,lag=0\r\n\
+             slave12:ip=db.example,port=6382,state=online,offset=70,lag=1,type=replica\r\n"
+        );
+        let expected = [("10.0.0.1", 6380, 56), ("::1", 6381, 0), ("db.example", 6382, 70)]
+            .map(|(host, port, offset)| Replica { host: host.to_owned(), port, offset });
+        assert_eq!(replication_of(&info).expect("all fields").replicas, expected);
+    }
+
+    #[test]
+    fn replication_is_unknown_if_a_field_is_missing() {
+        for field in ["role:", "master_replid:", "master_replid2:", "master_repl_offset:"] {
+            assert_eq!(replication_of(&LONE.replace(field, "other:")), None, "{field}");
+        }
+        assert_eq!(replication(&Value::Nil), None);
+    }
+
+    fn found(maxmemory: &str, policy: &str) -> Option<Eviction> {
+        let memory = format!(
+            "# Memory\r\nused_memory:1\r\nmaxmemory:{maxmemory}\r\nmaxmemory_human:0B\r\n\
+             maxmemory_policy:{policy}\r\n"
+        );
+        Eviction::of(Ok(Value::BulkString(memory.into_bytes())))
+    }
+
+    #[test]
+    fn every_policy_but_one_drops_keys_with_a_ttl() {
+        for policy in ["allkeys-lru", "allkeys-random", "volatile-lfu", "volatile-ttl"] {
+            let eviction = found("1000", policy).expect(policy);
+            assert_eq!((&*eviction.policy, eviction.maxmemory), (policy, 1000));
+        }
+        assert_eq!(found("1000", "noeviction"), None);
+    }
+
+    #[test]
+    fn without_a_limit_nothing_is_dropped() {
+        assert_eq!(found("0", "allkeys-lru"), None);
+    }
+
+    #[test]
+    fn what_is_not_said_properly_is_not_repeated() {
+        for (maxmemory, policy) in [("", "allkeys-lru"), ("1000", ""), ("1000", "a\u{1b}[2J")] {
+            assert_eq!(found(maxmemory, policy), None, "{maxmemory} {policy}");
+        }
+        assert_eq!(found("1000", &"a".repeat(33)), None);
+        assert_eq!(Eviction::of(Ok(Value::Map(vec![]))), None);
+        assert_eq!(Eviction::of(Ok(Value::BulkString(vec![]))), None);
+    }
+}

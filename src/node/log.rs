@@ -1,0 +1,97 @@
+//! What a node logs about its connections. Each warning is given once, or less and less often.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{liveness::SessionEnd, session::Session, timing::CONNECT};
+use crate::{
+    error::NodeError,
+    proto::time::Time,
+    telemetry::{self, Connected},
+};
+
+/// How many causes of one outage are logged as warnings at most.
+const MOST_CAUSES: usize = 8;
+
+/// What has already been logged about one node.
+pub(super) struct NodeLog {
+    name: Arc<str>,
+    /// When the current outage began, and the causes that were logged for it.
+    down_since: Option<Time>,
+    causes: Vec<NodeError>,
+    /// Whether the warnings were given that this node must be polled, and that it hides its replication.
+    is_polled: bool,
+    hides_replication: bool,
+    /// Identifies the last term whose failover was logged.
+    failover: u64,
+}
+
+impl NodeLog {
+    pub(super) fn new(name: Arc<str>) -> Self {
+        telemetry::node_known(&name);
+        Self {
+            name,
+            down_since: None,
+            causes: Vec::new(),
+            is_polled: false,
+            hides_replication: false,
+            failover: 0,
+        }
+    }
+
+    /// Logs a new session. `short_lived` sessions have come before it. The node counts as up while the result lives.
+    pub(super) fn connected(
+        &mut self,
+        session: &Session,
+        short_lived: u32,
+        now: Time,
+    ) -> Connected {
+        let found = &session.found;
+        let must_poll = !found.listens && (session.endpoint.can_push() || session.is_supplied());
+        if must_poll && !std::mem::replace(&mut self.is_polled, true) {
+            telemetry::polled(&self.name, session.is_supplied());
+        }
+        if found.replication.is_none() && !std::mem::replace(&mut self.hides_replication, true) {
+            telemetry::replication_unknown(&self.name);
+        }
+        let away = self.down_since.take().map(|down| now.since(down));
+        let connected =
+            Connected::new(self.name.clone(), session.epoch, away, is_news(short_lived));
+        if let Some(eviction) = &found.eviction {
+            telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
+        }
+        connected
+    }
+
+    pub(super) fn lost(&mut self, end: SessionEnd, short_lived: u32, now: Time) {
+        (self.down_since, self.causes) = (Some(now), vec![end.into()]);
+        let is_news = is_news(short_lived) && end != SessionEnd::Replicated;
+        telemetry::node_lost(&self.name, end.text(), short_lived, is_news);
+    }
+
+    /// Warns once per cause in an outage. Further transient causes are logged only if they outlast a quick restart.
+    pub(super) fn failed(&mut self, error: &NodeError, now: Time) {
+        let lasts = now.since(*self.down_since.get_or_insert(now)) >= CONNECT;
+        let wrong = matches!(error, NodeError::WrongServer(_));
+        let news = self.causes.is_empty() || wrong || lasts;
+        let news = news && self.causes.len() < MOST_CAUSES && !self.causes.contains(error);
+        match error {
+            NodeError::WrongServer(problem) if news => telemetry::not_a_node(&self.name, problem),
+            error => telemetry::not_reachable(&self.name, error, news),
+        }
+        if news {
+            self.causes.push(error.clone());
+        }
+    }
+
+    /// Logs the failover that began the term `id`, once. Locks resume after `left`.
+    pub(super) fn failover(&mut self, id: u64, left: Duration) {
+        if std::mem::replace(&mut self.failover, id) != id {
+            telemetry::failover(&self.name, left);
+        }
+    }
+}
+
+/// Whether a connection that keeps ending is worth another warning.
+fn is_news(short_lived: u32) -> bool {
+    short_lived < 4 || short_lived.is_power_of_two()
+}

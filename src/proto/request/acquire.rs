@@ -1,0 +1,312 @@
+//! When a request gets the lock, and when it gives up (R2, R9, R10, R11).
+
+use std::time::Duration;
+
+use super::{
+    Answer, Aside, Cx, End, Failure, Hold, Lease, Phase, Polled, Request, Step, Tally, WAITING,
+};
+use crate::{
+    error::{ErrorKind, NodeError},
+    proto::{
+        event::EventKind,
+        time::Time,
+        vote::{Standing, Vote},
+    },
+};
+
+/// How long a request waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wait {
+    /// For this long in all.
+    AtMost(Duration),
+    /// For this long without moving up in line; `None` means forever.
+    WhileMoving(Option<Duration>),
+}
+
+impl Wait {
+    pub(crate) const FOREVER: Self = Self::WhileMoving(None);
+    pub(crate) const ONE_ATTEMPT: Self = Self::AtMost(Duration::ZERO);
+}
+
+/// The one limit on a wait, whatever is in the way.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limit {
+    pub(crate) wait: Wait,
+    pub(crate) since: Time,
+    /// Whether the call as a whole is a single attempt. A call for several names begins with tries even if it is not.
+    pub(crate) is_attempt: bool,
+}
+
+impl Limit {
+    /// When the wait ends, if the request last made progress at `moved`.
+    pub(crate) fn end(self, moved: Time) -> Time {
+        match self.wait {
+            Wait::AtMost(duration) => self.since.plus(duration),
+            Wait::WhileMoving(Some(duration)) => moved.plus(duration),
+            Wait::WhileMoving(None) => Time::NEVER,
+        }
+    }
+
+    /// When the wait ends, whatever progress it makes.
+    pub(crate) fn deadline(self) -> Time {
+        self.end(Time::NEVER)
+    }
+}
+
+impl Request {
+    /// Makes the request the holder if its turn has come, and returns the fencing token. Without `hold`, no guard gets the
+    /// lease yet. A try fails with `TimedOut` if another request is in its way.
+    pub(crate) fn poll_acquire(
+        &mut self,
+        limit: Limit,
+        hold: Option<Hold>,
+        cx: Cx<'_>,
+    ) -> Polled<u64> {
+        self.attend(cx.now);
+        if let Some(token) = self.take(hold, cx) {
+            return Step::Ready(Ok(token));
+        }
+        let (end, obstacles) = (self.gives_up_at(limit, cx), self.obstacles(cx));
+        let is_over = end <= cx.now;
+        let is_fatal = |error: &NodeError| self.is_try || is_over || error.is_lasting();
+        let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
+        // A try says that the lock is taken only if it has seen another request.
+        let is_unknown = is_over && self.is_try && !self.has_seen_rival_since(Time::ORIGIN);
+        Step::Ready(Err(match self.ended() {
+            Some(End::NotFree) => self.timed_out(limit, cx),
+            Some(_) => ErrorKind::ShutDown.into(),
+            None if is_unknown || !self.quorum().possible_without(fatal) => {
+                Failure::NoQuorum(obstacles)
+            }
+            None if is_over => self.timed_out(limit, cx),
+            None => return Step::Until(end),
+        }))
+    }
+
+    /// Whether a quorum has recorded the ticket. Fails if `most` waiters or more are ahead, or too few nodes answer.
+    pub(crate) fn poll_enqueue(&mut self, limit: Limit, most: u64, cx: Cx<'_>) -> Polled<()> {
+        self.attend(cx.now);
+        let (end, tally) = (self.gives_up_at(limit, cx), self.record_tally(cx));
+        let is_last = limit.is_attempt || end <= cx.now;
+        let fatal = tally.failures.iter().filter(|(_, it)| is_last || it.is_lasting()).count();
+        Step::Ready(match self.recorded() {
+            _ if self.ended().is_some() => Err(ErrorKind::ShutDown.into()),
+            Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }.into()),
+            Some(_) => Ok(()),
+            None if !self.quorum().possible_without(fatal) => Err(Failure::NoQuorum(tally)),
+            None if end <= cx.now => Err(self.timed_out(limit, cx)),
+            None => return Step::Until(end),
+        })
+    }
+
+    /// Makes the request ask as often as the first waiter does.
+    pub(crate) fn follow(&mut self) {
+        self.is_followed = true;
+    }
+
+    /// Notes that the client's earlier requests have all left the line.
+    pub(crate) fn become_foremost(&mut self) {
+        self.is_foremost = true;
+    }
+
+    /// Notes that the caller is polled. A request that stood aside for lack of that comes back with its number (C4).
+    fn attend(&mut self, now: Time) {
+        if self.phase == Phase::Aside(Aside::Unpolled) {
+            (self.phase, self.moved) = (WAITING, now);
+        }
+    }
+
+    /// Makes the request the holder if its turn has come, and returns the fencing token. Without `hold`, no guard gets the
+    /// lease yet, and it is renewed until then.
+    fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
+        let token = self.fresh_grant(cx)?;
+        let (now, ttl) = (cx.now, self.ttl);
+        let lease = Box::new(Lease {
+            token,
+            since: now,
+            ttl,
+            renews: true,
+            has_guard: false,
+            keep_until: now.plus(ttl),
+            max_hold_end: None,
+            doubt: None,
+            renewed_until: self.trusted_until(now)?,
+        });
+        self.phase = Phase::Held(lease);
+        if let Some(hold) = hold {
+            self.hold(hold, now);
+        }
+        for vote in &mut self.votes {
+            vote.is_prompted &= !matches!(vote.standing, Standing::Waiting { .. });
+            // A holder gives nothing back, but must ask before it counts that vote again.
+            if vote.standing == Standing::Outranked {
+                vote.standing = Standing::Unknown;
+            }
+        }
+        self.events.push(EventKind::Acquired { token, wait: now.since(self.made) });
+        Some(token)
+    }
+
+    /// The fencing token, if the request may become the holder: a quorum of its votes count and have the token (R9).
+    pub(super) fn grant(&self, now: Time) -> Option<u64> {
+        let Phase::Waiting { scan, .. } = &self.phase else { return None };
+        let has_room = || scan.as_ref().is_some_and(|scan| scan.has_room(self.listed()));
+        self.token(now).filter(|_| !self.needs_scan() || has_room())
+    }
+
+    /// Like `grant`, but only while half of the validity is left. After a pause, the next answers bring that back.
+    pub(super) fn fresh_grant(&self, cx: Cx<'_>) -> Option<u64> {
+        let least = cx.now.plus(cx.timing.least_validity(self.ttl));
+        self.grant(cx.now).filter(|_| self.trusted_until(cx.now) >= Some(least))
+    }
+
+    /// The lowest value that a quorum's counters have reached, and had not passed when their votes began to count (R9).
+    fn token(&self, now: Time) -> Option<u64> {
+        let is_agreed = |token: &u64| {
+            let has_it =
+                self.trusted(now).filter(|trust| (trust.first..=trust.seen).contains(token));
+            has_it.count() >= self.quorum().size()
+        };
+        self.trusted(now).map(|trust| trust.first).filter(is_agreed).min()
+    }
+
+    /// What every command raises the node's counter to (R8). If a quorum of votes has no token, that is the highest of
+    /// their counters: any quorum can agree on it, whichever node fails meanwhile.
+    pub(super) fn floor(&self, now: Time) -> u64 {
+        let highest =
+            || self.trusted_until(now).and(self.trusted(now).map(|trust| trust.first).max());
+        let token = match &self.phase {
+            Phase::Held(lease) => Some(lease.token),
+            _ => self.token(now).or_else(highest),
+        };
+        self.number.max(token).unwrap_or(0)
+    }
+
+    /// Once a quorum has recorded the ticket, how many waiters that quorum shows ahead of it (F1, R10).
+    pub(crate) fn recorded(&self) -> Option<u64> {
+        self.quorum().reached(
+            self.votes.iter().filter(|vote| self.is_recorded(vote)).filter_map(Vote::ahead),
+        )
+    }
+
+    /// For each node, whether it has recorded the ticket, and if not, why.
+    fn record_tally(&self, cx: Cx<'_>) -> Tally {
+        self.tally(cx, |node, vote| match self.failure(node, cx) {
+            Some(error) => Answer::Fails(error.clone()),
+            None if self.is_recorded(vote) || self.number.is_none() && vote.ahead().is_some() => {
+                Answer::Agrees
+            }
+            None => Answer::Open,
+        })
+    }
+
+    fn is_recorded(&self, vote: &Vote) -> bool {
+        self.number.is_some_and(|own| match vote.standing {
+            Standing::Waiting { number, .. } => number == own,
+            Standing::Voted { counter, .. } => counter >= own,
+            _ => false,
+        })
+    }
+
+    /// Whether so many nodes are failing that no quorum is left.
+    pub(super) fn is_cut_off(&self, cx: Cx<'_>) -> bool {
+        !self.quorum().possible_without(self.failing(cx))
+    }
+
+    /// For each node, whether it can help to grant this request, and if not, why.
+    fn obstacles(&self, cx: Cx<'_>) -> Tally {
+        self.tally(cx, |node, vote| match (self.failure(node, cx), &vote.standing) {
+            (Some(error), _) => Answer::Fails(error.clone()),
+            // A request that stands aside has only sent releases.
+            (None, Standing::Waiting { .. } | Standing::Released { .. }) => Answer::Agrees,
+            (None, Standing::Voted { counter, .. }) => match cx.nodes.grace(node, cx.now) {
+                Some(grace) if vote.trust(cx.now).is_none() => Answer::Fails(grace),
+                _ if *counter < self.floor(cx.now) => Answer::Open,
+                _ => Answer::Agrees,
+            },
+            (None, _) => Answer::Open,
+        })
+    }
+
+    /// When the request gives up. The result may change until it has passed.
+    fn gives_up_at(&mut self, time_limit: Limit, cx: Cx<'_>) -> Time {
+        let without_moving = match time_limit.wait {
+            Wait::WhileMoving(Some(duration)) => duration,
+            Wait::WhileMoving(None) | Wait::AtMost(_) => Duration::MAX,
+        };
+        self.stalls_at(without_moving, cx).min(time_limit.deadline())
+    }
+
+    /// When the request will have waited for `without_moving` at one position. A try has a limit of its own (R11).
+    ///
+    /// What the request knows of the line may be older than its limit. On reaching the limit it therefore asks all nodes
+    /// again, and gives up if their answers show that it is still stuck (R2). Without a quorum, it gives up once the
+    /// outage itself has lasted as long as the limit.
+    fn stalls_at(&mut self, without_moving: Duration, cx: Cx<'_>) -> Time {
+        let Cx { now, nodes, timing, driver_ran } = cx;
+        self.note_outage(cx);
+        let limit = if self.is_try { timing.try_limit() } else { without_moving };
+        // A waiter sits out a grace. A try does not wait for a rival that does so.
+        let paused_until = if self.is_try { Time::ORIGIN } else { nodes.paused_until() };
+        let end = self.moved.max(paused_until).plus(limit);
+        if now < end {
+            return end;
+        }
+        if self.checked < Some(end) {
+            self.checked = Some(now);
+            self.votes.iter_mut().for_each(|vote| vote.is_prompted |= vote.failure.is_none());
+        }
+        match self.outage {
+            _ if self.is_stuck() => end,
+            Some((began, seen)) if seen >= now.min(began.plus(limit)) => began.plus(limit),
+            // The answers will come or time out, provided that the driver runs.
+            _ => self
+                .checked
+                .unwrap_or(now)
+                .max(driver_ran)
+                .plus(without_moving.max(timing.try_limit())),
+        }
+    }
+
+    /// Records whether the request is without a quorum. An outage ends when a quorum has answered.
+    pub(super) fn note_outage(&mut self, cx: Cx<'_>) {
+        let known_as_of = self.known_as_of();
+        self.outage = self.outage.filter(|(began, _)| *began >= known_as_of);
+        if self.is_cut_off(cx) {
+            // A silent node is found out only after a timeout.
+            let noticed = cx.now.minus(cx.timing.timeout(self.ttl)).max(known_as_of);
+            self.outage = Some((self.outage.map_or(noticed, |(began, _)| began), cx.now));
+        }
+    }
+
+    /// Whether a quorum has answered since the request reached its limit, and another request is still in the way.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.checked.is_some_and(|at| self.known_as_of() >= at && self.has_seen_rival_since(at))
+    }
+
+    /// Whether an answer to a command sent at `time` or later has shown another request in the way.
+    fn has_seen_rival_since(&self, time: Time) -> bool {
+        let shows_rival = |vote: &Vote| vote.is_denied() && vote.known_as_of >= time;
+        self.votes.iter().any(shows_rival)
+            || matches!(&self.phase, Phase::Waiting { scan: Some(scan), .. } if scan.is_full(self.listed()))
+    }
+
+    /// The time as of which the request knows the line on a quorum of the nodes.
+    fn known_as_of(&self) -> Time {
+        self.quorum().reached(self.votes.iter().map(|vote| vote.known_as_of)).unwrap_or_default()
+    }
+
+    fn timed_out(&self, limit: Limit, cx: Cx<'_>) -> Failure {
+        let (position, holder_ttl) = (self.position(), self.blocked_for(cx.now));
+        ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(limit.since) }.into()
+    }
+
+    /// The time left on whatever is in the way, as the nodes last reported it.
+    fn blocked_for(&self, now: Time) -> Option<Duration> {
+        let left = self.votes.iter().filter_map(|vote| match vote.standing {
+            Standing::Waiting { blocked_until, .. } => Some(blocked_until.since(now)),
+            _ => None,
+        });
+        self.quorum().earliest(left.clone()).or(left.max())
+    }
+}

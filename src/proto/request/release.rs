@@ -1,0 +1,111 @@
+//! The end of a request, and the release of its votes and places (C1, C3).
+
+use super::{Answer, Cx, End, Failure, Phase, Polled, Request, Step, Tally};
+use crate::{
+    error::{ErrorKind, LeaseLost, NodeError},
+    proto::{
+        event::EventKind,
+        quorum::NodeIndex,
+        time::Time,
+        vote::{Standing, Vote},
+    },
+};
+
+impl Request {
+    /// Ends the request, and tells whether a quorum has confirmed the release. The result is false if too many nodes no
+    /// longer had the lease.
+    pub(crate) fn poll_release(&mut self, cx: Cx<'_>) -> Polled<bool> {
+        self.end(End::Done, cx);
+        match (self.loss(), self.release_outcome(cx)) {
+            (Some(why), _) => Step::Ready(Err(ErrorKind::Lost(why).into())),
+            (None, Some(outcome)) => Step::Ready(outcome.map_err(Failure::NoQuorum)),
+            (None, None) => Step::Until(self.poll_timeout(cx).unwrap_or(Time::NEVER)),
+        }
+    }
+
+    /// Ends the request, unless it has ended. From now on it only releases.
+    pub(crate) fn end(&mut self, end: End, cx: Cx<'_>) {
+        let (now, position) = (cx.now, self.position);
+        let event = match (&self.phase, end) {
+            (Phase::Ended(_), _) => return,
+            (Phase::Held(lease), End::Lost(why)) => {
+                let fault = |node: NodeIndex| {
+                    let denial = self.votes[node].is_denied().then_some(NodeError::NoLease);
+                    Some((node, self.failure(node, cx).cloned().or(denial)?))
+                };
+                // This includes the votes that have run out.
+                let ended = self.trusted_until(Time::ORIGIN).filter(|_| why == LeaseLost::Expired);
+                Some(EventKind::Lost {
+                    token: lease.token,
+                    held: now.since(lease.since),
+                    why,
+                    overdue: now.since(ended.unwrap_or(now)),
+                    faults: cx.nodes.indices().filter_map(fault).collect(),
+                })
+            }
+            (Phase::Held(lease), _) => {
+                Some(EventKind::Released { token: lease.token, held: now.since(lease.since) })
+            }
+            _ => position.map(|position| EventKind::Left { position, wait: now.since(self.made) }),
+        };
+        self.events.extend(event);
+        (self.phase, self.hint, self.moved) = (Phase::Ended(end), None, now);
+        // The client's next request must not overtake the release (R1).
+        self.votes.iter_mut().for_each(Vote::reset_pace);
+    }
+
+    /// Ends the request, unless a guard has its lease.
+    pub(crate) fn withdraw(&mut self, end: End, cx: Cx<'_>) {
+        if !matches!(&self.phase, Phase::Held(lease) if lease.has_guard) {
+            self.end(end, cx);
+        }
+    }
+
+    /// Reports that a release has found the lease gone.
+    pub(crate) fn note_unnoticed_loss(&mut self, token: u64) {
+        self.events.push(EventKind::LostUnnoticed { token });
+    }
+
+    /// Whether the request has ended and blocks nobody: a quorum has confirmed the release, or everything has expired.
+    pub(crate) fn blocks_nobody(&self, cx: Cx<'_>) -> bool {
+        self.is_finished(cx.now)
+            || self.ended().is_some() && self.release_tally(cx).agreed >= self.quorum().size()
+    }
+
+    /// Whether the request has ended, and has nothing left on any node.
+    pub(crate) fn is_finished(&self, now: Time) -> bool {
+        self.ended().is_some() && self.expires() <= now
+    }
+
+    pub(super) fn lose(&mut self, why: LeaseLost, cx: Cx<'_>) {
+        self.end(End::Lost(why), cx);
+    }
+
+    /// How the release of an ended request has turned out; `None` while that is open.
+    pub(super) fn release_outcome(&self, cx: Cx<'_>) -> Option<Result<bool, Tally>> {
+        let (tally, quorum) = (self.release_tally(cx), self.quorum());
+        let missing = self.count(|vote| vote.standing == Standing::Released { was_missing: true });
+        if !quorum.possible_without(missing) {
+            return Some(Ok(false));
+        }
+        if !quorum.possible_without(tally.failures.len()) {
+            return Some(Err(tally));
+        }
+        let is_certain = quorum.possible_without(missing + tally.open.len());
+        (tally.agreed >= quorum.size() && is_certain).then_some(Ok(true))
+    }
+
+    fn release_tally(&self, cx: Cx<'_>) -> Tally {
+        self.tally(cx, |node, vote| match (cx.nodes.link(node), &vote.failure) {
+            _ if vote.is_released() => Answer::Agrees,
+            (Err(error), _) => Answer::Fails(error.clone()),
+            _ if vote.expires <= cx.now => Answer::Agrees,
+            (_, Some(error)) if vote.is_releasing() => Answer::Fails(error.clone()),
+            _ => Answer::Open,
+        })
+    }
+
+    pub(super) fn expires(&self) -> Time {
+        self.votes.iter().map(|vote| vote.expires).max().unwrap_or(Time::ORIGIN)
+    }
+}

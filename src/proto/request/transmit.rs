@@ -1,0 +1,245 @@
+//! Which command a request sends to each node, and when.
+
+use std::time::Duration;
+
+use super::{AT_ONCE, Aside, Cx, Lease, Phase, REPAIR_TICKET, Request};
+use crate::proto::{
+    message::{Command, Op},
+    quorum::NodeIndex,
+    time::Time,
+    timing::{FRONT, HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, about, doubling},
+    vote::{Sent, Standing, Vote},
+};
+
+/// What the next command to a node is for, which decides how soon it is sent. The times say when the lease or the place
+/// would end without it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Purpose {
+    Renewal(Time),
+    KeepAlive(Time),
+    Release,
+    FirstRound,
+}
+
+impl Request {
+    /// Returns the command for a node if one is due, and records it as sent.
+    pub(crate) fn poll_transmit(&mut self, node: NodeIndex, cx: Cx<'_>) -> Option<Command> {
+        self.handle_timeout(cx);
+        let Cx { now, nodes, timing, .. } = cx;
+        self.due(node, cx).filter(|due| *due <= now)?;
+        let (link, op) = (nodes.link(node).ok()?, self.op(node));
+        let (grace_end, place) = (nodes.grace_end(node), self.place(node, cx));
+
+        let (mut ttl, mut timeout, mut since) = (self.id.span(), timing.timeout(self.ttl), None);
+        match &mut self.phase {
+            Phase::Held(lease) => {
+                (ttl, timeout) = (lease.wanted(cx), timing.timeout(lease.ttl));
+                if lease.renews {
+                    lease.keep_until = lease.keep_until.max(now.plus(ttl));
+                }
+            }
+            // A node in its grace may have forgotten a holder, so its list would prove nothing.
+            Phase::Waiting { scan: Some(scan), granted: None } if grace_end <= scan.began => {
+                since = Some(link.millis_at(scan.began, timing));
+            }
+            _ => {}
+        }
+        let hint = match self.hint {
+            Some((hint, taken)) if now.since(taken) < HINT_LIFE => hint,
+            _ => self.hint.insert((nodes.hint(now, timing), now)).0,
+        };
+        let (floor, vote) = (self.floor(now), &mut self.votes[node]);
+        // No drift allowance here: after an idle time, it could use up a short place before the command arrives (F2).
+        let place_end = link.clock.at(now.plus(place), 0.0) / 1000;
+        let stamp = vote.next_stamp(place_end, link.pushes, place > timing.place(self.ttl));
+        let ends = now.plus(timing.by_a_slow_clock(timeout));
+        let lasts = match op {
+            Op::Release => None,
+            Op::Confirm => Some(ttl),
+            // A place may turn into a vote at its last moment.
+            _ => Some(ttl.max(place + self.id.span())),
+        };
+        let expires = lasts.map_or(Time::ORIGIN, |it| ends.plus(timing.by_a_slow_clock(it)));
+        // A caller may be waiting for the release, which gets an attempt of its own.
+        if matches!(self.phase, Phase::Ended(_)) && !vote.is_releasing() {
+            vote.failure = None;
+        }
+        let (round, epoch, expires_before) = (self.round, link.epoch, vote.expires);
+        vote.send(
+            Sent { op, at: now, ttl, place, stamp, round, epoch, grace_end, ends, expires_before },
+            expires,
+        );
+        let (resource, id, number) = (self.resource.clone(), self.id.clone(), self.number);
+        Some(Command { op, resource, id, number, floor, hint, ttl, stamp, since, timeout })
+    }
+
+    /// When [`handle_timeout`](Self::handle_timeout) must run next, whatever the nodes do.
+    pub(crate) fn poll_timeout(&self, cx: Cx<'_>) -> Option<Time> {
+        match &self.phase {
+            Phase::Waiting { granted, scan } => {
+                let unpolled = granted.map(|since| since.plus(cx.timing.place(self.ttl)));
+                let next_scan = scan.as_ref().and_then(|scan| self.next_scan(scan, cx));
+                [unpolled, next_scan, self.cut_off_at(cx)].into_iter().flatten().min()
+            }
+            Phase::Held(lease) => Some(self.valid_until(lease, cx.now)),
+            Phase::Aside(_) => None,
+            Phase::Ended(_) => Some(self.expires()).filter(|expires| *expires > cx.now),
+        }
+    }
+
+    /// What the next command to a node is for.
+    pub(crate) fn purpose(&self, node: NodeIndex, cx: Cx<'_>) -> Purpose {
+        match (&self.phase, self.votes[node].last()) {
+            (Phase::Held(_), _) => Purpose::Renewal(self.trusted_until(cx.now).unwrap_or(AT_ONCE)),
+            (Phase::Aside(_) | Phase::Ended(_), _) => Purpose::Release,
+            (Phase::Waiting { .. }, Some(last)) if self.number.is_some() => {
+                Purpose::KeepAlive(last.at.plus(self.shorter_place(last, node, cx)))
+            }
+            (Phase::Waiting { .. }, _) => Purpose::FirstRound,
+        }
+    }
+
+    /// When to send the next command to a node; `None` if nothing is to be sent, or nothing can be.
+    pub(crate) fn due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+        let vote = &self.votes[node];
+        let free_from = vote.free_from().filter(|_| cx.nodes.link(node).is_ok())?;
+        let routine = match &self.phase {
+            Phase::Waiting { .. } if cx.nodes.clock_error(node).is_some() => None,
+            Phase::Waiting { .. } => Some(self.waiter_due(node, cx)),
+            Phase::Held(lease) => self.holder_due(lease, node, cx),
+            // These releases also find out when the nodes answer again (R2).
+            Phase::Aside(Aside::CutOff) if !vote.is_released() => Some(AT_ONCE),
+            Phase::Aside(_) | Phase::Ended(_) => Some(AT_ONCE).filter(|_| cx.now < vote.expires),
+        }?;
+        // A failure delays a repeat, but not the switch to a release or back from one.
+        let is_repeat = |last: &&Sent| (last.op == Op::Release) == (self.op(node) == Op::Release);
+        let failed = vote.last().filter(is_repeat).filter(|_| vote.failure.is_some());
+        let retry = failed.map(|last| {
+            let backoff = self
+                .ended()
+                .map_or(Duration::ZERO, |_| last.at.since(self.moved).min(LONGEST_RETRY));
+            last.at.plus(cx.timing.retry(self.place(node, cx)).max(backoff))
+        });
+        let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
+        Some(due.max(free_from))
+    }
+
+    fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Time {
+        let (vote, timing) = (&self.votes[node], cx.timing);
+        let Some(last) = vote.last() else { return AT_ONCE };
+        let keep_alive = about(last.at, timing.keep_alive(self.shorter_place(last, node, cx)));
+        let poll = match cx.nodes.pushes() {
+            true => timing.poll(self.ttl),
+            false => {
+                timing.poll_without_pushes(self.ttl, self.position(), last.at.since(self.moved))
+            }
+        };
+        match vote.standing {
+            // Write the agreed number back.
+            Standing::Waiting { number, ahead, .. }
+                if self.number.is_some_and(|own| own != number || ahead.is_none()) =>
+            {
+                AT_ONCE
+            }
+            Standing::Waiting { .. } if self.is_try => {
+                doubling(self.moved, last.at).min(keep_alive)
+            }
+            Standing::Waiting { .. } => {
+                // A push may be lost, so a waiter polls when its turn may have come. After the first push it lets the
+                // others arrive, because a new command would make them stale (R3).
+                let polls = self.position == Some(0) || self.is_followed || !cx.nodes.pushes();
+                let next_poll = match self.first_vote() {
+                    Some(since) => since.max(last.at).plus(poll),
+                    None if polls => about(last.at, poll),
+                    None => keep_alive,
+                };
+                next_poll.min(keep_alive).min(self.when_unblocked(vote))
+            }
+            // Carry the number or the token to a counter that is behind (R9).
+            Standing::Voted { counter, .. } if counter < self.floor(cx.now) => AT_ONCE,
+            // The other votes may have gone to an earlier waiter, which this node can tell (L3).
+            Standing::Voted { since, .. } if self.may_be_split(cx) => {
+                let split = doubling(since, last.at).min(since.max(last.at).plus(poll));
+                split.min(keep_alive).min(when_counted(vote, node, cx))
+            }
+            Standing::Voted { .. } => keep_alive.min(when_counted(vote, node, cx)),
+            _ => AT_ONCE,
+        }
+    }
+
+    /// When to ask a node because what is in the way expires. An expiry runs no script, so it sends no push (L2, F3).
+    /// Behind the front, only each client's foremost waiter does this, since all those ahead of it may be dead (R13).
+    fn when_unblocked(&self, vote: &Vote) -> Time {
+        match vote.standing {
+            Standing::Waiting { blocked_until, ahead, .. }
+                if self.is_foremost || ahead < Some(FRONT) =>
+            {
+                blocked_until.plus(PAUSE).max(vote.answered_at.plus(LEAST_INTERVAL))
+            }
+            _ => Time::NEVER,
+        }
+    }
+
+    /// Whether the request lacks a quorum, and not just because answers are still on their way.
+    fn may_be_split(&self, cx: Cx<'_>) -> bool {
+        self.trusted_until(cx.now).is_none() && self.count(Vote::is_denied) + self.failing(cx) > 0
+    }
+
+    fn holder_due(&self, lease: &Lease, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+        let (vote, wanted) = (&self.votes[node], lease.wanted(cx));
+        let is_on_hold =
+            |doubt| vote.is_denied() && vote.answered_round >= doubt && !vote.is_prompted;
+        if wanted < LEAST_INTERVAL || lease.doubt.is_some_and(is_on_hold) {
+            return None;
+        }
+        let Some(last) = vote.last() else { return Some(AT_ONCE) };
+        Some(match vote.standing {
+            Standing::Voted { ttl, .. } if ttl < wanted => AT_ONCE,
+            Standing::Voted { .. } => {
+                about(last.at, cx.timing.refresh(lease.ttl)).min(when_counted(vote, node, cx))
+            }
+            Standing::Waiting { number: REPAIR_TICKET, .. } => {
+                about(last.at, cx.timing.poll(self.ttl)).min(self.when_unblocked(vote))
+            }
+            // This node's push is probably on its way.
+            Standing::Waiting { ahead: Some(_), .. } => lease.since.plus(PUSH_WAIT),
+            _ => AT_ONCE,
+        })
+    }
+
+    /// What the next command to a node does.
+    fn op(&self, node: NodeIndex) -> Op {
+        match (&self.phase, &self.votes[node].standing) {
+            (Phase::Waiting { .. }, Standing::Outranked) => Op::GiveBack,
+            (Phase::Waiting { .. }, _) if self.is_try => Op::Try,
+            (Phase::Waiting { .. }, _) => Op::Enqueue,
+            (Phase::Held(_), Standing::Voted { .. }) => Op::Confirm,
+            (Phase::Held(lease), _) if lease.doubt.is_some() => Op::Confirm,
+            (Phase::Held(_), _) => Op::Repair,
+            (Phase::Aside(_) | Phase::Ended(_), _) => Op::Release,
+        }
+    }
+
+    /// How long the request's place on a node is to last. The place of a waiter far from the front lasts longer (R13).
+    fn place(&self, node: NodeIndex, cx: Cx<'_>) -> Duration {
+        let ahead = self.votes[node].ahead().filter(|_| self.waits());
+        cx.timing.place_behind(self.ttl, ahead.unwrap_or(0))
+    }
+
+    /// A waiter that has moved up since its `last` command refreshes as for its new, shorter place.
+    fn shorter_place(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
+        last.place.min(self.place(node, cx))
+    }
+
+    /// Whether the request has ended, but its release to a node has to wait for an open call. A node that is failing
+    /// holds no new request back (R1).
+    pub(crate) fn release_waits(&self, node: NodeIndex) -> bool {
+        let vote = &self.votes[node];
+        self.ended().is_some() && vote.is_open() && !vote.is_releasing() && vote.failure.is_none()
+    }
+}
+
+/// When to ask a node again whose vote does not count: at the end of its grace (R6).
+fn when_counted(vote: &Vote, node: NodeIndex, cx: Cx<'_>) -> Time {
+    if vote.trust(cx.now).is_some() { Time::NEVER } else { cx.nodes.grace_end(node) }
+}
