@@ -120,6 +120,8 @@ pub fn begin_move(key: &str, from: &Server, to: &Server) {
 /// Moves the hash slot of `key` from one primary to another, with `pause` after each key.
 pub async fn move_slot(key: &str, from: &Server, to: &Server, pause: Duration) {
     let (slot, target) = (hash_slot(from, key).to_string(), to.port().to_string());
+    let is_primary = |line: &str| line.starts_with(&id(from)) && line.contains("master");
+    until("the news of a failover has spread", || nodes(to).lines().any(is_primary)).await;
     begin_move(key, from, to);
     let batch = if pause.is_zero() { "1000" } else { "1" };
     loop {

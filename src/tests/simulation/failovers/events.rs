@@ -105,8 +105,8 @@ impl Group {
             let (late, group) =
                 (world.chance.pick(&[usual, usual, usual, 300, 4000]), self.clone());
             match kind {
-                PLANNED => self.follow_primary(world, shard, member),
-                _ => world.after(late, move |world| group.follow_primary(world, shard, member)),
+                PLANNED => self.follow_primary(world, member),
+                _ => world.after(late, move |world| group.follow_primary(world, member)),
             }
         }
     }
@@ -172,10 +172,11 @@ impl Group {
     }
 
     /// Makes a member a replica of its shard's primary. A member that is down starts again, empty.
-    fn follow_primary(&self, world: &World, shard: usize, member: ServerId) {
+    fn follow_primary(&self, world: &World, member: ServerId) {
         let truth = &mut *self.truth.lock().unwrap();
-        let news = &truth.deployment.shards[shard];
-        tell(world, member, shard, news);
+        let shards = &truth.deployment.shards;
+        shards.iter().enumerate().for_each(|(shard, news)| tell(world, member, shard, news));
+        let news = &shards[truth.members.iter().position(|it| it.contains(&member)).unwrap()];
         world.network.change(|state| {
             let server = &state.fleet.servers[member];
             if member == news.primary || server.replication.primary == Some(news.primary) {
