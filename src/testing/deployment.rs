@@ -31,6 +31,8 @@ pub(crate) struct Deployment {
     pub(crate) url: String,
     /// The true primaries. Sentinels, members of a cluster and DNS may be behind.
     pub(crate) shards: Vec<Shard>,
+    /// The primary and the replicas of each shard.
+    pub(crate) members: Vec<Vec<ServerId>>,
 }
 
 impl Deployment {
@@ -45,9 +47,11 @@ impl Deployment {
             epoch: 0,
         };
         let shards: Vec<Shard> = (0..count).map(shard).collect();
-        for shard in shards.iter().cycle().take(count * replicas) {
+        let mut members: Vec<_> = shards.iter().map(|shard| vec![shard.primary]).collect();
+        for shard in (0..count).cycle().take(count * replicas) {
             let replica = fleet.add(mode);
-            fleet.follow(replica, shard.primary);
+            fleet.follow(replica, shards[shard].primary);
+            members[shard].push(replica);
         }
         let url = match topology {
             Topology::Address => format!("redis://{ENDPOINT}"),
@@ -58,7 +62,7 @@ impl Deployment {
             }
         };
         fleet.servers[first..].iter_mut().for_each(|server| server.started -= AGE);
-        let deployment = Self { url, shards };
+        let deployment = Self { url, shards, members };
         deployment.announce(state);
         deployment
     }
@@ -68,6 +72,19 @@ impl Deployment {
         state.fleet.promote(replica);
         let shard = &mut self.shards[shard];
         (shard.primary, shard.epoch) = (replica, shard.epoch + 1);
+    }
+
+    /// Restores the replication of a server that has restarted: as a replica, or to its replicas.
+    pub(crate) fn resync(&self, state: &mut State, server: ServerId) {
+        for (shard, members) in self.shards.iter().zip(&self.members) {
+            for &replica in members.iter().filter(|member| **member != shard.primary) {
+                if [replica, shard.primary].contains(&server)
+                    && [replica, shard.primary].iter().all(|it| state.fleet.is_running(*it))
+                {
+                    state.fleet.follow(replica, shard.primary);
+                }
+            }
+        }
     }
 
     /// Tells all servers and the DNS of all hosts who the primaries are.

@@ -82,7 +82,7 @@ impl MemoryCluster {
 
     /// Primaries with one replica each, which clients take for a single node.
     ///
-    /// [`nodes`](Self::nodes) lists the first primaries, then their replicas, then any sentinels.
+    /// [`nodes`](Self::nodes) lists all servers, and [`primaries`](Self::primaries) those that have the locks now.
     ///
     /// # Examples
     ///
@@ -114,7 +114,7 @@ impl MemoryCluster {
     ///
     /// # Panics
     ///
-    /// If the cluster is not [replicated](Self::replicated).
+    /// If the cluster is not [replicated](Self::replicated), or a replica is stopped or paused.
     pub fn fail_over(&self) {
         self.replace_primaries(|state, primary, _| {
             state.stop(primary);
@@ -126,7 +126,7 @@ impl MemoryCluster {
     ///
     /// # Panics
     ///
-    /// If the cluster is not [replicated](Self::replicated).
+    /// If the cluster is not [replicated](Self::replicated), or a replica is stopped or paused.
     pub fn switch_over(&self) {
         self.replace_primaries(|state, _, replica| state.fleet.catch_up(replica));
     }
@@ -136,10 +136,10 @@ impl MemoryCluster {
             panic!("only a replicated cluster can fail over");
         };
         self.network.change(|state| {
-            let shards = deployment.shards.len();
-            for shard in 0..shards {
+            for (shard, members) in deployment.members.clone().into_iter().enumerate() {
                 let primary = deployment.shards[shard].primary;
-                let replica = (primary + shards) % (2 * shards);
+                let is_fit = |it: &ServerId| *it != primary && state.fleet.is_running(*it);
+                let replica = members.into_iter().find(is_fit).expect("no replica is running");
                 prepare(state, primary, replica);
                 deployment.promote(state, shard, replica);
                 state.fleet.follow(primary, replica);
@@ -162,6 +162,15 @@ impl MemoryCluster {
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = MemoryNode> + '_ {
         let count = self.network.state().fleet.servers.len();
         (0..count).map(|index| MemoryNode { cluster: self.clone(), index })
+    }
+
+    /// Handles on the servers that are primaries now: one for each shard, or all independent nodes.
+    pub fn primaries(&self) -> Vec<MemoryNode> {
+        let shards = self.setup().deployment.as_ref().map(|it| it.shards.clone());
+        match shards {
+            Some(shards) => shards.iter().map(|shard| self.node(shard.primary)).collect(),
+            None => self.nodes().collect(),
+        }
     }
 
     /// The URLs of the nodes.
@@ -219,7 +228,11 @@ impl MemoryNode {
     /// reconnect within 250 ms.
     pub fn restart(&self) {
         self.stop();
-        self.cluster.network.change(|state| state.fleet.start(self.index));
+        let setup = self.cluster.setup();
+        self.cluster.network.change(|state| {
+            state.fleet.start(self.index);
+            setup.deployment.iter().for_each(|it| it.resync(state, self.index));
+        });
     }
 
     /// Hangs the node, as SIGSTOP does: requests are kept and nothing is answered.
@@ -235,17 +248,21 @@ impl MemoryNode {
 
     /// Forgets the holders and the waiters of the lock and the semaphore `name`, as an eviction would. A lease is lost once
     /// a quorum of the nodes has forgotten it. `name` is the lock's name, without a client's `key_prefix`.
+    ///
+    /// As with a real eviction, another request can then get the lock before the holder notices. While the clock is
+    /// paused, it can even get the same fencing token.
     pub fn forget(&self, name: &str) {
         let prefixes = self.cluster.setup().prefixes.clone();
         let kinds =
             |prefix: &String| [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
         let resources: Vec<Resource> = prefixes.iter().flat_map(kinds).flatten().collect();
         let is_its = |key: &&str| resources.iter().any(|it| it.keys().contains(&untagged(key)));
-        self.with_server(|server, now| {
-            let keys: Vec<String> =
-                server.store.keys(now).filter(is_its).map(str::to_owned).collect();
-            keys.iter().for_each(|key| server.store.delete(key));
+        let keys: Vec<String> = self.with_server(|server, now| {
+            server.store.keys(now).filter(is_its).map(str::to_owned).collect()
         });
+        for key in keys {
+            let _ = self.command(&["DEL", &key]);
+        }
     }
 
     /// Whether the node refuses all writes, as a server does whose disk is full. Defaults to false.
@@ -277,7 +294,11 @@ impl MemoryNode {
     ///
     /// The message of the error reply, also for a command that memory nodes do not support.
     pub fn command(&self, words: &[&str]) -> Result<Option<String>, &'static str> {
-        self.with_server(|server, now| server.store.command(now, words)).map(|reply| match reply {
+        let run = |state: &mut State| {
+            state.fleet.replicate();
+            state.fleet.access(self.index, state.fleet.now(), words)
+        };
+        self.cluster.network.change(run).map(|reply| match reply {
             redis::Value::Okay => Some("OK".to_owned()),
             redis::Value::Int(number) => Some(number.to_string()),
             reply => codec::text(&reply).map(str::to_owned),

@@ -103,6 +103,10 @@ impl Fleet {
         self.clock.elapsed()
     }
 
+    pub(crate) fn is_running(&self, index: ServerId) -> bool {
+        self.servers[index].condition == Condition::Running
+    }
+
     /// Starts another server.
     pub(crate) fn add(&mut self, mode: Mode) -> ServerId {
         self.servers.push(Server {
@@ -132,6 +136,17 @@ impl Fleet {
         (server.run_id, server.started) = (Rng.uuid().as_u128(), server.micros(now) / 1_000_000);
         (server.condition, server.busy_until) = (Condition::Running, Duration::ZERO);
         server.scripts.clear();
+    }
+
+    /// Starts a new process for a stopped primary, from an old copy of its keys. As in Redis, its
+    /// replication ids then look like those of a promoted replica.
+    #[cfg(test)]
+    pub(crate) fn start_from(&mut self, index: ServerId, snapshot: Store) {
+        let replication =
+            std::mem::replace(&mut self.servers[index].replication, Replication::new());
+        self.start(index);
+        (self.servers[index].store, self.servers[index].replication) = (snapshot, replication);
+        self.promote(index);
     }
 
     /// Runs a client's command. Returns the reply, and the messages that a script has published.
@@ -186,7 +201,7 @@ impl Fleet {
     }
 
     /// Runs a command on a server's keys, and replicates it if it has changed them.
-    fn access(&mut self, index: ServerId, now: Duration, words: &[&str]) -> Outcome {
+    pub(super) fn access(&mut self, index: ServerId, now: Duration, words: &[&str]) -> Outcome {
         let server = &mut self.servers[index];
         let (is_write, millis) = (Store::is_write(words), server.millis(now));
         if is_write && server.replication.primary.is_some() {

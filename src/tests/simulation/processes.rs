@@ -24,6 +24,7 @@ use tokio::time::sleep;
 
 use super::{
     chance::Chance,
+    failovers::hold,
     history::{Call, History, Kind, Ms, Note, Settings, What},
     life::Life,
     promises,
@@ -64,6 +65,7 @@ async fn client_process() {
         let worker = Worker::of_every_kind(&sim, 0, &redlock, chance.fork(), &[300, 1000], Ms::MAX);
         tokio::spawn(Worker { longest_hold: 5, ..worker }.run());
     }
+    tokio::spawn(hold_through_faults(sim.clone(), redlock));
     tokio::spawn(sim.clone().run());
     let mut reported = BTreeMap::new();
     loop {
@@ -78,6 +80,15 @@ async fn client_process() {
                 }
             }
         });
+    }
+}
+
+/// Competes for a lock that is never released, so that each fault meets a holder and waiters.
+async fn hold_through_faults(sim: Sim, redlock: FifoRedlock) {
+    loop {
+        let call = sim.with(|world| world.call(Call::new(0, 9, Kind::Lock, 2000)));
+        let guard = redlock.lock("r9", GRACE).wait_forever().await.unwrap();
+        hold(&sim, call, guard, u32::MAX.into()).await;
     }
 }
 
@@ -248,7 +259,7 @@ async fn a_cluster_hands_over_moves_the_slot_and_crashes() {
         let (shard, other) = cluster.shard_of(&marker);
         shard.fail_over().await;
         clients.check().await;
-        move_slot(&marker, &shard.replica, &other.primary, Duration::ZERO).await;
+        move_slot(&marker, &shard.replica, &other.primary, Duration::from_millis(50)).await;
         clients.check().await;
         cluster.crash(other).await;
         clients.check().await;

@@ -7,7 +7,7 @@ use crate::{
     NodeError,
     testing::{
         deployment::ENDPOINT,
-        server::{Condition, Mode},
+        server::{Condition, Mode, SERVICE},
     },
 };
 
@@ -53,6 +53,7 @@ impl Stage {
     async fn holder(&self) -> JoinHandle<()> {
         let holder = self.contend(0, 0, TTL, 120_000);
         pass(TTL).await;
+        self.assert_held();
         holder
     }
 
@@ -83,7 +84,7 @@ fn s9_no_proxy_gives_a_second_holder() {
     for setup in [
         Setup { proxy: Some(Proxy::Mesh), ..USUAL },
         Setup { proxy: Some(Proxy::Switch), ..USUAL },
-        Setup { proxy: Some(Proxy::Balancer), ..SENTINEL },
+        Setup { proxy: Some(Proxy::Mesh), ..SENTINEL },
     ] {
         assert_kept(setup, async |stage| stage.takeover().await);
     }
@@ -123,6 +124,25 @@ fn s9_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replaced() {
     });
 }
 
+/// The snapshot has the term record, but not the lease.
+#[test]
+fn s5_a_primary_that_restarts_from_a_snapshot_begins_a_term() {
+    for setup in [USUAL, SENTINEL] {
+        assert_kept(setup, async |stage| {
+            let snapshot = stage.network().state().fleet.servers[0].store.clone();
+            let holder = stage.holder().await;
+            stage.sim.with(|world| cut(world, (0, 0), [true; 2], 20_000));
+            stage.network().change(|state| {
+                state.connections.values_mut().filter(|it| it.host != 0).for_each(|it| it.reset());
+                state.fleet.start_from(0, snapshot);
+                [1, 2].into_iter().for_each(|replica| state.fleet.follow(replica, 0));
+            });
+            stage.parties[2] = stage.start(2);
+            vec![holder, stage.contend(1, 0, TTL, 300), stage.contend(2, 0, TTL, 300)]
+        });
+    }
+}
+
 /// A blue/green move: the address leads to empty servers, and the old ones run on.
 #[test]
 fn s9_a_holder_soon_leaves_servers_whose_address_has_moved_to_others() {
@@ -130,8 +150,9 @@ fn s9_a_holder_soon_leaves_servers_whose_address_has_moved_to_others() {
         let holder = stage.holder().await;
         stage.network().change(|state| Deployment::start(state, Topology::Address, 1));
         pass(3000).await;
-        let state = stage.network();
-        assert!(state.state().connections.values().all(|it| it.server >= 3));
+        let network = stage.network();
+        let servers = Vec::from_iter(network.state().connections.values().map(|it| it.server));
+        assert_eq!(servers.iter().min(), Some(&3));
         vec![holder]
     });
 }

@@ -15,7 +15,7 @@ use crate::{
         deployment::{Deployment, ENDPOINT},
         network::{Exchange, Link},
         resp::{Reply, bulk},
-        server::{Condition, Mode, ServerId, Shard, host_name},
+        server::{Condition, ServerId, Shard, host_name},
     },
     tests::simulation::{chaos, count::count, history::Ms, routes, world::World},
 };
@@ -46,8 +46,6 @@ pub(super) struct Group {
 
 pub(super) struct Truth {
     pub(super) deployment: Deployment,
-    /// The servers of each shard.
-    pub(super) members: Vec<Vec<ServerId>>,
     /// When each replica was attached.
     pub(super) attached: BTreeMap<ServerId, Ms>,
     /// The failover that each host's DNS reflects.
@@ -55,11 +53,16 @@ pub(super) struct Truth {
 }
 
 impl Group {
-    /// The shard that has the locks, or those of the first partition.
-    pub(super) fn busy_shard(&self, world: &World) -> usize {
-        let state = world.network.state();
-        let has_keys = |shard: &Shard| state.fleet.servers[shard.primary].store.keys(0).count() > 0;
-        self.truth.lock().unwrap().deployment.shards.iter().position(has_keys).unwrap_or(0)
+    /// One of the shards that have locks. If there are none yet, one that has a term record.
+    pub(super) fn busy_shard(&self, world: &mut World) -> usize {
+        let shards = self.truth.lock().unwrap().deployment.shards.clone();
+        let keys = |shard: usize, kind: &str| {
+            let store = &world.network.state().fleet.servers[shards[shard].primary].store;
+            store.keys(0).any(|key| key.ends_with(kind))
+        };
+        let with = |kind| Vec::from_iter((0..shards.len()).filter(|shard| keys(*shard, kind)));
+        let busy = [":seq", ":term"].map(with).into_iter().find(|it| !it.is_empty());
+        busy.map_or(0, |busy| world.chance.pick(&busy))
     }
 
     /// Replaces the primary of a shard, if a replica is fit. Each host learns of that after its entry in `lags`.
@@ -100,7 +103,7 @@ impl Group {
         }
         self.announce(world, shard, lags, (kind == SPLIT).then_some(old));
         let usual = world.chance.pick(&[0, 40_000]);
-        let members = self.truth.lock().unwrap().members[shard].clone();
+        let members = self.truth.lock().unwrap().deployment.members[shard].clone();
         for member in members {
             let (late, group) =
                 (world.chance.pick(&[usual, usual, usual, 300, 4000]), self.clone());
@@ -119,7 +122,7 @@ impl Group {
             state.fleet.servers[*member].replication.primary == Some(primary)
                 && truth.attached.get(member).is_none_or(|since| since + ATTACHED <= now)
         };
-        truth.members[shard].iter().copied().filter(is_fit).collect()
+        truth.deployment.members[shard].iter().copied().filter(is_fit).collect()
     }
 
     /// Tells the hosts and the other servers of a new primary, each in its own time. A `cut_off` primary does not hear of
@@ -176,7 +179,8 @@ impl Group {
         let truth = &mut *self.truth.lock().unwrap();
         let shards = &truth.deployment.shards;
         shards.iter().enumerate().for_each(|(shard, news)| tell(world, member, shard, news));
-        let news = &shards[truth.members.iter().position(|it| it.contains(&member)).unwrap()];
+        let news =
+            &shards[truth.deployment.members.iter().position(|it| it.contains(&member)).unwrap()];
         world.network.change(|state| {
             let server = &state.fleet.servers[member];
             if member == news.primary || server.replication.primary == Some(news.primary) {
@@ -193,13 +197,13 @@ impl Group {
     /// Gives all hash slots of a shard to the next one, and takes that one's in return.
     fn move_slots(&self, world: &mut World, from: usize, lags: &[Ms]) {
         let truth = &mut *self.truth.lock().unwrap();
-        let (pair, shards) =
-            ([from, (from + 1) % truth.members.len()], &mut truth.deployment.shards);
+        let Deployment { shards, members, .. } = &mut truth.deployment;
+        let pair = [from, (from + 1) % shards.len()];
         let is_settled = |shard: &usize| {
             let (state, primary) = (world.network.state(), shards[*shard].primary);
             let follows =
                 |it: &ServerId| state.fleet.servers[*it].replication.primary == Some(primary);
-            truth.members[*shard].iter().all(|member| *member == primary || follows(member))
+            members[*shard].iter().all(|member| *member == primary || follows(member))
         };
         // A cluster moves no slot while it is recovering from a failover.
         if !pair.iter().all(is_settled) {
@@ -207,26 +211,24 @@ impl Group {
         }
         world.fault(SLOT_MOVE, format!("shards {pair:?}, lags {lags:?}"));
         world.network.change(|state| {
-            pair.iter().flat_map(|it| &truth.members[*it]).for_each(|it| state.fleet.catch_up(*it));
+            pair.iter().flat_map(|it| &members[*it]).for_each(|it| state.fleet.catch_up(*it));
             let moved = pair.map(|shard| {
                 let take = |member: &ServerId| {
                     let store = &mut state.fleet.servers[*member].store;
                     store.take(|key| shards[shard].slots.contains(&hash_slot(key)))
                 };
-                truth.members[shard].iter().map(take).last().unwrap()
+                members[shard].iter().map(take).last().unwrap()
             });
             for (shard, keys) in pair.iter().rev().zip(&moved) {
-                truth.members[*shard]
-                    .iter()
-                    .for_each(|it| state.fleet.servers[*it].store.merge(keys));
+                members[*shard].iter().for_each(|it| state.fleet.servers[*it].store.merge(keys));
             }
         });
-        truth.members.swap(pair[0], pair[1]);
+        members.swap(pair[0], pair[1]);
         let primaries = pair.map(|shard| shards[shard].primary);
         for (shard, primary) in pair.into_iter().rev().zip(primaries) {
             (shards[shard].primary, shards[shard].epoch) = (primary, shards[shard].epoch + 1);
-            for server in 0..truth.members.concat().len() {
-                let is_party = pair.iter().any(|it| truth.members[*it].contains(&server));
+            for server in 0..members.concat().len() {
+                let is_party = pair.iter().any(|it| members[*it].contains(&server));
                 let news = shards[shard].clone();
                 match is_party {
                     true => tell(world, server, shard, &news),
@@ -284,6 +286,9 @@ pub(super) fn disturb(world: &mut World) {
 
 /// Delays the writes that a replica gets in the next `lasts` milliseconds by as much.
 pub(super) fn stall(world: &mut World, server: ServerId, lasts: Ms) {
+    if world.network.state().fleet.servers[server].replication.primary.is_none() {
+        return;
+    }
     world.fault(STALL, format!("server {server}, {lasts} ms"));
     let set = move |world: &mut World, lag| {
         world.network.state().fleet.servers[server].replication.lag = Duration::from_millis(lag);
@@ -327,10 +332,4 @@ pub(super) fn mesh(exchange: &Exchange, reply: &mut Reply) {
             |info: String, server| info.replace(&format!("ip={},", host_name(server)), "ip=mesh,");
         *reply = Ok(bulk((0..9).fold(String::from_utf8_lossy(info).into_owned(), hide)));
     }
-}
-
-/// The sentinels of a network.
-pub(super) fn sentinels(world: &World) -> Vec<ServerId> {
-    let servers = &world.network.state().fleet.servers;
-    (0..servers.len()).filter(|server| servers[*server].mode == Mode::Sentinel).collect()
 }

@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     FifoRedlock, LockGuard,
-    testing::{Topology, deployment::Deployment, network::Network, server::SERVICE},
+    testing::{Topology, deployment::Deployment, network::Network},
 };
 
 /// What must occur in a sweep.
@@ -59,7 +59,7 @@ pub(super) const EXPECTED: &[&str] = &[
 /// The promises that are judged. `order` is F1, F5 and F7 for a line; `planned` is that a planned failover costs no lease
 /// and no grace.
 const PROMISES: &[&str] =
-    &["S1", "S2", "S2 in sequence", "S6", "S7", "S8", "L1", "order", "planned"];
+    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "planned"];
 
 const CLIENTS: usize = 3;
 
@@ -96,8 +96,6 @@ enum Proxy {
     Mesh,
     /// Connections stay open while the address moves.
     Switch,
-    /// The URL has one address for all sentinels. Clients must refuse that.
-    Balancer,
 }
 
 struct Stage {
@@ -117,18 +115,17 @@ async fn play(mut chance: Chance) -> History {
     let topology = Some(chance.pick(&topologies)).filter(|_| !is_takeover || chance.is(85));
     let proxies = match topology {
         Some(Topology::Address) => [Some(Proxy::Mesh), Some(Proxy::Switch), None, None],
-        Some(Topology::Sentinel) if is_takeover => {
-            [Some(Proxy::Balancer), Some(Proxy::Mesh), None, None]
-        }
+        Some(Topology::Sentinel) if is_takeover => [Some(Proxy::Mesh), None, None, None],
         _ => [None; 4],
     };
+    let grace = chance.pick(&[3000, 6000, 6000, 12_000]);
     let setup = Setup {
         topology,
         replicas: chance.pick(&[1, 2, 2]),
         partitions: if scenario == "line" { 1 } else { chance.pick(&[1, 1, 4]) },
-        grace: chance.pick(&[3000, 6000, 6000, 12_000]),
+        grace,
         lag: chance.pick(&[500, 5000, 5000]),
-        apart: chance.pick(&[0, 0, 40, 500, 500]),
+        apart: chance.pick(&[0, 0, 40, 500, grace / 2]),
         delay: chance.pick(&[1, 2, 5]),
         proxy: chance.pick(&proxies),
     };
@@ -156,9 +153,8 @@ impl Stage {
             replicas,
         );
         let shards = deployment.shards.len();
-        let members = |shard| (0..=replicas).map(|index| shard + index * shards).collect();
-        let (members, attached, known) = ((0..shards).map(members).collect(), [].into(), [].into());
-        let truth = Arc::new(Mutex::new(Truth { deployment, members, attached, known }));
+        let truth =
+            Arc::new(Mutex::new(Truth { deployment, attached: [].into(), known: [].into() }));
         let keeps_connections = setup.proxy == Some(Proxy::Switch);
         if setup.proxy == Some(Proxy::Mesh) {
             *network.tap.lock().unwrap() = Some(Box::new(events::mesh));
@@ -166,17 +162,18 @@ impl Stage {
         sim.with(|world| {
             world.lives.resize_with(CLIENTS, Life::default);
             world.history.own = vec![settings; CLIENTS];
-            let sentinels = events::sentinels(world);
+            let drifts = chance.is(50);
             network.change(|state| {
                 for server in 0..state.fleet.servers.len() {
-                    state.fleet.servers[server].step = 1000 * chance.below(setup.apart + 1) as i64;
+                    // At this rate, the clocks take longer than any run to drift that far apart.
+                    let (it, apart) =
+                        (&mut state.fleet.servers[server], chance.below(setup.apart + 1) as i64);
+                    (it.step, it.drift) =
+                        if drifts { (0, apart * 3 / 2) } else { (1000 * apart, 0) };
                     state.fleet.servers[server].replication.lag = chance.millis(100);
                     *state.link(0, server) = routes::link((1, delay));
                 }
                 state.hosts = vec![state.hosts[0].clone(); CLIENTS];
-                for host in state.hosts.iter_mut().filter(|_| !sentinels.is_empty()) {
-                    host.names.insert("sentinels".to_owned(), [chance.pick(&sentinels)].into());
-                }
             });
             // A lone replica may even lack the marker.
             if replicas == 1 && shards == 1 && chance.is(20) {
@@ -193,10 +190,7 @@ impl Stage {
 
     /// Starts a process on the host of `client`.
     fn start(&self, client: usize) -> Party {
-        let url = match self.setup.proxy {
-            Some(Proxy::Balancer) => format!("redis+sentinel://sentinels/{SERVICE}"),
-            _ => self.group.truth.lock().unwrap().deployment.url.clone(),
-        };
+        let url = self.group.truth.lock().unwrap().deployment.url.clone();
         let builder = FifoRedlock::builder()
             .nodes([url])
             .slots(self.setup.partitions)
@@ -215,18 +209,28 @@ impl Stage {
     }
 
     fn fail_over(&mut self, kind: &'static str, lags: &[Ms]) {
-        let any = self.chance.below(self.group.truth.lock().unwrap().members.len() as u64) as usize;
         self.sim.with(|world| {
-            let shard = if self.setup.partitions > 1 { any } else { self.group.busy_shard(world) };
+            let shard = self.group.busy_shard(world);
             self.group.fail_over(world, kind, shard, lags);
         });
+    }
+
+    /// Keeps the writes of the next `lasts` milliseconds from the replicas.
+    fn stall_replicas(&self, lasts: Ms) {
+        let members = self.group.truth.lock().unwrap().deployment.members.concat();
+        self.sim.with(|world| members.iter().for_each(|it| stall(world, *it, lasts)));
     }
 
     /// Has a holder stay with the old primary, or be cut off from all servers, while the other clients want its lock.
     async fn takeover(&mut self) -> Vec<JoinHandle<()>> {
         let (resource, ttl) = (self.chance.below(8) as usize, self.chance.pick(&[3000, 12_000]));
-        let mut tasks = vec![self.contend(0, resource, ttl, 90_000)];
+        if self.chance.is(50) {
+            self.stall_replicas(5000);
+        }
+        let holder = self.contend(0, resource, ttl, 90_000);
         sleep(Duration::from_millis(self.chance.between(1500, 4000))).await;
+        self.assert_held();
+        let mut tasks = vec![holder];
         let (kind, mut lags, stays) = (self.kind(), self.lags(), self.chance.below(3));
         lags[0] = self.setup.lag;
         self.fail_over(kind, &lags);
@@ -262,6 +266,11 @@ impl Stage {
             }
         };
         tokio::spawn(life.gate(Part::Callers, Box::pin(task)))
+    }
+
+    /// Asserts that the latest call has got its lock. Without a holder, a scenario would prove nothing.
+    fn assert_held(&self) {
+        assert!(self.sim.with(|world| world.history.calls.last().unwrap().had.is_some()));
     }
 
     /// Has failovers and other faults befall clients that use every kind of lock.
@@ -302,8 +311,7 @@ impl Stage {
         let holds = self.chance.pick(&[1200, 8000, 30_000, 30_000]);
         if !is_parted && self.chance.is(50) {
             // The successor will know nothing of the line.
-            let members = self.group.truth.lock().unwrap().members.concat();
-            self.sim.with(|world| members.iter().for_each(|it| stall(world, *it, 1000)));
+            self.stall_replicas(1000);
         }
         let mut line = vec![self.queue(0, resource, ttl, holds).await];
         for client in [1, 2, 1] {
@@ -398,8 +406,7 @@ impl Stage {
                 self.sim.with(|world| world.broken("L1", &[], "a request still waits".into()))
             }
         }
-        for client in (0..self.parties.len()).filter(|_| self.setup.proxy != Some(Proxy::Balancer))
-        {
+        for client in 0..self.parties.len() {
             self.expect_lock("L1", client, SETTLED).await;
         }
         self.agenda.abort();
@@ -416,7 +423,8 @@ impl Stage {
     }
 }
 
-async fn hold(sim: &Sim, call: u16, guard: LockGuard, holds: Ms) {
+/// Keeps a guard for `holds`, or until it is lost.
+pub(super) async fn hold(sim: &Sim, call: u16, guard: LockGuard, holds: Ms) {
     let guard = Arc::new(guard);
     sim.follow(call, &guard);
     let _ = timeout(Duration::from_millis(holds), guard.lost()).await;
