@@ -82,10 +82,9 @@ impl Admin {
     pub async fn list(&self) -> Result<Vec<String>, Error> {
         // The scan runs in a separate task, which stops once this `Arc` is dropped.
         let caller = Arc::new(());
-        let scans = self
-            .client
-            .slots()
-            .map(|slot| ask_quorum(&slot.table, |node| scan(node, Arc::downgrade(&caller))));
+        let scans = self.client.partitions().map(|partition| {
+            ask_quorum(&partition.table, |node| scan(node, Arc::downgrade(&caller)))
+        });
         let found = try_join_all(scans.collect::<Vec<_>>()).await?;
         let names: BTreeSet<String> = found.into_iter().flatten().flatten().flatten().collect();
         Ok(names.into_iter().collect())
@@ -102,7 +101,7 @@ impl Admin {
     /// [`ErrorKind::NoQuorum`] if too few nodes answered. [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     pub async fn inspect(&self, name: &str) -> Result<Inspection, Error> {
         let (table, prefix) =
-            (&self.client.slot_of(name).table, &self.client.table.settings.key_prefix);
+            (&self.client.partition_of(name).table, &self.client.table.settings.key_prefix);
         let both = async {
             inspect(table, &[Resource::lock(prefix, name)?, Resource::semaphore(prefix, name)?])
                 .await
@@ -178,7 +177,7 @@ impl Admin {
     /// ```
     pub async fn revoke(&self, name: &str, id: &str, handoff: Handoff) -> Result<bool, Error> {
         let (table, prefix) =
-            (&self.client.slot_of(name).table, &self.client.table.settings.key_prefix);
+            (&self.client.partition_of(name).table, &self.client.table.settings.key_prefix);
         let revoke = async {
             let resource = match mode_of(id) {
                 Mode::Permits { .. } => Resource::semaphore(prefix, name)?,

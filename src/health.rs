@@ -14,25 +14,25 @@ use crate::{
 pub struct Health {
     /// Why the client itself takes no requests.
     pub(crate) closed: Option<ErrorKind>,
-    /// The nodes of one slot after those of another.
+    /// The nodes of one partition after those of another.
     pub(crate) nodes: Vec<NodeHealth>,
-    pub(crate) nodes_per_slot: usize,
+    pub(crate) nodes_per_partition: usize,
 }
 
 impl Health {
     /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is not shut down. With
-    /// several [`slots`](crate::Builder::slots), this must hold for each slot that the client has used.
+    /// several [`partitions`](crate::Builder::partitions), this must hold for each partition that the client has used.
     ///
     /// This does not check that the user may access the locks' keys; `redlock-fifo doctor` does.
     pub fn is_ready(&self) -> bool {
-        let has_quorum = |slot: &[NodeHealth]| {
-            slot.iter().filter(|node| node.problem.is_none()).count()
-                >= Quorum::of(slot.len()).size()
+        let has_quorum = |partition: &[NodeHealth]| {
+            partition.iter().filter(|node| node.problem.is_none()).count()
+                >= Quorum::of(partition.len()).size()
         };
-        self.closed.is_none() && self.nodes.chunks(self.nodes_per_slot).all(has_quorum)
+        self.closed.is_none() && self.nodes.chunks(self.nodes_per_partition).all(has_quorum)
     }
 
-    /// The state of each node, in the order in which the nodes were given. With several slots, each slot that the client
+    /// The state of each node, in the order in which the nodes were given. With several partitions, each partition that the client
     /// has used counts as nodes of its own.
     pub fn nodes(&self) -> &[NodeHealth] {
         &self.nodes

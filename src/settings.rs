@@ -14,8 +14,8 @@ use crate::{
 /// The longest name of a client, in bytes.
 const MAX_CLIENT_NAME: usize = 128;
 
-/// The most slots of a client. Each has a connection to every node.
-const MOST_SLOTS: usize = 256;
+/// The most partitions of a client. Each has a connection to every node.
+const MOST_PARTITIONS: usize = 256;
 
 /// Every setting of a client. The builder documents them for users.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct Settings {
     pub(crate) wait_timeout: Option<Duration>,
     pub(crate) connect_timeout: Duration,
     pub(crate) address_lag: Duration,
-    pub(crate) slots: usize,
+    pub(crate) partitions: usize,
     pub(crate) key_prefix: String,
     pub(crate) max_hold: Option<Duration>,
     /// `None`: host name and process id.
@@ -71,7 +71,7 @@ impl Default for Settings {
             wait_timeout: None,
             connect_timeout: Duration::from_secs(10),
             address_lag: Duration::from_secs(5),
-            slots: 1,
+            partitions: 1,
             key_prefix: String::new(),
             max_hold: None,
             client_name: None,
@@ -135,12 +135,12 @@ impl Settings {
         if self.key_prefix.contains(['{', '}']) && !resource::has_tag(&self.key_prefix) {
             return refuse("key_prefix", "has a brace but no hash tag");
         }
-        if !(1..=MOST_SLOTS).contains(&self.slots) {
-            return refuse("slots", "must be between 1 and 256");
+        if !(1..=MOST_PARTITIONS).contains(&self.partitions) {
+            return refuse("partitions", "must be between 1 and 256");
         }
-        if self.slots > 1 && resource::has_tag(&self.key_prefix) {
+        if self.partitions > 1 && resource::has_tag(&self.key_prefix) {
             return refuse(
-                "slots",
+                "partitions",
                 "must be 1, because the hash tag in key_prefix puts all keys in one slot",
             );
         }

@@ -238,13 +238,13 @@ impl Builder {
     }
 
     /// Over how many hash slots of a cluster the names are spread, from 1 to 256. Use a multiple of the number of shards.
-    /// Each slot has a connection of its own, which is opened when it is first used.
+    /// Each partition has a connection of its own, which is opened when it is first used.
     ///
     /// **All clients must use the same number**, or they do not exclude each other. To change it, stop them all.
     ///
     /// Defaults to 1, because one shard is enough for most services.
-    pub fn slots(mut self, slots: usize) -> Self {
-        self.settings.slots = slots;
+    pub fn partitions(mut self, partitions: usize) -> Self {
+        self.settings.partitions = partitions;
         self
     }
 
@@ -369,14 +369,14 @@ impl Builder {
         Ok(self.start())
     }
 
-    /// For `redlock-fifo doctor`: the name that a client would give its connections, and a probe of each node in each slot.
+    /// For `redlock-fifo doctor`: the name that a client would give its connections, and a probe of each node in each partition.
     #[cfg(feature = "cli")]
     #[doc(hidden)]
     pub async fn probe(self) -> Result<(String, Vec<crate::node::probe::Probe>), BuildError> {
         self.validate()?;
         let mut probes = Vec::new();
-        for slot in 0..self.settings.slots {
-            let Opened { context, .. } = Opened::new(&self.settings, slot, "doctor");
+        for partition in 0..self.settings.partitions {
+            let Opened { context, .. } = Opened::new(&self.settings, partition, "doctor");
             probes.extend(self.sources.iter().cloned().enumerate().map(|(index, source)| {
                 crate::node::probe::probe(source, Context { index, ..context.clone() })
             }));
@@ -418,22 +418,22 @@ impl Builder {
         self.client(first, roster)
     }
 
-    /// The client whose first slot has the driver `first`, and the `roster`.
+    /// The client whose first partition has the driver `first`, and the `roster`.
     fn client(self, first: Driver, roster: Arc<Roster>) -> FifoRedlock {
         let first_table = first.table.clone();
-        // A slot that knew nothing would take a server for a new deployment that this client has seen restart (S5).
-        let open = move |slot| {
+        // A partition that knew nothing would take a server for a new deployment that this client has seen restart (S5).
+        let open = move |partition| {
             let mut known = first_table.known();
-            let opened = self.open(slot, &Arc::new(roster.for_another_slot()));
+            let opened = self.open(partition, &Arc::new(roster.for_another_partition()));
             known.update(opened.status(), first_table.clock.now(), &self.settings.timing);
             opened.start(known)
         };
         FifoRedlock { client: Arc::new(Client::new(first, open)) }
     }
 
-    /// Begins to connect to the nodes of a slot.
-    fn open(&self, slot: usize, roster: &Arc<Roster>) -> Opened {
-        let mut opened = Opened::new(&self.settings, slot, &self.label());
+    /// Begins to connect to the nodes of a partition.
+    fn open(&self, partition: usize, roster: &Arc<Roster>) -> Opened {
+        let mut opened = Opened::new(&self.settings, partition, &self.label());
         #[cfg(feature = "test-util")]
         if let Some(transport) = self.transport() {
             opened.context.clock = transport.clock();
@@ -467,7 +467,7 @@ impl fmt::Debug for Builder {
     }
 }
 
-/// A slot whose nodes are opened, but whose driver does not run yet.
+/// A partition whose nodes are opened, but whose driver does not run yet.
 struct Opened {
     nodes: Vec<Node>,
     context: Context,
@@ -476,14 +476,14 @@ struct Opened {
 }
 
 impl Opened {
-    fn new(settings: &Settings, slot: usize, label: &str) -> Self {
+    fn new(settings: &Settings, partition: usize, label: &str) -> Self {
         let name = settings.client_name.clone().unwrap_or_else(default_name);
         let (id, (inbox, pushes)) = (ClientId::new(Rng.uuid(), &name), Inbox::new());
         let (settings, channel, label) =
             (Arc::new(settings.clone()), id.channel().into(), label.into());
         let context = Context {
             index: 0,
-            slot,
+            partition,
             clock: Clock::Boot,
             settings,
             channel,

@@ -21,7 +21,7 @@ use crate::client::builder::Builder;
 /// | `client_name`, `key_prefix` | text |
 /// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `address_lag`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"` |
 /// | `fifo_retry_count`, `fifo_queue_length` | a number, or `"unlimited"` |
-/// | `slots`, `retry_count`, `clock_drift_factor` | a number |
+/// | `partitions`, `retry_count`, `clock_drift_factor` | a number |
 /// | `cold_start_grace` | `true` or `false` |
 ///
 /// Neither `Debug` nor this type's errors show a password, and the type cannot be serialized. Some parsers quote the
@@ -87,7 +87,7 @@ struct Keys {
     node_timeout: Option<Span>,
     restart_grace: Option<Span>,
     address_lag: Option<Span>,
-    slots: Option<usize>,
+    partitions: Option<usize>,
     cold_start_grace: Option<bool>,
     clock_drift_factor: Option<f64>,
     retry_count: Option<u32>,
@@ -121,7 +121,7 @@ impl From<Config> for Builder {
             .with(config.node_timeout.map(|span| span.0), Self::node_timeout)
             .with(config.restart_grace.map(|span| span.0), Self::restart_grace)
             .with(config.address_lag.map(|span| span.0), Self::address_lag)
-            .with(config.slots, Self::slots)
+            .with(config.partitions, Self::partitions)
             .with(config.cold_start_grace, Self::cold_start_grace)
             .with(config.clock_drift_factor, Self::clock_drift_factor)
             .with(config.retry_count, Self::retry_count)

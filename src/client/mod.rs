@@ -22,7 +22,7 @@ use crate::{
 /// A client of the lock: cheap to clone, shared by all tasks of a service.
 ///
 /// It keeps one connection to each node, and one task that keeps all its tickets and leases; with several
-/// [`slots`](Builder::slots), it does so for each slot.
+/// [`partitions`](Builder::partitions), it does so for each partition.
 ///
 /// # Examples
 ///

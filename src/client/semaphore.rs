@@ -96,7 +96,7 @@ impl Semaphore {
     /// Those of [`inspect`](crate::admin::Admin::inspect), and [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) for a name or a
     /// number of permits that [`acquire`](Self::acquire) refuses.
     pub async fn available(&self) -> Result<u32, Error> {
-        let table = &self.client.slot_of(&self.name).table;
+        let table = &self.client.partition_of(&self.name).table;
         let kind = Kind::Permit { weight: 1, limit: self.permits };
         let semaphore = resource(&table.settings.key_prefix, &self.name, kind)?;
         let inspection =

@@ -1,4 +1,4 @@
-//! The driver: the one background task of a client's slot, and the handles on what it serves.
+//! The driver: the one background task of a client's partition, and the handles on what it serves.
 //!
 //! The driver sends the commands of all requests in batches, and delivers all answers and pushes. The state on the
 //! nodes thus does not depend on whether a caller polls its future (C4, L6), and a slow node never delays another. The
@@ -54,7 +54,7 @@ const PER_TURN: usize = 256;
 /// Names a request in the table. Keys rise in order of arrival.
 type Key = u64;
 
-/// What all handles, tickets and guards of one slot share. The driver runs at least as long as this lives.
+/// What all handles, tickets and guards of one partition share. The driver runs at least as long as this lives.
 pub(crate) struct Driver {
     pub(crate) table: Arc<Table>,
     pub(crate) id: ClientId,

@@ -1,7 +1,7 @@
-//! The slots of a client, and what concerns all of them: health and shutdown.
+//! The partitions of a client, and what concerns all of them: health and shutdown.
 //!
-//! Each name belongs to one slot, and each slot has nodes, connections and a driver of its own. Slots form no quorum, so
-//! one that is down stops only its own names. The first slot is opened with the client, the others when they are first used.
+//! Each name belongs to one partition, and each partition has nodes, connections and a driver of its own. Partitions form no quorum, so
+//! one that is down stops only its own names. The first partition is opened with the client, the others when they are first used.
 
 use std::{
     collections::BTreeSet,
@@ -21,11 +21,11 @@ use crate::{
 
 /// What all handles of one client share.
 pub(crate) struct Client {
-    /// The first slot's table. Its settings and its clock are those of all slots.
+    /// The first partition's table. Its settings and its clock are those of all partitions.
     pub(crate) table: Arc<Table>,
-    slots: Box<[OnceLock<Arc<Driver>>]>,
+    partitions: Box<[OnceLock<Arc<Driver>>]>,
     open: Box<dyn Fn(usize) -> Driver + Send + Sync>,
-    /// The stage of the shutdown. It is locked while a slot is opened, so that no slot misses a stage.
+    /// The stage of the shutdown. It is locked while a partition is opened, so that no partition misses a stage.
     admits: Mutex<Admits>,
     /// The runtime on which the client was made, and which runs its tasks.
     pub(crate) runtime: Handle,
@@ -37,31 +37,31 @@ impl Client {
         open: impl Fn(usize) -> Driver + Send + Sync + 'static,
     ) -> Self {
         let table = first.table.clone();
-        let others = (1..table.settings.slots).map(|_| OnceLock::new());
-        let slots = [OnceLock::from(Arc::new(first))].into_iter().chain(others).collect();
+        let others = (1..table.settings.partitions).map(|_| OnceLock::new());
+        let partitions = [OnceLock::from(Arc::new(first))].into_iter().chain(others).collect();
         Self {
             table,
-            slots,
+            partitions,
             open: Box::new(open),
             admits: Mutex::new(Admits::All),
             runtime: Handle::current(),
         }
     }
 
-    /// The slot of the lock or semaphore `name`.
-    pub(crate) fn slot_of(&self, name: &str) -> &Arc<Driver> {
-        self.slot(slot_of(name, self.slots.len()))
+    /// The partition of the lock or semaphore `name`.
+    pub(crate) fn partition_of(&self, name: &str) -> &Arc<Driver> {
+        self.partition(partition_of(name, self.partitions.len()))
     }
 
-    /// Opens all slots.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = &Arc<Driver>> {
-        (0..self.slots.len()).map(|index| self.slot(index))
+    /// Opens all partitions.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = &Arc<Driver>> {
+        (0..self.partitions.len()).map(|index| self.partition(index))
     }
 
-    fn slot(&self, index: usize) -> &Arc<Driver> {
-        self.slots[index].get().unwrap_or_else(|| {
+    fn partition(&self, index: usize) -> &Arc<Driver> {
+        self.partitions[index].get().unwrap_or_else(|| {
             let admits = self.admits.lock().unwrap_or_else(PoisonError::into_inner);
-            self.slots[index].get_or_init(|| {
+            self.partitions[index].get_or_init(|| {
                 let _entered = self.runtime.enter();
                 let driver = (self.open)(index);
                 driver.table.admit(*admits);
@@ -70,9 +70,9 @@ impl Client {
         })
     }
 
-    /// The tables of the slots that are open.
+    /// The tables of the partitions that are open.
     fn tables(&self) -> impl Iterator<Item = &Table> {
-        self.slots.iter().filter_map(OnceLock::get).map(|driver| &*driver.table)
+        self.partitions.iter().filter_map(OnceLock::get).map(|driver| &*driver.table)
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -80,7 +80,7 @@ impl Client {
         let closed =
             shut_down.or(self.tables().any(Table::is_stopped).then_some(ErrorKind::Stopped));
         let nodes = self.tables().flat_map(Table::health).collect();
-        Health { closed, nodes, nodes_per_slot: self.table.nodes.len() }
+        Health { closed, nodes, nodes_per_partition: self.table.nodes.len() }
     }
 
     /// Ends the waiting requests and refuses new ones, except those of running work. Then waits until every request is
@@ -89,7 +89,7 @@ impl Client {
         let (clock, timing) = (self.table.clock, &self.table.settings.timing);
         let limit = clock.now().plus(limit);
         self.admit(Admits::Nested);
-        // Work under a lease in one slot may take a lock in another, which had already drained.
+        // Work under a lease in one partition may take a lock in another, which had already drained.
         while let Some(table) =
             self.tables().find(|table| clock.now() < limit && !table.is_drained())
         {
@@ -112,24 +112,26 @@ impl Client {
     }
 }
 
-/// The slot of `name` among `slots`. Multiplying by the golden ratio spreads names that differ only in their last digit
+/// The partition of `name` among `partitions`. Multiplying by the golden ratio spreads names that differ only in their last digit
 /// (Knuth's multiplicative hashing).
-fn slot_of(name: &str, slots: usize) -> usize {
+fn partition_of(name: &str, partitions: usize) -> usize {
     let hash = digest(name).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    ((hash * slots as u64) >> 32) as usize
+    ((hash * partitions as u64) >> 32) as usize
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Clients of different versions must agree on the slots.
+    /// Clients of different versions must agree on the partitions.
     #[test]
     fn names_are_spread_evenly_and_never_move() {
-        let on = |slot| {
-            (0..3000).filter(|number| slot_of(&format!("invoice:{number}"), 3) == slot).count()
+        let on = |partition| {
+            (0..3000)
+                .filter(|number| partition_of(&format!("invoice:{number}"), 3) == partition)
+                .count()
         };
         assert_eq!([0, 1, 2].map(on), [1005, 996, 999]);
-        assert_eq!(["a", "deploy"].map(|name| slot_of(name, 256)), [96, 125]);
+        assert_eq!(["a", "deploy"].map(|name| partition_of(name, 256)), [96, 125]);
     }
 }

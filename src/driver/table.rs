@@ -364,7 +364,7 @@ impl Table {
         self.inbox.notify.notify_one();
     }
 
-    /// What this slot has learned of the nodes.
+    /// What this partition has learned of the nodes.
     pub(crate) fn known(&self) -> Nodes {
         self.with_state(|state| {
             state.apply_reports(&self.inbox);

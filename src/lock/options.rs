@@ -83,19 +83,22 @@ impl Options {
 
     /// Sends a request for `resource`.
     pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
-        let (slot, ttl) = (self.client.slot_of(resource.name()), valid_ttl(self.ttl)?);
-        let (span, now) = (slot.table.settings.timing.span(ttl), slot.table.clock.unix_millis());
-        let id = HolderId::new(Rng.uuid(), &slot.id, self.label.as_deref(), self.kind, span, now);
+        let (partition, ttl) = (self.client.partition_of(resource.name()), valid_ttl(self.ttl)?);
+        let (span, now) =
+            (partition.table.settings.timing.span(ttl), partition.table.clock.unix_millis());
+        let id =
+            HolderId::new(Rng.uuid(), &partition.id, self.label.as_deref(), self.kind, span, now);
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
-        slot.request(resource, self.is_nested, request)
+        partition.request(resource, self.is_nested, request)
     }
 
     /// If the call is a single attempt, gives a client that has only just been made the time to connect.
     pub(crate) async fn wait_for_start(&self) {
         if self.wait() == Wait::ONE_ATTEMPT {
-            let slots: Vec<_> = self.names.iter().map(|name| self.client.slot_of(name)).collect();
-            for slot in slots {
-                slot.table.started().await;
+            let partitions: Vec<_> =
+                self.names.iter().map(|name| self.client.partition_of(name)).collect();
+            for partition in partitions {
+                partition.table.started().await;
             }
         }
     }

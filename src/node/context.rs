@@ -24,8 +24,8 @@ use {
 pub(crate) struct Context {
     /// The node's place in the client's list.
     pub(crate) index: NodeIndex,
-    /// The client's slot that the node serves.
-    pub(crate) slot: usize,
+    /// The client's partition that the node serves.
+    pub(crate) partition: usize,
     pub(crate) clock: Clock,
     pub(crate) settings: Arc<Settings>,
     /// The channel on which the client is notified of votes.

@@ -88,7 +88,7 @@ impl Discovery {
     pub(super) fn enter_cluster(&self) -> bool {
         let may_be_seed = matches!(self.topology, Topology::Address(_) | Topology::Cluster(_));
         may_be_seed
-            && self.slot.set(HashSlot::new(&self.context.settings, self.context.slot)).is_ok()
+            && self.slot.set(HashSlot::new(&self.context.settings, self.context.partition)).is_ok()
     }
 
     /// Whether the server is one of a group, whatever it says of its replicas.
@@ -267,14 +267,15 @@ impl Discovery {
 }
 
 impl HashSlot {
-    /// The hash slot for the client's slot `index`. A prefix that has a hash tag decides it. Otherwise the client's slots
+    /// The hash slot for the client's partition `index`. A prefix that has a hash tag decides it. Otherwise the client's partitions
     /// lie evenly among the cluster's, so that shards of equal size get equal shares.
     fn new(settings: &Settings, index: usize) -> Self {
         let prefix = &settings.key_prefix;
         if has_tag(prefix) {
             return Self { number: hash_slot(prefix), tag: "".into() };
         }
-        let (start, width) = (index * HASH_SLOTS / settings.slots, HASH_SLOTS / settings.slots);
+        let (start, width) =
+            (index * HASH_SLOTS / settings.partitions, HASH_SLOTS / settings.partitions);
         let middle = start + width / 4..start + width - width / 4;
         let candidate = |serial: u32| {
             let tag = format!("{{{prefix}redlock-fifo:{serial}}}");
@@ -343,8 +344,9 @@ mod tests {
     #[test]
     fn slots_lie_evenly_and_never_change() {
         let slots = |slots| {
-            (0..slots)
-                .map(move |index| HashSlot::new(&Settings { slots, ..Settings::default() }, index))
+            (0..slots).map(move |index| {
+                HashSlot::new(&Settings { partitions: slots, ..Settings::default() }, index)
+            })
         };
         for count in [3, 6, 30, 255] {
             let on =

@@ -172,8 +172,8 @@ fn is_word(text: &str) -> bool {
 
 /// The name for the connections of a client with these `nodes`, in any order. Node names contain no credentials.
 ///
-/// Clients of one lock must use the same nodes, graces and slots (S1, S5), and `CLIENT LIST` shows whether they do. The name is
-/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag in ms>:<slots>`.
+/// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST` shows whether they do. The name is
+/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag in ms>:<partitions>`.
 /// The key prefix and the nodes
 /// appear as digests, because a connection's name may contain only printable ASCII without spaces.
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
@@ -181,8 +181,8 @@ pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
     let (grace, cold) =
         (settings.timing.restart_grace.as_millis(), u8::from(settings.timing.cold_start_grace));
-    let (lag, slots) = (settings.address_lag.as_millis(), settings.slots);
-    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}:{lag}:{slots}")
+    let (lag, partitions) = (settings.address_lag.as_millis(), settings.partitions);
+    format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}:{lag}:{partitions}")
 }
 
 #[cfg(test)]

@@ -17,17 +17,17 @@ use crate::{
     runtime::lock,
 };
 
-/// The servers that the nodes of one slot have reached.
+/// The servers that the nodes of one partition have reached.
 #[derive(Default)]
 pub(crate) struct Roster {
     /// Two addresses can lead to one server, and then one failure would take two votes. Each node therefore claims the
     /// run id of its server, and a second claim is refused.
     claims: Mutex<BTreeMap<NodeIndex, Claim>>,
-    /// Shared by all slots of the client.
+    /// Shared by all partitions of the client.
     histories: Arc<Mutex<Histories>>,
 }
 
-/// By node and hash tag. In a cluster each slot has a tag and a server of its own; elsewhere all reach the same server.
+/// By node and hash tag. In a cluster each partition has a tag and a server of its own; elsewhere all reach the same server.
 type Histories = BTreeMap<(NodeIndex, Option<String>), History>;
 
 struct Claim {
@@ -64,7 +64,7 @@ impl Former {
 }
 
 impl Roster {
-    pub(crate) fn for_another_slot(&self) -> Self {
+    pub(crate) fn for_another_partition(&self) -> Self {
         Self { claims: Mutex::default(), histories: self.histories.clone() }
     }
 

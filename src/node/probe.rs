@@ -26,7 +26,7 @@ use crate::{
 /// How many more connections show whether an address leads to several servers.
 const TRIALS: usize = 8;
 
-/// One node, in one of the client's slots.
+/// One node, in one of the client's partitions.
 #[derive(Debug)]
 pub struct Probe {
     /// The node's name.

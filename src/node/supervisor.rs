@@ -65,12 +65,12 @@ impl Node {
         roster: Arc<Roster>,
         started: Time,
     ) -> Self {
-        let slot = if context.settings.slots > 1 {
-            format!(" (slot {})", context.slot)
+        let partition = if context.settings.partitions > 1 {
+            format!(" (partition {})", context.partition)
         } else {
             String::new()
         };
-        let name: Arc<str> = (topology.name(context.index) + &slot).into();
+        let name: Arc<str> = (topology.name(context.index) + &partition).into();
         let session = Err(NodeError::Down("connecting".to_owned()));
         let (sender, state) = watch::channel(NodeState { session, attempt: None, resumes: None });
         let discovery = Discovery::new(topology, context.clone());

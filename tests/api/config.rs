@@ -26,7 +26,7 @@ fn every_key_reaches_its_setting() {
         node_timeout = "250ms"
         restart_grace = "15s"
         address_lag = "2s"
-        slots = 6
+        partitions = 6
         cold_start_grace = true
         clock_drift_factor = 0.02
         retry_count = 3
@@ -47,7 +47,7 @@ fn every_key_reaches_its_setting() {
         .node_timeout(millis(250))
         .restart_grace(secs(15))
         .address_lag(secs(2))
-        .slots(6)
+        .partitions(6)
         .cold_start_grace(true)
         .clock_drift_factor(0.02)
         .retry_count(3)

@@ -219,7 +219,7 @@ async fn clients_that_disagree_are_found() {
     let servers = servers(3);
     let nodes = urls(&servers).join(",");
     let odd = |builder: Builder| {
-        let lagging = builder.address_lag(Duration::from_secs(9)).slots(2);
+        let lagging = builder.address_lag(Duration::from_secs(9)).partitions(2);
         lagging.restart_grace(Duration::from_secs(7))
     };
     let _usual = connect(builder(&servers)).await;
@@ -232,7 +232,7 @@ async fn clients_that_disagree_are_found() {
     let list = "warning clients: list of nodes is different";
     finds(&nodes, "", &[list]);
     let _odd = connect(odd(builder(&servers)).cold_start_grace(true)).await;
-    let settings = ["restart_grace", "cold_start_grace", "address_lag", "slots"];
+    let settings = ["restart_grace", "cold_start_grace", "address_lag", "partitions"];
     let [a, b, c, d] = settings.map(|setting| format!("error clients: {setting} is "));
     finds(&nodes, "", &[list, &a, &b, &c, &d]);
 }
@@ -264,13 +264,13 @@ fn wrong_keys_under_the_prefix_are_found_and_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_checked_in_all_slots() {
+async fn a_cluster_is_checked_in_all_partitions() {
     let server = cluster().await;
     let (url, options) = (
         format!("redis+cluster://{}", host(&server)),
-        "--key-prefix app: --slots 3 --restart-grace 0",
+        "--key-prefix app: --partitions 3 --restart-grace 0",
     );
-    let builder = unhurried().nodes([&url]).key_prefix("app:").slots(3);
+    let builder = unhurried().nodes([&url]).key_prefix("app:").partitions(3);
     let redlock = connect(builder.restart_grace(Duration::ZERO)).await;
     let names = ["invoice:0", "invoice:1", "invoice:2"];
     let held = redlock.lock_all(names, TTL).await.expect("free");

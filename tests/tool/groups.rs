@@ -41,15 +41,15 @@ pub(super) fn sentinels(primary: &Server) -> [Server; 2] {
     })
 }
 
-/// Holds a lock in each of three slots, and has the program find them at `url`.
+/// Holds a lock in each of three partitions, and has the program find them at `url`.
 async fn finds_the_locks(url: &str) {
-    let builder = FifoRedlock::builder().nodes([url]).slots(3).restart_grace(Duration::ZERO);
+    let builder = FifoRedlock::builder().nodes([url]).partitions(3).restart_grace(Duration::ZERO);
     let builder = builder.credentials(|| ("ann".to_owned(), "sec,ret".to_owned()));
     let redlock = builder.connect().await.expect("connected");
     let _held = redlock.lock_all(NAMES, Duration::from_secs(60)).await.expect("free");
 
     let ask = |url: &str, password: &str, args: &[&str]| {
-        let mut tool = command(&[], &[args, &["--slots", "3", "--user", "ann"]].concat());
+        let mut tool = command(&[], &[args, &["--partitions", "3", "--user", "ann"]].concat());
         outcome(tool.env("REDIS_URLS", url).env("REDISCLI_AUTH", password).spawn().expect("runs"))
     };
     let (told, complaints, code) = ask(url, "sec,ret", &["list", "--json"]);
@@ -65,14 +65,14 @@ async fn finds_the_locks(url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_locks_of_all_slots_are_found_on_a_lone_server() {
+async fn the_locks_of_all_partitions_are_found_on_a_lone_server() {
     let server = Server::start_tcp(&[]);
     restrict(&server);
     finds_the_locks(&server.url()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_locks_of_all_slots_are_found_in_a_cluster() {
+async fn the_locks_of_all_partitions_are_found_in_a_cluster() {
     let server = cluster().await;
     restrict(&server);
     finds_the_locks(&format!("redis+cluster://127.0.0.1:1,{}", host(&server))).await;

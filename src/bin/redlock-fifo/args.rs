@@ -62,9 +62,9 @@ pub(crate) struct Nodes {
         hide_default_value = true
     )]
     pub(crate) key_prefix: String,
-    /// The `slots` setting of the lock's clients, which spreads the locks over a cluster
+    /// The `partitions` setting of the lock's clients, which spreads the locks over a cluster
     #[arg(long, value_name = "N", global = true, default_value = "1")]
-    slots: usize,
+    partitions: usize,
     /// The `restart_grace` that the lock's clients use
     #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "30s")]
     pub(crate) restart_grace: Duration,
@@ -310,7 +310,7 @@ impl Nodes {
         }
         let mut builder = FifoRedlock::builder()
             .key_prefix(&self.key_prefix)
-            .slots(self.slots)
+            .partitions(self.partitions)
             .restart_grace(self.restart_grace)
             .cold_start_grace(self.cold_start_grace)
             .address_lag(self.address_lag)

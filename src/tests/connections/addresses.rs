@@ -93,10 +93,10 @@ async fn s5_a_server_that_takes_the_place_of_another_has_no_vote_at_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s5_a_slot_that_is_opened_after_its_server_was_replaced_waits_for_the_grace() {
+async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_the_grace() {
     let cluster = servers(2).await;
     point(&cluster, "redis", 0);
-    let client = builder(&cluster, 0, &["redis"]).slots(3).connect().await.unwrap();
+    let client = builder(&cluster, 0, &["redis"]).partitions(3).connect().await.unwrap();
     point(&cluster, "redis", 1);
     cluster.node(0).stop();
     sleep(secs(1)).await;

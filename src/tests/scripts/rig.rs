@@ -56,7 +56,7 @@ impl Rig {
         let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
         let context = Context {
             index,
-            slot: 0,
+            partition: 0,
             clock,
             settings: Arc::new(settings),
             channel,

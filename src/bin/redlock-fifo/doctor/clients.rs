@@ -16,7 +16,7 @@ pub(super) struct Setup {
     pub(super) restart_grace: Duration,
     pub(super) cold_start_grace: bool,
     pub(super) address_lag: Duration,
-    pub(super) slots: usize,
+    pub(super) partitions: usize,
 }
 
 pub(super) struct Client {
@@ -29,7 +29,7 @@ pub(super) struct Client {
 impl Setup {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let fields: Vec<_> = name.split(':').collect();
-        let ["redlock-fifo", prefix, nodes, grace, cold, lag, slots, ..] = fields[..] else {
+        let ["redlock-fifo", prefix, nodes, grace, cold, lag, partitions, ..] = fields[..] else {
             return None;
         };
         Some(Self {
@@ -38,7 +38,7 @@ impl Setup {
             restart_grace: Duration::from_millis(grace.parse().ok()?),
             cold_start_grace: cold == "1",
             address_lag: Duration::from_millis(lag.parse().ok()?),
-            slots: slots.parse().ok()?,
+            partitions: partitions.parse().ok()?,
         })
     }
 
@@ -47,7 +47,7 @@ impl Setup {
             ("restart_grace", format!("{:?}", self.restart_grace)),
             ("cold_start_grace", self.cold_start_grace.to_string()),
             ("address_lag", format!("{:?}", self.address_lag)),
-            ("slots", self.slots.to_string()),
+            ("partitions", self.partitions.to_string()),
         ]
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn doctor(nodes: &Nodes, args: Doctor) -> Result<u8, Failure> {
     }
     let (label, probes) = nodes.builder()?.probe().await?;
     let (mut report, own) = (Report::default(), Setup::parse(&label).unwrap_or_default());
-    let count = probes.len() / own.slots.max(1);
+    let count = probes.len() / own.partitions.max(1);
     if matches!(count, 2 | 4 | 6) {
         let problem = format!("{count} nodes survive no more failures than {} would", count - 1);
         report.warning("nodes", problem, "Use an odd number of independent servers.");

@@ -89,7 +89,7 @@ impl Report {
         }
     }
 
-    /// Keeps the worst first. Slots that share a server make the same findings, which are listed once.
+    /// Keeps the worst first. Partitions that share a server make the same findings, which are listed once.
     fn insert(&mut self, finding: Finding) {
         if !self.findings.contains(&finding) {
             let place = self.findings.partition_point(|it| it.level <= finding.level);

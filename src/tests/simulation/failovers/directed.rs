@@ -299,7 +299,7 @@ fn l6_a_lone_server_keeps_its_leases_when_it_gets_a_replica_and_loses_it() {
 }
 
 #[test]
-fn slots_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_names() {
+fn partitions_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_names() {
     assert_kept(
         Setup { topology: Some(Topology::Cluster), partitions: 6, ..USUAL },
         async |stage| {

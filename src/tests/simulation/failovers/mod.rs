@@ -193,7 +193,7 @@ impl Stage {
         let url = self.group.truth.lock().unwrap().deployment.url.clone();
         let builder = FifoRedlock::builder()
             .nodes([url])
-            .slots(self.setup.partitions)
+            .partitions(self.setup.partitions)
             .restart_grace(Duration::from_millis(self.setup.grace))
             .address_lag(Duration::from_millis(self.setup.lag));
         run::start_client(&self.sim, client, builder)

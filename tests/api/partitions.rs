@@ -1,4 +1,4 @@
-//! What concerns several slots at once.
+//! What concerns several partitions at once.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ const NODES: usize = 3;
 const TTL: Duration = Duration::from_secs(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A name in each of three slots. The first slot is opened with the client.
+/// A name in each of three partitions. The first partition is opened with the client.
 const NAMES: [&str; 3] = ["export", "report", "invoice"];
 
 #[tokio::test(start_paused = true)]
-async fn a_slot_is_opened_when_it_is_first_used() {
+async fn a_partition_is_opened_when_it_is_first_used() {
     let client = connect(&MemoryCluster::new(NODES)).await;
-    assert_eq!(open_slots(&client), 1);
+    assert_eq!(open_partitions(&client), 1);
     for (index, name) in NAMES.into_iter().enumerate() {
         assert!(client.try_lock(name, TTL).await.unwrap().is_some());
-        assert_eq!(open_slots(&client), index + 1);
+        assert_eq!(open_partitions(&client), index + 1);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn s5_a_slot_that_is_opened_after_a_restart_waits_for_the_grace() {
+async fn s5_a_partition_that_is_opened_after_a_restart_waits_for_the_grace() {
     let cluster = MemoryCluster::new(NODES);
     let client = connect(&cluster).await;
     cluster.nodes().for_each(|node| node.restart());
@@ -37,7 +37,7 @@ async fn s5_a_slot_that_is_opened_after_a_restart_waits_for_the_grace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s2_one_token_serves_names_in_different_slots() {
+async fn s2_one_token_serves_names_in_different_partitions() {
     let cluster = MemoryCluster::new(NODES);
     let (client, other) = (connect(&cluster).await, connect(&cluster).await);
     let mut highest = 0;
@@ -58,7 +58,7 @@ async fn s2_one_token_serves_names_in_different_slots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l7_calls_for_names_in_different_slots_do_not_deadlock() {
+async fn l7_calls_for_names_in_different_partitions_do_not_deadlock() {
     let cluster = MemoryCluster::new(NODES);
     cluster.nodes().for_each(|node| node.set_latency(Duration::from_millis(1)));
     let contend = async |index: usize| {
@@ -75,7 +75,7 @@ async fn l7_calls_for_names_in_different_slots_do_not_deadlock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_for_several_slots_is_lost_with_any_of_its_names() {
+async fn a_guard_for_several_partitions_is_lost_with_any_of_its_names() {
     let cluster = MemoryCluster::new(NODES);
     let (client, admin) = (connect(&cluster).await, connect(&cluster).await.admin());
     for name in NAMES {
@@ -87,7 +87,7 @@ async fn a_guard_for_several_slots_is_lost_with_any_of_its_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_are_counted_and_listed_in_every_slot() {
+async fn permits_are_counted_and_listed_in_every_partition() {
     let cluster = MemoryCluster::new(NODES);
     let (client, other) = (connect(&cluster).await, connect(&cluster).await);
     let mut guards = Vec::new();
@@ -101,11 +101,11 @@ async fn permits_are_counted_and_listed_in_every_slot() {
     let mut names = NAMES;
     names.sort_unstable();
     assert_eq!(operator.admin().list().await.unwrap(), names);
-    assert_eq!(open_slots(&operator), 3);
+    assert_eq!(open_partitions(&operator), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn health_needs_a_quorum_in_each_open_slot() {
+async fn health_needs_a_quorum_in_each_open_partition() {
     let cluster = MemoryCluster::new(NODES);
     let client = connect(&cluster).await;
     client.lock_all(NAMES, TTL).await.unwrap().release().await.unwrap();
@@ -122,8 +122,8 @@ async fn health_needs_a_quorum_in_each_open_slot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_lets_work_take_a_lock_in_another_slot_and_waits_for_it() {
-    // The second lock is in a slot that is not open yet, or in one that had nothing left to wait for.
+async fn a_shutdown_lets_work_take_a_lock_in_another_partition_and_waits_for_it() {
+    // The second lock is in a partition that is not open yet, or in one that had nothing left to wait for.
     for (outer, inner) in [(NAMES[0], NAMES[1]), (NAMES[1], NAMES[0])] {
         let cluster = MemoryCluster::new(NODES);
         let (client, since) = (connect(&cluster).await, Instant::now());
@@ -149,7 +149,7 @@ async fn a_shutdown_lets_work_take_a_lock_in_another_slot_and_waits_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_slots() {
+async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_partitions() {
     let client = connect(&MemoryCluster::new(NODES)).await;
     let mut held = [NAMES[0], NAMES[1]];
     held.sort_unstable();
@@ -166,10 +166,10 @@ async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_slots() {
 }
 
 async fn connect(cluster: &MemoryCluster) -> FifoRedlock {
-    FifoRedlock::builder().memory(cluster).slots(3).connect().await.unwrap()
+    FifoRedlock::builder().memory(cluster).partitions(3).connect().await.unwrap()
 }
 
-fn open_slots(client: &FifoRedlock) -> usize {
+fn open_partitions(client: &FifoRedlock) -> usize {
     client.health().nodes().len() / NODES
 }
 
