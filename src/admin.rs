@@ -106,7 +106,7 @@ impl Admin {
             inspect(table, &[Resource::lock(prefix, name)?, Resource::semaphore(prefix, name)?])
                 .await
         };
-        both.await.map_err(|kind| kind.about(name))
+        both.await.map_err(|kind| kind.for_name(name))
     }
 
     /// Returns a stream of the holders of `name`: the present ones, then again after each change. Followers use this to
@@ -145,8 +145,8 @@ impl Admin {
     /// lease: false means that `id` did not hold `name`, or no longer did.
     ///
     /// Each node compares the id first, so a newer lease is left alone. The holder sees
-    /// [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. `handoff` decides when the next in line
-    /// may have the lock. This cannot remove a waiter from the line, or another Redlock client's value that is not UTF-8.
+    /// [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. `handoff` decides when the next in the queue
+    /// may have the lock. This cannot remove a waiter from the queue, or another Redlock client's value that is not UTF-8.
     ///
     /// # Cancel safety
     ///
@@ -193,7 +193,7 @@ impl Admin {
             }
             Ok(revoked >= needed)
         };
-        revoke.await.map_err(|kind| kind.about(name))
+        revoke.await.map_err(|kind| kind.for_name(name))
     }
 }
 
@@ -203,7 +203,7 @@ impl fmt::Debug for Admin {
     }
 }
 
-/// When the next in line may have a lock whose lease is [revoked](Admin::revoke).
+/// When the next in the queue may have a lock whose lease is [revoked](Admin::revoke).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Handoff {
     /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next renewal, so there is never
@@ -312,13 +312,13 @@ impl Inspection {
     /// One node's view, from its reports on a lock and a semaphore.
     fn of_node(reports: Vec<Report>) -> Self {
         let mut view = Self::default();
-        for Report { owner, shared, waiting, line } in reports {
+        for Report { owner, shared, waiting, queue } in reports {
             let votes = owner.into_iter().chain(shared);
             view.holders.extend(votes.map(|(id, remaining)| Request { id, number: 0, remaining }));
-            // Number 0 is not a waiter: it is the holder, in line for a vote that the node forgot.
-            let (listed, line) =
-                (line.len(), line.into_iter().filter(|(_, number, _)| *number > 0));
-            view.waiters.extend(line.map(|(id, number, remaining)| Request {
+            // Number 0 is not a waiter: it is the holder, in the queue for a vote that the node forgot.
+            let (listed, queued) =
+                (queue.len(), queue.into_iter().filter(|(_, number, _)| *number > 0));
+            view.waiters.extend(queued.map(|(id, number, remaining)| Request {
                 id,
                 number,
                 remaining,

@@ -84,7 +84,7 @@ impl From<ErrorKind> for Error {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The request gave up before its turn, and lost its place in line. By default this happens after 12 s without
+    /// The request gave up before its turn, and lost its place in the queue. By default this happens after 12 s without
     /// moving forward; see [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
     #[error("timed out after {waited:.1?} {}; see wait_timeout and wait_forever", waiting(*position, *holder_ttl))]
@@ -98,7 +98,7 @@ pub enum ErrorKind {
         /// How long ago the request was made.
         waited: Duration,
     },
-    /// [`enqueue`](crate::LockRequest::enqueue) found `fifo_queue_length` waiters ahead, and left the line.
+    /// [`enqueue`](crate::LockRequest::enqueue) found `fifo_queue_length` waiters ahead, and left the queue.
     #[error("the queue is full, with {waiting} waiting; see fifo_queue_length")]
     #[non_exhaustive]
     QueueFull {
@@ -140,7 +140,7 @@ impl ErrorKind {
     }
 
     /// The error of a call on the lock `name`.
-    pub(crate) fn about(self, name: &str) -> Error {
+    pub(crate) fn for_name(self, name: &str) -> Error {
         Error { name: Some(name.into()), kind: self }
     }
 }
@@ -240,7 +240,7 @@ pub enum NodeError {
     #[error("the server is a replica, not the primary")]
     Replica,
     /// No answer within `node_timeout`.
-    #[error("no answer in time")]
+    #[error("no reply in time")]
     TimedOut,
     /// The connection broke with the request in flight. The request may have run.
     #[error("the connection broke")]
@@ -258,7 +258,7 @@ pub enum NodeError {
     #[error("no longer has the lease")]
     NoLease,
     /// The answer is not one that the crate's scripts give.
-    #[error("the answer was not understood")]
+    #[error("the reply was not understood")]
     Garbled,
     /// The request reached the node after its deadline and was not carried out.
     #[error("the request arrived too late")]
@@ -344,7 +344,7 @@ fn about(name: Option<&str>) -> String {
 /// Describes a request's position and the time left on the lease in its way.
 fn waiting(position: u64, holder_ttl: Option<Duration>) -> String {
     let place = match position {
-        0 => "while next in line".to_owned(),
+        0 => "while next in the queue".to_owned(),
         1 => "with 1 waiter ahead".to_owned(),
         _ => format!("with {position} waiters ahead"),
     };

@@ -9,7 +9,7 @@ use crate::{
 
 /// Whether a client can get locks now, and if not, why. Returned by [`FifoRedlock::health`](crate::FifoRedlock::health).
 ///
-/// `Display` gives one line with the verdict and the state of each node. It holds no credentials.
+/// `Display` gives one queue with the verdict and the state of each node. It holds no credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
     /// Why the client itself takes no requests.

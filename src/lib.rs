@@ -12,7 +12,7 @@
 //! let redlock = FifoRedlock::connect(["redis://my-redis"]).await?;
 //! # }
 //! let invoice = redlock.lock("invoice:42", Duration::from_secs(10));
-//! // Waits in line, and stops the work if the lock is lost.
+//! // Waits in the queue, and stops the work if the lock is lost.
 //! invoice.run(|lease| send_invoice(lease.fencing_token())).await??;
 //! # async fn send_invoice(_: u64) -> Result<(), std::io::Error> { Ok(()) }
 //! # Ok(())
@@ -23,7 +23,7 @@
 //! |---|---|
 //! | one job at a time, stopped when the lock is lost | [`lock(name, ttl)`](FifoRedlock::lock)[`.run(work)`](LockRequest::run) |
 //! | a guard to drop when done | [`lock(name, ttl).await`](FifoRedlock::lock) |
-//! | a place in line and its position | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
+//! | a place in the queue and its position | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
 //! | many readers, one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
@@ -33,7 +33,7 @@
 //! | to start while Redis is down | [`connect_lazy`](Builder::connect_lazy), and [`health`](FifoRedlock::health) for `/healthz` |
 //! | to stop on SIGTERM | [`shutdown`](FifoRedlock::shutdown) |
 //!
-//! By default, a request gives up after 12 s at the same position in line. If the holder may work for longer, add
+//! By default, a request gives up after 12 s at the same position in the queue. If the holder may work for longer, add
 //! [`.wait_forever()`](LockRequest::wait_forever) or [`.wait_timeout(d)`](LockRequest::wait_timeout) to the request.
 //! Guards renew themselves, so the ttl need not cover the job. The ttl is how long a crashed holder blocks others.
 //!

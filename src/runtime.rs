@@ -123,7 +123,7 @@ impl Rng {
         }
     }
 
-    /// A span between zero and `most`.
+    /// A duration between zero and `most`.
     pub(crate) fn up_to(self, most: Duration) -> Duration {
         if most.is_zero() {
             return most;

@@ -113,14 +113,14 @@ impl Settings {
         if self.connect_timeout.is_zero() {
             return refuse("connect_timeout", "must not be zero; see connect_lazy");
         }
-        let spans = [
+        let durations = [
             ("retry_delay", self.timing.retry_delay),
             ("fifo_retry_delay", self.timing.fifo_retry_delay),
             ("node_timeout", self.timing.node_timeout),
             ("restart_grace", self.timing.restart_grace),
             ("address_lag", self.address_lag),
         ];
-        if let Some((setting, _)) = spans.iter().find(|(_, span)| *span > MAX_TTL) {
+        if let Some((setting, _)) = durations.iter().find(|(_, duration)| *duration > MAX_TTL) {
             return refuse(setting, "is longer than 69 years");
         }
         if self.fifo_retry_count.is_some() && self.python_poll().is_zero() {
@@ -152,7 +152,7 @@ impl Settings {
 
     /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll takes `retry_delay`
     /// plus `fifo_retry_delay`.
-    pub(crate) fn patience(&self) -> Option<Duration> {
+    pub(crate) fn stall_timeout(&self) -> Option<Duration> {
         self.fifo_retry_count.map(|polls| self.python_poll().saturating_mul(polls))
     }
 
@@ -165,12 +165,12 @@ impl Settings {
 pub(crate) struct Secret<T>(Arc<dyn Fn() -> T + Send + Sync>);
 
 impl<T> Secret<T> {
-    pub(crate) fn new(tell: impl Fn() -> T + Send + Sync + 'static) -> Self {
-        Self(Arc::new(tell))
+    pub(crate) fn new(get: impl Fn() -> T + Send + Sync + 'static) -> Self {
+        Self(Arc::new(get))
     }
 
     /// Returns the current secret.
-    pub(crate) fn tell(&self) -> T {
+    pub(crate) fn get(&self) -> T {
         (self.0)()
     }
 }
@@ -197,7 +197,7 @@ mod tests {
     fn defaults_are_valid_and_wait_as_long_as_python() {
         let settings = Settings::default();
         settings.validate().expect("valid");
-        assert_eq!(settings.patience(), Some(Duration::from_secs(12)));
+        assert_eq!(settings.stall_timeout(), Some(Duration::from_secs(12)));
     }
 
     #[test]

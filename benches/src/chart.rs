@@ -12,7 +12,7 @@ const WIDTH: usize = 350;
 const HEIGHT: f64 = 190.0;
 const BASE: f64 = 310.0;
 
-pub fn draw(fifo: &[Wait], rslock: &[Wait], span: Duration) -> String {
+pub fn draw(fifo: &[Wait], rslock: &[Wait], duration: Duration) -> String {
     let longest = fifo.iter().chain(rslock).map(|wait| wait.length).max().unwrap_or_default();
     let longest = longest.as_secs_f64() * 1e3;
     let steps = [10, 20, 50, 100, 200, 500, 1000];
@@ -27,8 +27,9 @@ pub fn draw(fifo: &[Wait], rslock: &[Wait], span: Duration) -> String {
 "##
         );
     }
-    let left = panel(80, "redlock-fifo: first come, first served", "#0969da", fifo, span, scale);
-    let right = panel(460, "rslock: the luckiest retry wins", "#bc4c00", rslock, span, scale);
+    let left =
+        panel(80, "redlock-fifo: first come, first served", "#0969da", fifo, duration, scale);
+    let right = panel(460, "rslock: the luckiest retry wins", "#bc4c00", rslock, duration, scale);
     format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" width="840" height="350" viewBox="0 0 840 350" font-family="Helvetica,Arial,sans-serif" font-size="13" fill="#57606a">
 <rect x=".5" y=".5" width="839" height="349" rx="8" fill="#fff" stroke="#d8dee4"/>
@@ -42,11 +43,18 @@ pub fn draw(fifo: &[Wait], rslock: &[Wait], span: Duration) -> String {
 }
 
 /// `scale` is in pixels per millisecond of waiting.
-fn panel(x: u32, title: &str, colour: &str, waits: &[Wait], span: Duration, scale: f64) -> String {
+fn panel(
+    x: u32,
+    title: &str,
+    colour: &str,
+    waits: &[Wait],
+    duration: Duration,
+    scale: f64,
+) -> String {
     // Bars in the same column of pixels would hide behind the tallest, so only that one is drawn.
     let mut columns = [Duration::ZERO; WIDTH + 1];
     for wait in waits {
-        let column = &mut columns[(wait.ended.div_duration_f64(span) * WIDTH as f64) as usize];
+        let column = &mut columns[(wait.ended.div_duration_f64(duration) * WIDTH as f64) as usize];
         *column = wait.length.max(*column);
     }
     let height = |length: Duration| length.as_secs_f64() * 1e3 * scale;
@@ -66,7 +74,7 @@ fn panel(x: u32, title: &str, colour: &str, waits: &[Wait], span: Duration, scal
 <text x="{}" y="20" text-anchor="middle">{} requests, median wait {median}</text>
 </g>
 "#,
-        span.as_secs(),
+        duration.as_secs(),
         WIDTH / 2,
         waits.len()
     )

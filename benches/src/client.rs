@@ -129,17 +129,17 @@ impl Client {
         })
     }
 
-    /// Acquires the lock with the number `id`, holds it for `span` and releases it.
-    pub async fn cycle(&self, id: i64, span: Duration) -> Result<Cycle> {
+    /// Acquires the lock with the number `id`, holds it for `duration` and releases it.
+    pub async fn cycle(&self, id: i64, duration: Duration) -> Result<Cycle> {
         let name = format!("lock-{id}");
         Ok(match self {
             Self::Fifo(client) => {
                 let guard = client.lock(name, TTL).await?;
-                Cycle::new(work(span).await, guard.release().await)
+                Cycle::new(work(duration).await, guard.release().await)
             }
             Self::Rslock(manager) => {
                 let lock = manager.lock(name.as_str(), TTL).await?;
-                let granted = work(span).await;
+                let granted = work(duration).await;
                 manager.unlock(&lock).await;
                 Cycle { granted, released: Ok(()) }
             }
@@ -147,29 +147,29 @@ impl Client {
                 let options = LockAcrossOptions { ttl: TTL, retry: RETRY, duration: Duration::MAX };
                 // `lock_across` drops the work's result if the release fails.
                 let (send, granted) = tokio::sync::oneshot::channel();
-                let work = async move { send.send(work(span).await) };
+                let work = async move { send.send(work(duration).await) };
                 let outcome = lock_across(nodes, &name, work, options).await;
                 let outcome = outcome.map_err(|error: LockAcrossError| error.to_string());
                 Cycle::new(granted.await?, outcome)
             }
             Self::Rlock(client, options) => {
                 let mut guard = client.acquire_mutex_with_options(name, options.clone()).await?;
-                Cycle::new(work(span).await, guard.release().await)
+                Cycle::new(work(duration).await, guard.release().await)
             }
             Self::Postgres { session, lock, unlock } => {
                 session.execute(lock, &[&id]).await?;
-                Cycle::new(work(span).await, session.execute(unlock, &[&id]).await)
+                Cycle::new(work(duration).await, session.execute(unlock, &[&id]).await)
             }
             Self::Etcd(etcd) => {
                 let key = etcd.lock(&name).await?;
-                Cycle::new(work(span).await, etcd.unlock(&key).await)
+                Cycle::new(work(duration).await, etcd.unlock(&key).await)
             }
             Self::Floor { nodes, script } => {
                 let (mut set, mut delete) = (redis::cmd("SET"), redis::cmd("EVALSHA"));
                 set.arg(&name).arg("owner").arg("NX").arg("EX").arg(TTL.as_secs());
                 delete.arg(script).arg(1).arg(&name).arg("owner");
                 send_to_all(nodes, &set).await?;
-                Cycle::new(work(span).await, send_to_all(nodes, &delete).await)
+                Cycle::new(work(duration).await, send_to_all(nodes, &delete).await)
             }
         })
     }
@@ -193,11 +193,11 @@ pub fn redis_client(port: u16) -> Result<redis::Client> {
     Ok(redis::Client::open(url(port).into_connection_info()?.set_tcp_settings(settings))?)
 }
 
-/// Lets `span` pass, and returns when it began. A thread sleeps, because Tokio's timer would add up to 1 ms.
-async fn work(span: Duration) -> Instant {
+/// Lets `duration` pass, and returns when it began. A thread sleeps, because Tokio's timer would add up to 1 ms.
+async fn work(duration: Duration) -> Instant {
     let began = Instant::now();
-    if !span.is_zero() {
-        let _ = tokio::task::spawn_blocking(move || thread::sleep(span)).await;
+    if !duration.is_zero() {
+        let _ = tokio::task::spawn_blocking(move || thread::sleep(duration)).await;
     }
     began
 }

@@ -115,8 +115,8 @@ fn locked_version(name: &str) -> &'static str {
 }
 
 /// Formats a duration with two or three significant digits.
-fn time(span: Duration) -> String {
-    match span.as_secs_f64() * 1e3 {
+fn time(duration: Duration) -> String {
+    match duration.as_secs_f64() * 1e3 {
         ms @ ..10.0 => format!("{ms:.2} ms"),
         ms @ ..1000.0 => format!("{ms:.0} ms"),
         ms => format!("{:.1} s", ms / 1e3),

@@ -139,7 +139,7 @@ async fn postgres(network: Network) -> Result<Node> {
     let [initdb, postgres] = ["initdb", "postgres"].map(postgres_program);
     let (initdb, postgres, port) = (initdb.display(), postgres.display(), free_port()?);
     let script = format!(
-        "{initdb} -D data -U bench -A trust --no-locale --no-sync && \
+        "{initdb} -D data -U bench -A validity --no-locale --no-sync && \
          exec {postgres} -D data -h 127.0.0.1 -p {port} -k ''"
     );
     // After SIGKILL, PostgreSQL would leave its shared memory behind.

@@ -20,7 +20,7 @@ pub const TASKS: usize = 8;
 pub const WORK: Duration = Duration::from_millis(1);
 
 /// How long a subject may overrun its turn before it counts as hanging.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A measurement, or the word that stands in the table instead.
 type Outcome<T> = std::result::Result<T, &'static str>;
@@ -78,7 +78,7 @@ async fn free_medians(
     for subject in subjects {
         let (kind, ports) = (subject.kind, subject.ports());
         let run = async move { Ok((warm_client(kind, ports).await?, Vec::new(), "")) };
-        runs.push(guarded(kind, PATIENCE, run).await);
+        runs.push(guarded(kind, TIMEOUT, run).await);
     }
     prepare();
     for round in 1..=rounds {
@@ -96,7 +96,7 @@ async fn free_medians(
                 }
                 Ok((client, times, remark))
             };
-            *run = guarded(subject.kind, turn + PATIENCE, cycles).await;
+            *run = guarded(subject.kind, turn + TIMEOUT, cycles).await;
         }
     }
     let cells =
@@ -124,7 +124,7 @@ pub async fn contention() -> Result<(String, Option<String>)> {
         for (subject, run) in subjects.iter().zip(&mut runs) {
             let Ok(waits) = run else { continue };
             let turn = contend(subject.kind, subject.ports(), round, TURN);
-            match guarded(subject.kind, TURN + PATIENCE, turn).await {
+            match guarded(subject.kind, TURN + TIMEOUT, turn).await {
                 Ok(more) => waits.extend(more),
                 Err(word) => *run = Err(word),
             }
@@ -199,12 +199,12 @@ pub async fn queue() -> Result<String> {
         let ttl = Duration::from_millis(ttl);
         rows.push(format!("{waiters} | {ttl:?} | {}", long_queue(waiters, ttl).await?));
     }
-    let about = "One client with the default settings puts all waiters in line at once, on one server without the relay. \
-                 The line stands for 3 s, and then each waiter releases at once. Meanwhile the same client holds \
+    let about = "One client with the default settings puts all waiters in the queue at once, on one server without the relay. \
+                 The queue stands for 3 s, and then each waiter releases at once. Meanwhile the same client holds \
                  another name with a ttl of 1 s, and tries a free one every 10 ms.";
     let columns =
         "waiters | ttl | served in order | handoffs/s | the other lease | slowest free try";
-    Ok(section("A long line", about, columns, &rows))
+    Ok(section("A long queue", about, columns, &rows))
 }
 
 async fn long_queue(waiters: usize, ttl: Duration) -> Result<String> {
@@ -245,16 +245,16 @@ async fn long_queue(waiters: usize, ttl: Duration) -> Result<String> {
 pub async fn permits() -> Result<String> {
     const PERMITS: u32 = 100;
     const HOLD: Duration = Duration::from_millis(30);
-    const SPAN: Duration = Duration::from_secs(5);
+    const DURATION: Duration = Duration::from_secs(5);
 
     /// How long this task held a permit between `began` and the end of the run.
     async fn task(semaphore: Semaphore, began: Instant) -> Result<Duration> {
         let mut held = Duration::ZERO;
-        while began.elapsed() < SPAN {
+        while began.elapsed() < DURATION {
             let permit = semaphore.acquire(TTL).await?;
-            let from = began.elapsed().min(SPAN);
+            let from = began.elapsed().min(DURATION);
             sleep(HOLD).await;
-            held += began.elapsed().min(SPAN) - from;
+            held += began.elapsed().min(DURATION) - from;
             permit.release().await?;
         }
         Ok(held)
@@ -269,7 +269,7 @@ pub async fn permits() -> Result<String> {
         let began = Instant::now() + Duration::from_secs(1);
         let tasks = (0..PERMITS).map(|_| tokio::spawn(task(semaphore.clone(), began)));
         let held: Duration = try_join_all(tasks).await?.into_iter().sum::<Result<_>>()?;
-        rows.push(format!("redlock-fifo | {nodes} | {:.0}", held.div_duration_f64(SPAN)));
+        rows.push(format!("redlock-fifo | {nodes} | {:.0}", held.div_duration_f64(DURATION)));
     }
     let about = format!(
         "{PERMITS} tasks share one client and a semaphore of {PERMITS} permits. Each holds a permit for {HOLD:?} and \
@@ -318,7 +318,7 @@ async fn gap(
     ports: Vec<u16>,
     fault: impl Future<Output = Result<()>>,
 ) -> Result<String> {
-    let client = match guarded(kind, 4 * PATIENCE, warm_client(kind, ports)).await {
+    let client = match guarded(kind, 4 * TIMEOUT, warm_client(kind, ports)).await {
         Ok(client) => client,
         Err(word) => return Ok(word.to_owned()),
     };

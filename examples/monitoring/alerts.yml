@@ -45,7 +45,7 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "Requests from {{ $labels.job }} keep timing out or finding the line full ({{ $labels.mode }})"
+          summary: "Requests from {{ $labels.job }} keep timing out or finding the queue full ({{ $labels.mode }})"
           description: "A holder hangs, or the lock is overloaded. Run `redlock-fifo top` to see the holders."
 
       # Prometheus 3 stores le="1" as le="1.0". A fraction such as 0.33 has the same spelling in versions 2 and 3.

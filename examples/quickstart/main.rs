@@ -28,7 +28,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     ] {
         // This returns once the place is recorded: later callers are served later.
         let ticket = redlock.lock("quickstart", TTL).enqueue().await?;
-        log(who, &format!("in line, {} waiting ahead", ticket.position()));
+        log(who, &format!("in the queue, {} waiting ahead", ticket.position()));
         callers.push(tokio::spawn(call(who, ticket, ms(work), ms(hang_up))));
     }
 
@@ -47,7 +47,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Waits for the turn, works and releases; leaves the line after `hang_up`. Tells when it was served.
+/// Waits for the turn, works and releases; leaves the queue after `hang_up`. Tells when it was served.
 async fn call(
     who: &'static str,
     mut ticket: Ticket,
@@ -57,7 +57,7 @@ async fn call(
     let guard = tokio::select! {
         guard = ticket.acquire() => guard?,
         () = sleep(hang_up) => {
-            log(who, "hangs up; dropping the ticket leaves the line");
+            log(who, "hangs up; dropping the ticket leaves the queue");
             return Ok(None);
         }
     };

@@ -1,4 +1,4 @@
-//! An axum handler whose work survives a hang-up, while a waiting request leaves the line.
+//! An axum handler whose work survives a hang-up, while a waiting request leaves the queue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ async fn pay(
     State((redlock, bank)): State<(FifoRedlock, Bank)>,
     Path(invoice): Path<u64>,
 ) -> Result<(), StatusCode> {
-    // If the caller hangs up during this wait, the request leaves the line.
+    // If the caller hangs up during this wait, the request leaves the queue.
     let lock = redlock.lock(format!("invoice:{invoice}"), Duration::from_secs(10));
     let guard = lock.await.map_err(status)?;
     // The task owns the guard, so from here on the work continues without the caller.
@@ -58,7 +58,7 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     drop(slow_bank);
     assert_eq!(patient.status().await?, 200);
     assert_eq!(*bank.lock().await, [7, 7], "the first caller's charge, and the third's");
-    println!("the work survived its caller's hang-up, and the waiter that hung up left the line");
+    println!("the work survived its caller's hang-up, and the waiter that hung up left the queue");
 
     let _slow_bank = bank.lock().await;
     let mut interrupted = http::post(service, "/pay/8").await?;

@@ -144,7 +144,7 @@ impl Builder {
         self
     }
 
-    /// How long a request waits in total, even if the line is moving. Round trips to the nodes count, and so does a
+    /// How long a request waits in total, even if the queue is moving. Round trips to the nodes count, and so does a
     /// restart grace. Zero means one attempt, as in [`try_lock`](crate::FifoRedlock::try_lock).
     ///
     /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A request can override
@@ -165,7 +165,7 @@ impl Builder {
     /// How many waiters [`enqueue`](crate::LockRequest::enqueue) accepts ahead of it; `None` means any number.
     ///
     /// Defaults to 64, as in Python. Beyond that, `enqueue` fails with `QueueFull`, as `try_send` does on a full channel.
-    /// [`lock`](FifoRedlock::lock) takes a place and waits, however long the line is.
+    /// [`lock`](FifoRedlock::lock) takes a place and waits, however long the queue is.
     pub fn fifo_queue_length(mut self, waiters: impl Into<Option<u32>>) -> Self {
         self.settings.fifo_queue_length = waiters.into();
         self
@@ -175,7 +175,7 @@ impl Builder {
     /// applies instead.
     ///
     /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it is back. A dead
-    /// waiter's place is gone after this time, so it can cause no delay later. Far back in a long line, a place lasts
+    /// waiter's place is gone after this time, so it can cause no delay later. Far back in a long queue, a place lasts
     /// longer, up to a minute.
     #[doc(alias = "fifo_ephemeral_ttl_ms")]
     pub fn fifo_ephemeral_ttl(mut self, ttl: Duration) -> Self {
@@ -504,7 +504,7 @@ impl Opened {
     async fn greet(self) -> Result<Driver, BuildError> {
         let Context { clock, settings, inbox, .. } = &self.context;
         let (mut known, since) = (Nodes::new(self.status(), &settings.timing), clock.now());
-        let (limit, mut patience) = (since.plus(settings.connect_timeout), None);
+        let (limit, mut last_call) = (since.plus(settings.connect_timeout), None);
         loop {
             let (status, now) = (self.status(), clock.now());
             let mut failures = Vec::new();
@@ -521,7 +521,7 @@ impl Opened {
             known.update(status, now, &settings.timing);
             if known.quorum().possible_without(failures.len()) {
                 let is_late =
-                    *patience.get_or_insert(now.plus(settings.timing.node_timeout)) <= now;
+                    *last_call.get_or_insert(now.plus(settings.timing.node_timeout)) <= now;
                 // Wait while the remaining nodes could still show that this is a new deployment.
                 let is_known = !known.may_leave_grace(now, &settings.timing);
                 if is_known && (is_complete || is_late) || limit <= now {
@@ -531,7 +531,7 @@ impl Opened {
                 return Err(BuildError::Unreachable { waited: now.since(since), failures });
             }
             let next =
-                patience.filter(|patience| *patience > now).map_or(limit, |it| it.min(limit));
+                last_call.filter(|last_call| *last_call > now).map_or(limit, |it| it.min(limit));
             tokio::select! {
                 biased;
                 () = inbox.notify.notified() => {}

@@ -81,21 +81,21 @@ struct Keys {
     password: Option<Password>,
     client_name: Option<String>,
     key_prefix: Option<String>,
-    connect_timeout: Option<Span>,
-    wait_timeout: Option<Span>,
-    max_hold: Option<Span>,
-    node_timeout: Option<Span>,
-    restart_grace: Option<Span>,
-    address_lag: Option<Span>,
+    connect_timeout: Option<DurationText>,
+    wait_timeout: Option<DurationText>,
+    max_hold: Option<DurationText>,
+    node_timeout: Option<DurationText>,
+    restart_grace: Option<DurationText>,
+    address_lag: Option<DurationText>,
     partitions: Option<usize>,
     cold_start_grace: Option<bool>,
     clock_drift_factor: Option<f64>,
     retry_count: Option<u32>,
-    retry_delay: Option<Span>,
+    retry_delay: Option<DurationText>,
     fifo_retry_count: Option<Count>,
-    fifo_retry_delay: Option<Span>,
+    fifo_retry_delay: Option<DurationText>,
     fifo_queue_length: Option<Count>,
-    fifo_ephemeral_ttl: Option<Span>,
+    fifo_ephemeral_ttl: Option<DurationText>,
 }
 
 impl From<Config> for Builder {
@@ -115,21 +115,21 @@ impl From<Config> for Builder {
         builder
             .with(config.client_name, Self::client_name)
             .with(config.key_prefix, Self::key_prefix)
-            .with(config.connect_timeout.map(|span| span.0), Self::connect_timeout)
-            .with(config.wait_timeout.map(|span| span.0), Self::wait_timeout)
-            .with(config.max_hold.map(|span| span.0), Self::max_hold)
-            .with(config.node_timeout.map(|span| span.0), Self::node_timeout)
-            .with(config.restart_grace.map(|span| span.0), Self::restart_grace)
-            .with(config.address_lag.map(|span| span.0), Self::address_lag)
+            .with(config.connect_timeout.map(|duration| duration.0), Self::connect_timeout)
+            .with(config.wait_timeout.map(|duration| duration.0), Self::wait_timeout)
+            .with(config.max_hold.map(|duration| duration.0), Self::max_hold)
+            .with(config.node_timeout.map(|duration| duration.0), Self::node_timeout)
+            .with(config.restart_grace.map(|duration| duration.0), Self::restart_grace)
+            .with(config.address_lag.map(|duration| duration.0), Self::address_lag)
             .with(config.partitions, Self::partitions)
             .with(config.cold_start_grace, Self::cold_start_grace)
             .with(config.clock_drift_factor, Self::clock_drift_factor)
             .with(config.retry_count, Self::retry_count)
-            .with(config.retry_delay.map(|span| span.0), Self::retry_delay)
+            .with(config.retry_delay.map(|duration| duration.0), Self::retry_delay)
             .with(config.fifo_retry_count.map(|count| count.0), Self::fifo_retry_count)
-            .with(config.fifo_retry_delay.map(|span| span.0), Self::fifo_retry_delay)
+            .with(config.fifo_retry_delay.map(|duration| duration.0), Self::fifo_retry_delay)
             .with(config.fifo_queue_length.map(|count| count.0), Self::fifo_queue_length)
-            .with(config.fifo_ephemeral_ttl.map(|span| span.0), Self::fifo_ephemeral_ttl)
+            .with(config.fifo_ephemeral_ttl.map(|duration| duration.0), Self::fifo_ephemeral_ttl)
     }
 }
 
@@ -145,14 +145,15 @@ impl Builder {
 
 /// A duration with its unit.
 #[derive(Clone, Copy, Debug)]
-struct Span(Duration);
+struct DurationText(Duration);
 
-impl<'de> Deserialize<'de> for Span {
+impl<'de> Deserialize<'de> for DurationText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let span = String::deserialize(deserializer)
+        let duration = String::deserialize(deserializer)
             .ok()
             .and_then(|text| humantime::parse_duration(&text).ok());
-        span.map(Self)
+        duration
+            .map(Self)
             .ok_or_else(|| D::Error::custom("expected a duration with its unit, such as \"30s\""))
     }
 }

@@ -91,7 +91,7 @@ impl FifoRedlock {
     ///
     /// # Examples
     ///
-    /// Leave the line when a client hangs up:
+    /// Leave the queue when a client hangs up:
     ///
     /// ```
     /// # use std::time::Duration;
@@ -103,7 +103,7 @@ impl FifoRedlock {
     ///     guard = redlock.lock("invoice:42", Duration::from_secs(10)) => {
     ///         guard?.release().await?;
     ///     }
-    ///     () = hung_up() => {} // the place in line is free again
+    ///     () = hung_up() => {} // the place in the queue is free again
     /// }
     /// # Ok(())
     /// # }

@@ -54,7 +54,7 @@ impl Semaphore {
     ///
     /// `ttl` is how long the permit lasts if this process dies. See [`FifoRedlock::lock`](crate::FifoRedlock::lock) for
     /// how to choose it, and for how long the request waits. [`try_acquire`](LockRequest::try_acquire) returns `None` if no
-    /// permit is free. [`enqueue`](LockRequest::enqueue) returns a ticket that reports its position in line.
+    /// permit is free. [`enqueue`](LockRequest::enqueue) returns a ticket that reports its position in the queue.
     pub fn acquire(&self, ttl: Duration) -> LockRequest {
         self.acquire_many(1, ttl)
     }
@@ -100,7 +100,7 @@ impl Semaphore {
         let kind = Kind::Permit { weight: 1, limit: self.permits };
         let semaphore = resource(&table.settings.key_prefix, &self.name, kind)?;
         let inspection =
-            admin::inspect(table, &[semaphore]).await.map_err(|it| it.about(&self.name))?;
+            admin::inspect(table, &[semaphore]).await.map_err(|it| it.for_name(&self.name))?;
         let permits = inspection.holders().iter().map(|holder| match holder.mode() {
             Mode::Permits { count, .. } => count,
             Mode::Exclusive | Mode::Shared => 0,

@@ -92,10 +92,10 @@ impl Driver {
         request: impl FnOnce(Cx<'_>) -> Request,
     ) -> Result<Entry, Error> {
         let added = self.table.add(is_nested, request);
-        let (key, signal) = added.ok_or_else(|| ErrorKind::ShutDown.about(resource.name()))?;
+        let (key, signal) = added.ok_or_else(|| ErrorKind::ShutDown.for_name(resource.name()))?;
         let entry = Entry { driver: self.clone(), resource: resource.clone(), key, signal };
         if self.table.is_stopped() {
-            Err(ErrorKind::Stopped.about(entry.name()))
+            Err(ErrorKind::Stopped.for_name(entry.name()))
         } else {
             Ok(entry)
         }
@@ -247,7 +247,9 @@ impl Entry {
             Some(Step::Until(time)) => Step::Until(time),
             None => Step::Until(Time::NEVER),
         };
-        wait(&self.signal.changed, table.clock, poll).await.map_err(|kind| kind.about(self.name()))
+        wait(&self.signal.changed, table.clock, poll)
+            .await
+            .map_err(|kind| kind.for_name(self.name()))
     }
 
     pub(crate) fn watch(&self) -> Watch {

@@ -74,8 +74,8 @@ struct State {
     keys: HashMap<Uuid, Key>,
     last_key: Key,
     timers: BTreeSet<(Time, Key)>,
-    /// The requests that are in a line.
-    in_line: BTreeSet<(Arc<Resource>, Key)>,
+    /// The requests that are in a queue.
+    in_queue: BTreeSet<(Arc<Resource>, Key)>,
     queues: Vec<Queues>,
     /// When the driver last ran, and until when it sleeps; `None` while it is awake.
     driver_ran: Time,
@@ -162,7 +162,7 @@ impl Table {
             keys: HashMap::new(),
             last_key: 0,
             timers: BTreeSet::new(),
-            in_line: BTreeSet::new(),
+            in_queue: BTreeSet::new(),
             queues: nodes.iter().map(|_| Queues::default()).collect(),
             driver_ran: Time::ORIGIN,
             asleep_until: None,
@@ -595,7 +595,7 @@ impl State {
         if row.outlook.replace(outlook) != Some(outlook) {
             effects.signals.push(row.signal.clone());
         }
-        let gauges = [request.is_in_line(), request.is_on_bare_quorum(cx)];
+        let gauges = [request.is_in_queue(), request.is_on_bare_quorum(cx)];
         let line = (gauges[0] != row.gauges[0]).then(|| request.resource().clone());
         let sums = &mut effects.gauges[telemetry::mode(request.id().kind())];
         for ((sum, old), new) in sums.iter_mut().zip(&mut row.gauges).zip(gauges) {
@@ -612,12 +612,12 @@ impl State {
         Some(changed)
     }
 
-    /// Records that a request has entered or left a line, and tells the client's foremost request in that line.
+    /// Records that a request has entered or left a queue, and tells the client's foremost request in that queue.
     fn enter_or_leave(&mut self, line: Arc<Resource>, key: Key) {
-        if !self.in_line.remove(&(line.clone(), key)) {
-            self.in_line.insert((line.clone(), key));
+        if !self.in_queue.remove(&(line.clone(), key)) {
+            self.in_queue.insert((line.clone(), key));
         }
-        let foremost = self.in_line.range((line.clone(), 0)..=(line, Key::MAX)).next();
+        let foremost = self.in_queue.range((line.clone(), 0)..=(line, Key::MAX)).next();
         if let Some(&(_, foremost)) = foremost {
             self.change(foremost, |request, _| request.become_foremost());
         }

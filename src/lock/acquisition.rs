@@ -73,7 +73,7 @@ impl Acquisition {
         })
     }
 
-    /// Takes a place in the line of the first name, and waits until a quorum has recorded it.
+    /// Takes a place in the queue of the first name, and waits until a quorum has recorded it.
     pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
         self.ask_next()?;
         let entry = &self.asked[0];
@@ -282,7 +282,7 @@ struct Progress {
 impl Watchdog {
     fn start(options: &Options) -> Self {
         let (clock, timing) = (options.client.table.clock, &options.client.table.settings.timing);
-        let patience = timing.place(options.ttl);
+        let patience = timing.waiter_ttl(options.ttl);
         let progress = Mutex::new(Progress { leases: Vec::new(), polled: clock.now() });
         let attendance = Arc::new(Attendance {
             clock,

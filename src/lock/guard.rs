@@ -45,7 +45,7 @@ pub(crate) fn is_under_lease() -> bool {
 /// names acts on all of them. It is lost as soon as one of them is, and then renews none.
 ///
 /// A guard is a lease, not a mutex: if the process stops for longer than the ttl, the nodes give the lock to the next
-/// in line. The guard knows this from its own clock before any node gives the lock away, and [`run`](Self::run) and
+/// in the queue. The guard knows this from its own clock before any node gives the lock away, and [`run`](Self::run) and
 /// [`while_held`](Self::while_held) stop your work then. No check can stop a pause between the check and a write; that
 /// is what the [`fencing_token`](Self::fencing_token) is for.
 ///
@@ -187,7 +187,7 @@ impl LockGuard {
     pub async fn while_held<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         tokio::select! {
             biased;
-            why = self.lost() => Err(self.loss().unwrap_or_else(|| ErrorKind::Lost(why).about(self.name()))),
+            why = self.lost() => Err(self.loss().unwrap_or_else(|| ErrorKind::Lost(why).for_name(self.name()))),
             value = UNDER_LEASE.scope((), work) => self.loss().map_or(Ok(value), Err),
         }
     }
@@ -227,7 +227,7 @@ impl LockGuard {
     ///
     /// Those of [`verify`](Self::verify), and [`ErrorKind::InvalidArgument`] if `ttl` is not valid.
     pub async fn extend(&self, ttl: Duration) -> Result<(), Error> {
-        let ttl = valid_ttl(ttl).map_err(|kind| kind.about(self.name()))?;
+        let ttl = valid_ttl(ttl).map_err(|kind| kind.for_name(self.name()))?;
         self.loss().map_or(Ok(()), Err)?;
         self.on_all(|entry| {
             let round = entry.update(|request, cx| request.extend(ttl, cx.now));
@@ -248,7 +248,7 @@ impl LockGuard {
 
     /// Releases the lock, and waits until a quorum of the nodes has confirmed.
     ///
-    /// The release itself hands the lock to the next in line. On nodes that fail or are slow, the release goes on in
+    /// The release itself hands the lock to the next in the queue. On nodes that fail or are slow, the release goes on in
     /// the background, until each has confirmed or the lease has run out there.
     ///
     /// # Cancel safety
@@ -266,7 +266,7 @@ impl LockGuard {
                 return Ok(());
             }
             entry.update(|request, _| request.note_unnoticed_loss(self.lease.token));
-            Err(ErrorKind::Lost(LeaseLost::QuorumLost).about(entry.name()))
+            Err(ErrorKind::Lost(LeaseLost::QuorumLost).for_name(entry.name()))
         })
         .await
     }
@@ -290,7 +290,7 @@ impl LockGuard {
     /// The error for the first name whose lease is lost by now.
     fn loss(&self) -> Option<Error> {
         self.entries.iter().find_map(|entry| {
-            Some(ErrorKind::Lost(entry.update(|request, _| request.loss())?).about(entry.name()))
+            Some(ErrorKind::Lost(entry.update(|request, _| request.loss())?).for_name(entry.name()))
         })
     }
 }

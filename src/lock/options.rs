@@ -45,17 +45,21 @@ impl Options {
 
     fn wait(&self) -> Wait {
         let settings = &self.client.table.settings;
-        let usual =
-            || settings.wait_timeout.map_or(Wait::WhileMoving(settings.patience()), Wait::AtMost);
+        let usual = || {
+            settings.wait_timeout.map_or(Wait::WhileMoving(settings.stall_timeout()), Wait::AtMost)
+        };
         self.wait.unwrap_or_else(usual)
     }
 
-    /// The limit of a wait that begins now. A single attempt does not wait in line, so it needs one only in case the
+    /// The limit of a wait that begins now. A single attempt does not wait in the queue, so it needs one only in case the
     /// driver is blocked.
     pub(crate) fn limit(&self) -> Limit {
         let (table, is_attempt) = (&self.client.table, self.wait() == Wait::ONE_ATTEMPT);
-        let wait =
-            if is_attempt { Wait::WhileMoving(table.settings.patience()) } else { self.wait() };
+        let wait = if is_attempt {
+            Wait::WhileMoving(table.settings.stall_timeout())
+        } else {
+            self.wait()
+        };
         Limit { wait, since: table.clock.now(), is_attempt }
     }
 
@@ -84,10 +88,10 @@ impl Options {
     /// Sends a request for `resource`.
     pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
         let (partition, ttl) = (self.client.partition_of(resource.name()), valid_ttl(self.ttl)?);
-        let (span, now) =
-            (partition.table.settings.timing.span(ttl), partition.table.clock.unix_millis());
+        let (period, now) =
+            (partition.table.settings.timing.period(ttl), partition.table.clock.unix_millis());
         let id =
-            HolderId::new(Rng.uuid(), &partition.id, self.label.as_deref(), self.kind, span, now);
+            HolderId::new(Rng.uuid(), &partition.id, self.label.as_deref(), self.kind, period, now);
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
         partition.request(resource, self.is_nested, request)
     }
@@ -132,7 +136,7 @@ impl Options {
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
         match self.names.first() {
-            Some(name) => kind.about(name),
+            Some(name) => kind.for_name(name),
             None => kind.into(),
         }
     }
@@ -152,5 +156,5 @@ pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource,
         Kind::Permit { .. } => Resource::semaphore(prefix, name),
         Kind::Exclusive | Kind::Shared => Resource::lock(prefix, name),
     };
-    resource.map_err(|kind| kind.about(name))
+    resource.map_err(|kind| kind.for_name(name))
 }

@@ -31,18 +31,18 @@ use crate::{
 /// | wait for a guard | `.await` |
 /// | wait, and run work that stops if the lease is lost | [`run`](Self::run) |
 /// | get a guard only if it is free | [`try_acquire`](Self::try_acquire) |
-/// | take a place in line now, and wait later | [`enqueue`](Self::enqueue) |
+/// | take a place in the queue now, and wait later | [`enqueue`](Self::enqueue) |
 /// | run work as the leader, again after each lost lease | [`lead`](Self::lead) |
 ///
 /// Nothing is sent and no place is taken before the first poll. After that poll, setters have no effect, and the other
 /// ways to end it fail. The future owns what it needs, so you can spawn it or join it. You can also poll it as
-/// `&mut lock` in each turn of a loop, and it keeps its place in line. When its turn comes, poll it within one
+/// `&mut lock` in each turn of a loop, and it keeps its place in the queue. When its turn comes, poll it within one
 /// `fifo_ephemeral_ttl`, or within the ttl if that is shorter. Otherwise the turn passes to the next request, and this
 /// request is first again once it is polled.
 ///
 /// # Cancel safety
 ///
-/// Dropping this future leaves no ticket and no lock behind, but loses the place in line; use
+/// Dropping this future leaves no ticket and no lock behind, but loses the place in the queue; use
 /// [`enqueue`](Self::enqueue) to keep it.
 ///
 /// # Errors
@@ -81,7 +81,7 @@ impl LockRequest {
         Self { options: Some(Options::new(client, names, kind, ttl)), running: None }
     }
 
-    /// Waits for at most `limit` in total, even if the line is moving. The round trips to the nodes count, and so does a
+    /// Waits for at most `limit` in total, even if the queue is moving. The round trips to the nodes count, and so does a
     /// restart grace. A limit below one round trip therefore fails even on a free lock. Zero is different: it means one
     /// attempt, as in [`try_acquire`](Self::try_acquire).
     ///
@@ -124,11 +124,11 @@ impl LockRequest {
     /// Asks for a shared lease, the read half of a read/write lock. Any number of readers can hold the lock together,
     /// but never beside an exclusive holder. Permits are shared by nature, so this does not change a request for them.
     ///
-    /// Readers and writers wait in one line, so neither can starve the other. A reader that arrives behind a waiting
+    /// Readers and writers wait in one queue, so neither can starve the other. A reader that arrives behind a waiting
     /// writer waits for that writer, and readers that stand next to each other are admitted together.
     ///
     /// A task that holds a shared guard must not wait for the same lock again. An exclusive request would wait for the
-    /// task's own guard, and so would a shared one once a writer has got in line between the two.
+    /// task's own guard, and so would a shared one once a writer has got in the queue between the two.
     ///
     /// A reader's [fencing token](LockGuard::fencing_token) is above those of all earlier writers, and below those of
     /// all later ones. Readers may have equal tokens.
@@ -241,7 +241,7 @@ impl LockRequest {
         options.trace("try_lock").run(attempt, token).await
     }
 
-    /// Takes a place in line, and returns a ticket once a quorum of the nodes has recorded it. Requests that are made
+    /// Takes a place in the queue, and returns a ticket once a quorum of the nodes has recorded it. Requests that are made
     /// after that are served later. The ticket's [`acquire`](Ticket::acquire) has the options of this request, and the
     /// time to wait runs from this call.
     ///

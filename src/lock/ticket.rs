@@ -1,4 +1,4 @@
-//! Tickets, the public handles on places in line.
+//! Tickets, the public handles on places in the queue.
 
 use std::{
     fmt,
@@ -17,17 +17,17 @@ use crate::{
     lock::{acquisition::Acquisition, guard::LockGuard},
 };
 
-/// A place in line, kept until it is used, left or dropped.
+/// A place in the queue, kept until it is used, left or dropped.
 ///
 /// [`LockRequest::enqueue`](crate::LockRequest::enqueue) returns a ticket once a quorum has recorded it. Requests
 /// that are made after that are served later. The place is kept in the background, whether or not
 /// [`acquire`](Self::acquire) is being awaited.
 ///
 /// If the turn comes and `acquire` is not awaited within one `fifo_ephemeral_ttl`, or within the ttl if that is
-/// shorter, the turn passes to the next in line. The ticket keeps its number, and is first again once `acquire` is
+/// shorter, the turn passes to the next in the queue. The ticket keeps its number, and is first again once `acquire` is
 /// awaited.
 ///
-/// A ticket for several names waits in one line at a time, and its position is that in the present line. If `acquire`
+/// A ticket for several names waits in one queue at a time, and its position is that in the present line. If `acquire`
 /// is not awaited for the time above, the ticket gives up the names that it has got, and later asks for them anew.
 ///
 /// # Examples
@@ -51,7 +51,7 @@ use crate::{
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "the place in line is given up when the ticket is dropped"]
+#[must_use = "the place in the queue is given up when the ticket is dropped"]
 pub struct Ticket {
     /// `None` once the ticket is spent.
     acquisition: Option<Box<Acquisition>>,
@@ -79,7 +79,7 @@ impl Ticket {
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe: drop the future and call again, and the place in line is kept.
+    /// This method is cancel safe: drop the future and call again, and the place in the queue is kept.
     ///
     /// # Errors
     ///
@@ -113,11 +113,11 @@ impl Ticket {
         Positions(stream::unfold(start, next_position).fuse().boxed())
     }
 
-    /// Leaves the line, and waits until a quorum of the nodes has confirmed.
+    /// Leaves the queue, and waits until a quorum of the nodes has confirmed.
     ///
     /// # Cancel safety
     ///
-    /// If this future is dropped, the ticket still leaves the line in the background.
+    /// If this future is dropped, the ticket still leaves the queue in the background.
     ///
     /// # Errors
     ///

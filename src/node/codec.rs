@@ -96,13 +96,13 @@ impl Script {
 /// hash, so a proxy cannot pass a call on to another server unnoticed. This costs the calls nothing.
 #[derive(Debug)]
 pub(super) struct Edition {
-    run: u64,
+    incarnation: u64,
     hash: String,
 }
 
 impl Edition {
-    pub(super) fn of(run: u64) -> Self {
-        Self { run, hash: sha1(&Self::code(run)) }
+    pub(super) fn of(incarnation: u64) -> Self {
+        Self { incarnation, hash: sha1(&Self::code(incarnation)) }
     }
 
     pub(super) fn hash(&self) -> &str {
@@ -110,11 +110,11 @@ impl Edition {
     }
 
     pub(super) fn load(&self) -> Cmd {
-        load(&Self::code(self.run))
+        load(&Self::code(self.incarnation))
     }
 
-    fn code(run: u64) -> String {
-        format!("{}\n-- {run:x}", Script::Batch.code())
+    fn code(incarnation: u64) -> String {
+        format!("{}\n-- {incarnation:x}", Script::Batch.code())
     }
 }
 
@@ -164,7 +164,7 @@ impl Invocation {
                 Op::Release => "release",
             };
             optional(call.words.arg(name).arg(&**command.id.text()), command.number);
-            call.words.arg(&[command.floor, command.hint, as_millis(command.ttl), command.stamp]);
+            call.words.arg(&[command.floor, command.hint, as_millis(command.ttl), command.expiry]);
             optional(&mut call.words, command.since);
         }
         call
@@ -197,21 +197,23 @@ impl Invocation {
     /// See `scripts/term.lua`.
     pub(crate) fn term(
         key: &str,
-        mark: Mark,
+        update: TermUpdate,
         run_id: &str,
         replication: &Replication,
         replicas: usize,
     ) -> Self {
-        let (action, span, uptime, confirmed) = match mark {
-            Mark::Join { overlap, uptime } => ("join", overlap, uptime, 0),
-            Mark::Beat { confirmed } => ("beat", Duration::ZERO, Duration::ZERO, confirmed),
-            Mark::Vouch { served } => ("vouch", served, Duration::ZERO, 0),
+        let (action, duration, uptime, confirmed) = match update {
+            TermUpdate::Join { delay, uptime } => ("join", delay, uptime, 0),
+            TermUpdate::Refresh { confirmed } => {
+                ("refresh", Duration::ZERO, Duration::ZERO, confirmed)
+            }
+            TermUpdate::Vouch { served } => ("vouch", served, Duration::ZERO, 0),
         };
         let mut call = Self::new(Script::Term, &[key], 1);
         call.words
             .arg(&[action, run_id, &replication.id])
             .arg(u8::from(replication.former_id.is_some()));
-        call.words.arg(replicas).arg(&[as_millis(span), as_millis(uptime), confirmed]);
+        call.words.arg(replicas).arg(&[as_millis(duration), as_millis(uptime), confirmed]);
         call
     }
 
@@ -241,7 +243,7 @@ impl Invocation {
 
     /// Takes the script's reply apart, and returns the answers. The reply begins with a reading of the node's clock,
     /// which is passed to `learn`.
-    pub(crate) fn answers(
+    pub(crate) fn replies(
         &self,
         reply: Value,
         learn: impl FnOnce(u64),
@@ -332,7 +334,7 @@ fn reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> 
         Some(Reply::Waiting {
             number: number(ticket)?,
             ahead,
-            blocked_for: span(blocked_for)?,
+            blocked_for: duration(blocked_for)?,
             in_front,
         })
     };
@@ -377,29 +379,29 @@ pub(crate) struct Report {
     /// The total number of waiters.
     pub(crate) waiting: u64,
     /// The first waiters in order: the id, the number, and the time that the place has left.
-    pub(crate) line: Vec<(String, u64, Duration)>,
+    pub(crate) queue: Vec<(String, u64, Duration)>,
 }
 
 /// The answer of `inspect.lua`.
 pub(crate) fn report(answers: &[Value]) -> Result<Report, NodeError> {
     only(answers, |word, values| {
-        let ("report", [owner, left, waiting, shared, line]) = (word, values) else {
+        let ("report", [owner, left, waiting, shared, queue]) = (word, values) else {
             return None;
         };
         let vote = |vote: &Value| match array(vote)? {
-            [id, left] => Some((shown(id)?, span(left)?)),
+            [id, left] => Some((shown(id)?, duration(left)?)),
             _ => None,
         };
         let waiter = |waiter: &Value| match array(waiter)? {
-            [id, ticket, left] => Some((shown(id)?, number(ticket)?, span(left)?)),
+            [id, ticket, left] => Some((shown(id)?, number(ticket)?, duration(left)?)),
             _ => None,
         };
-        let (owner, left) = (shown(owner)?, span(left)?);
+        let (owner, left) = (shown(owner)?, duration(left)?);
         Some(Report {
             owner: (!owner.is_empty()).then_some((owner, left)),
             shared: array(shared)?.iter().map(vote).collect::<Option<_>>()?,
             waiting: number(waiting)?,
-            line: array(line)?.iter().map(waiter).collect::<Option<_>>()?,
+            queue: array(queue)?.iter().map(waiter).collect::<Option<_>>()?,
         })
     })
 }
@@ -426,13 +428,13 @@ pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
 
 /// What a call of `term.lua` does.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Mark {
+pub(crate) enum TermUpdate {
     Join {
-        overlap: Duration,
+        delay: Duration,
         uptime: Duration,
     },
     /// A look-up that reached the server began when its clock read `confirmed` or more.
-    Beat {
+    Refresh {
         confirmed: u64,
     },
     Vouch {
@@ -440,9 +442,9 @@ pub(crate) enum Mark {
     },
 }
 
-/// The marker of a term; see `term.lua`. Times are in milliseconds of the server's clock.
+/// The term record of a term; see `term.lua`. Times are in milliseconds of the server's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Marker {
+pub(crate) struct TermRecord {
     pub(crate) now: u64,
     pub(crate) begins: u64,
     pub(crate) since: u64,
@@ -457,20 +459,21 @@ pub(crate) struct Marker {
 pub(crate) struct Predecessor {
     pub(crate) run_id: String,
     pub(crate) id: String,
-    /// The time from its last known beat to the first join of this term.
+    /// The time from its last known refresh to the first join of this term.
     pub(crate) gap: Duration,
 }
 
 /// The reply of `term.lua`; `None` if the term is over.
-pub(crate) fn marker(reply: Value) -> Result<Option<Marker>, NodeError> {
+pub(crate) fn record(reply: Value) -> Result<Option<TermRecord>, NodeError> {
     let (now, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
     let parse = |word: &str, values: &[Value]| match (word, values) {
         ("over", []) => Some(None),
         ("term", [begins, since, confirmed, replicas, run_id, id, gap]) => {
-            let previous = Predecessor { run_id: shown(run_id)?, id: shown(id)?, gap: span(gap)? };
+            let previous =
+                Predecessor { run_id: shown(run_id)?, id: shown(id)?, gap: duration(gap)? };
             let (previous, replicas) =
                 (Some(previous).filter(|it| it.run_id != "-"), number(replicas)?.try_into().ok()?);
-            Some(Some(Marker {
+            Some(Some(TermRecord {
                 now,
                 begins: number(begins)?,
                 since: number(since)?,
@@ -527,8 +530,8 @@ pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
 /// A message that a script has published to the client.
 pub(crate) fn push(payload: &str) -> Option<Push> {
     let mut parts = payload.splitn(3, ' ');
-    let (stamp, counter) = (digits(parts.next()?)?, digits(parts.next()?)?);
-    Some(Push { request: uuid_of(parts.next()?)?, stamp, counter })
+    let (expiry, counter) = (digits(parts.next()?)?, digits(parts.next()?)?);
+    Some(Push { request: uuid_of(parts.next()?)?, expiry, counter })
 }
 
 /// The answer of `TIME`, in milliseconds.
@@ -577,7 +580,7 @@ fn number(value: &Value) -> Option<u64> {
     }
 }
 
-fn span(value: &Value) -> Option<Duration> {
+fn duration(value: &Value) -> Option<Duration> {
     number(value).map(Duration::from_millis)
 }
 
@@ -617,7 +620,7 @@ mod tests {
 
     /// The answers in the reply to a call of one command.
     fn answers(reply: Value) -> Result<Vec<Value>, NodeError> {
-        Invocation::list("", 0).answers(reply, drop)
+        Invocation::list("", 0).replies(reply, drop)
     }
 
     #[test]
@@ -721,20 +724,20 @@ mod tests {
             (report_of(&[0xff], "w 3 4").expect("a report"), Duration::from_millis);
         assert_eq!(listed.owner, Some(("\u{fffd}".to_owned(), millis(8))));
         assert_eq!(listed.waiting, 1);
-        assert_eq!(listed.line, [("w".to_owned(), 3, millis(4))]);
+        assert_eq!(listed.queue, [("w".to_owned(), 3, millis(4))]);
         assert_eq!(report_of(b"", "w 3 4").expect("a report").owner, None);
         assert_eq!(report_of(b"h", "w 3"), Err(NodeError::Garbled));
     }
 
     #[test]
-    fn a_marker_is_read_strictly() {
-        let read = |answer| marker(Value::Array(vec![Value::Int(9), answer]));
+    fn a_term_record_is_read_strictly() {
+        let read = |answer| record(Value::Array(vec![Value::Int(9), answer]));
         let first =
-            Marker { now: 9, begins: 0, since: 4, confirmed: 8, replicas: 2, previous: None };
+            TermRecord { now: 9, begins: 0, since: 4, confirmed: 8, replicas: 2, previous: None };
         assert_eq!(read(answer("term 0 4 8 2 - - 0")), Ok(Some(first.clone())));
         let gap = Duration::from_millis(70);
         let previous = Some(Predecessor { run_id: "run".to_owned(), id: "id".to_owned(), gap });
-        let next = Marker { begins: 12, previous, ..first };
+        let next = TermRecord { begins: 12, previous, ..first };
         assert_eq!(read(answer("term 12 4 8 2 run id 70")), Ok(Some(next)));
         assert_eq!(read(answer("over")), Ok(None));
         assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
@@ -744,7 +747,7 @@ mod tests {
             assert_eq!(read(answer(words)), Err(NodeError::Garbled), "{words}");
         }
         for reply in [answer("9"), Value::Nil] {
-            assert_eq!(marker(reply), Err(NodeError::Garbled));
+            assert_eq!(record(reply), Err(NodeError::Garbled));
         }
     }
 
@@ -788,7 +791,7 @@ mod tests {
     #[test]
     fn a_push_is_read_strictly() {
         let request = Uuid::from_u128(7);
-        assert_eq!(push(&format!("5 9 {ID}")), Some(Push { request, stamp: 5, counter: 9 }));
+        assert_eq!(push(&format!("5 9 {ID}")), Some(Push { request, expiry: 5, counter: 9 }));
         for payload in
             ["", "5", "5 9", "5 9 a:b", "-5 9 ID", "+5 9 ID", "5 9007199254740992 ID", "a b ID"]
         {
@@ -827,7 +830,7 @@ mod tests {
             values in prop::collection::vec(any_value(), 0..8),
         ) {
             let whole = Value::Array(values.clone());
-            let _ = (shards(&whole, 0).is_some(), host_and_port(&whole), marker(whole.clone()));
+            let _ = (shards(&whole, 0).is_some(), host_and_port(&whole), record(whole.clone()));
             let _ = (time(&whole), answers(whole), values.iter().filter_map(text).find_map(push));
             let answer = [Value::Array([bulk(&word)].into_iter().chain(values).collect())];
             let _ = (report(&answer), page(&answer), revoked(&answer));

@@ -23,7 +23,7 @@ use redis::{Value, cmd};
 use tokio::{sync::Notify, time::timeout};
 
 use super::{
-    codec::{self, Invocation, Mark, Marker},
+    codec::{self, Invocation, TermRecord, TermUpdate},
     context::Context,
     discovery::Discovery,
     error, handshake,
@@ -41,8 +41,8 @@ use crate::{
     error::NodeError,
     proto::{
         id::digest,
-        nodes::{NodeClock, Run},
-        resource::marker_key,
+        nodes::{Incarnation, NodeClock},
+        resource::term_key,
         time::Time,
         timing::{Timing, scaled},
     },
@@ -62,37 +62,41 @@ pub(super) struct Term {
     run_id: String,
     /// The last answer: when it came, and what it said.
     heard: Time,
-    marker: Marker,
+    record: TermRecord,
     replication: Replication,
-    /// How far the stream of writes had got when the marker named this term.
+    /// How far the stream of writes had got when the term record named this term.
     joined: u64,
     /// When each replica was last seen. One that another has replaced may have served a term, which rules out testimony.
     seen: BTreeMap<(String, u16), Time>,
 }
 
 impl Term {
-    /// Joins the term of `primary`, and begins one if it is new. `run` is the server's process. A look-up may still lead to
+    /// Joins the term of `primary`, and begins one if it is new. `incarnation` is the server's process. A look-up may still lead to
     /// a predecessor for `lag`.
     pub(super) async fn join(
         primary: &Primary<'_>,
         context: &Context,
-        (run_id, run): (&str, Run),
+        (run_id, incarnation): (&str, Incarnation),
         replication: Replication,
         lag: Duration,
     ) -> Result<Self, NodeError> {
-        let (now, overlap) =
+        let (now, delay) =
             (context.clock.now(), context.settings.timing.by_a_slow_clock(PRIMARY_LEASE + lag));
         let (context, run_id) = (context.clone(), run_id.to_owned());
         let mut term = Self {
             context,
             run_id,
             heard: now,
-            marker: Marker::default(),
+            record: TermRecord::default(),
             replication,
             joined: 0,
             seen: BTreeMap::new(),
         };
-        term.mark(primary, Mark::Join { overlap, uptime: now.since(run.latest_start) }).await?;
+        term.update(
+            primary,
+            TermUpdate::Join { delay, uptime: now.since(incarnation.latest_start) },
+        )
+        .await?;
         term.joined = term.replication.offset;
         Ok(term)
     }
@@ -104,9 +108,9 @@ impl Term {
         mut report: impl FnMut(Time),
     ) -> Result<(), NodeError> {
         let clock = self.context.clock;
-        while self.marker.now < self.marker.begins {
+        while self.record.now < self.record.begins {
             report(self.counts_from());
-            let left = Duration::from_millis(self.marker.begins - self.marker.now);
+            let left = Duration::from_millis(self.record.begins - self.record.now);
             let testimony = tokio::select! {
                 biased;
                 pause = self.testimony(primary) => pause,
@@ -114,15 +118,15 @@ impl Term {
                 () = clock.sleep_until(self.heard.plus(left.min(LOOK_UP_AGE))) => None,
             };
             if let Some(pause) = testimony {
-                // `time_of` deducts the drift from a span in the past, which would lengthen the pause by a part of the grace.
+                // `time_of` deducts the drift from a duration in the past, which would lengthen the pause by a part of the grace.
                 let (grace, rate) = (self.timing().grace(), 1.0 - self.timing().clock_drift_factor);
                 let served = scaled(grace.saturating_sub(pause), 1.0 / rate);
-                self.mark(primary, Mark::Vouch { served }).await?;
+                self.update(primary, TermUpdate::Vouch { served }).await?;
             }
-            // Testimony does not shorten the predecessor's own overlap, so the wait may go on after it.
-            if self.marker.now < self.marker.begins {
+            // Testimony does not shorten the predecessor's own takeover delay, so the wait may go on after it.
+            if self.record.now < self.record.begins {
                 clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
-                self.mark(primary, Mark::Beat { confirmed: 0 }).await?;
+                self.update(primary, TermUpdate::Refresh { confirmed: 0 }).await?;
             }
         }
         Ok(())
@@ -130,7 +134,7 @@ impl Term {
 
     /// If the predecessor has handed over everything, how much grace the term still needs.
     async fn testimony(&self, primary: &Primary<'_>) -> Option<Duration> {
-        let (own, previous) = (&self.replication, self.marker.previous.as_ref()?);
+        let (own, previous) = (&self.replication, self.record.previous.as_ref()?);
         let Witness { replication: its, has_moved_slot, behind } =
             primary.witness(&previous.run_id, &own.replicas).await?;
         // Any replica that is missing, or had to copy the data anew, may have served a term in between.
@@ -143,9 +147,9 @@ impl Term {
             let replicas: BTreeMap<_, _> = listed.map(|it| ((&it.host, it.port), it)).collect();
             let asks: Vec<_> = replicas.values().map(|it| primary.replication_of(it)).collect();
             let heard = join_all(asks).await;
-            heard.into_iter().flatten().filter(has_followed).count() >= self.marker.replicas
+            heard.into_iter().flatten().filter(has_followed).count() >= self.record.replicas
         };
-        // A slot's old shard would testify to any server that has its marker. So this term's marker must have replaced it on
+        // A slot's old shard would testify to any server that has its term record. So this term record must have replaced it on
         // the replicas. And this server must not have been promoted after a term that began without testimony.
         let has_handed_over = its.is_primary
             && its.id == previous.id
@@ -153,43 +157,42 @@ impl Term {
             && (!own.has_backlog || own.acknowledged() >= Some(self.joined))
             && (own.former_id.is_none() || previous.gap <= IDLE_LOOK_UP_AGE);
         // Keys expire by the clock, so here they end early. The grace must outlast the leases that allow for less drift.
-        (has_stepped_down || has_handed_over)
-            .then(|| SETTLE.max(self.timing().span_with_drift(behind)))
+        (has_stepped_down || has_handed_over).then(|| SETTLE.max(self.timing().with_drift(behind)))
     }
 
-    /// The term as the protocol sees it, from the server's process `run`.
-    pub(super) fn run(&self, run: Run) -> Run {
-        let Marker { begins, previous, .. } = &self.marker;
-        Run {
+    /// The term as the protocol sees it, from the server's process `incarnation`.
+    pub(super) fn incarnation(&self, incarnation: Incarnation) -> Incarnation {
+        let TermRecord { begins, previous, .. } = &self.record;
+        Incarnation {
             id: if *begins == 0 {
-                run.id
+                incarnation.id
             } else {
                 digest(&format!("{}{previous:?}", self.run_id)) | 1
             },
             // Another server of the group may be older, so this is never a new deployment (R5).
             earliest_start: Time::ORIGIN,
-            latest_start: self.time_of(self.marker.since),
+            latest_start: self.time_of(self.record.since),
             is_successor: *begins > 0,
         }
     }
 
     /// When the term's fresh votes count.
     pub(super) fn counts_from(&self) -> Time {
-        self.time_of(self.marker.since).plus(self.timing().grace())
+        self.time_of(self.record.since).plus(self.timing().grace())
     }
 
-    /// Whether the marker names the run `run_id` as this term's predecessor.
+    /// Whether the term record names the run `run_id` as this term's predecessor.
     pub(super) fn follows(&self, run_id: &str) -> bool {
-        self.marker.previous.as_ref().is_some_and(|previous| previous.run_id == run_id)
+        self.record.previous.as_ref().is_some_and(|previous| previous.run_id == run_id)
     }
 
     /// Keeps `lease` up to date. Returns when the term is over.
     pub(super) async fn keep(mut self, primary: &Primary<'_>, lease: &PrimaryLease) {
         let (is_due, is_done) = (Notify::new(), Notify::new());
-        let beats = async {
+        let refreshes = async {
             loop {
                 let sent = primary.context.clock.now();
-                match self.beat(primary, lease).await {
+                match self.refresh(primary, lease).await {
                     Ok(age)
                         if age > SHARED_LOOK_UP_AGE + Rng.up_to(REFRESH) && !lease.is_idle() =>
                     {
@@ -208,51 +211,51 @@ impl Term {
         };
         tokio::select! {
             biased;
-            () = beats => {}
+            () = refreshes => {}
             () = look_up(primary, lease, &is_due, &is_done) => {}
         }
     }
 
-    /// Shares this client's confirmation through the marker, adopts the latest of any client, and returns its age.
-    async fn beat(
+    /// Shares this client's confirmation through the term record, adopts the latest of any client, and returns its age.
+    async fn refresh(
         &mut self,
         primary: &Primary<'_>,
         lease: &PrimaryLease,
     ) -> Result<Duration, NodeError> {
         let (sent, drift) = (primary.context.clock.now(), self.timing().clock_drift_factor);
-        let server_clock = NodeClock { micros: self.marker.now * 1000, at: self.heard };
+        let server_clock = NodeClock { micros: self.record.now * 1000, at: self.heard };
         let confirmed = server_clock.at(lease.confirmed(), drift) / 1000;
-        self.mark(primary, Mark::Beat { confirmed }).await?;
-        let age = Duration::from_millis(self.marker.now.saturating_sub(self.marker.confirmed));
-        // The server measured the age after the beat was sent, however long the answer took.
+        self.update(primary, TermUpdate::Refresh { confirmed }).await?;
+        let age = Duration::from_millis(self.record.now.saturating_sub(self.record.confirmed));
+        // The server measured the age after the refresh was sent, however long the answer took.
         lease.confirm(sent.minus(self.timing().by_a_slow_clock(age)));
         lease.refresh(sent);
         Ok(age)
     }
 
-    /// Runs the marker's script. Fails if the server is no longer in this term.
-    async fn mark(&mut self, primary: &Primary<'_>, mark: Mark) -> Result<(), NodeError> {
-        let (key, heard) = (marker_key(&self.context.settings.key_prefix), self.heard);
+    /// Runs the term record's script. Fails if the server is no longer in this term.
+    async fn update(&mut self, primary: &Primary<'_>, update: TermUpdate) -> Result<(), NodeError> {
+        let (key, heard) = (term_key(&self.context.settings.key_prefix), self.heard);
         self.seen
             .extend(self.replication.replicas.iter().map(|it| ((it.host.clone(), it.port), heard)));
         self.seen.retain(|_, seen| heard.since(*seen) < REPLICA_MEMORY);
         // Behind a service mesh or NAT, several replicas have one address.
         let replicas = self.seen.len().max(self.replication.replicas.len());
-        let script = Invocation::term(&key, mark, &self.run_id, &self.replication, replicas);
-        let (reply, replication) = primary.mark(script).await?;
+        let script = Invocation::term(&key, update, &self.run_id, &self.replication, replicas);
+        let (reply, replication) = primary.update(script).await?;
         let is_same = replication.is_primary && replication.id == self.replication.id;
-        self.marker = codec::marker(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
+        self.record = codec::record(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
         (self.heard, self.replication) = (self.context.clock.now(), replication);
         Ok(())
     }
 
     /// The latest time at which the server's clock reads `millis`.
     fn time_of(&self, millis: u64) -> Time {
-        let span = Duration::from_millis(millis.abs_diff(self.marker.now));
-        if millis < self.marker.now {
-            self.heard.minus(scaled(span, 1.0 - self.timing().clock_drift_factor))
+        let duration = Duration::from_millis(millis.abs_diff(self.record.now));
+        if millis < self.record.now {
+            self.heard.minus(scaled(duration, 1.0 - self.timing().clock_drift_factor))
         } else {
-            self.heard.plus(span)
+            self.heard.plus(duration)
         }
     }
 
@@ -305,7 +308,7 @@ pub(super) struct Primary<'a> {
 #[derive(Clone, Debug)]
 struct Witness {
     replication: Replication,
-    /// Whether it says that the marker's cluster slot is elsewhere.
+    /// Whether it says that the term record's cluster slot is elsewhere.
     has_moved_slot: bool,
     /// The most by which the primary's clock can be ahead of this server's.
     behind: Duration,
@@ -313,7 +316,7 @@ struct Witness {
 
 impl Primary<'_> {
     /// Runs the script, and then reads the server's replication.
-    async fn mark(&self, script: Invocation) -> Result<(Value, Replication), NodeError> {
+    async fn update(&self, script: Invocation) -> Result<(Value, Replication), NodeError> {
         let Context { clock, settings, .. } = self.context;
         timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), async {
             let reply = self
@@ -372,14 +375,14 @@ impl Primary<'_> {
     /// What the server at `address` says, if it is the run `run_id`.
     async fn query_witness(&self, address: Address, run_id: &str) -> Option<Witness> {
         let witness = self.session.endpoint.moved_to(address).open(self.context).await.ok()?;
-        if !info::is_from_run(&witness.request(&info::command("server")).await.ok()?, run_id) {
+        if !info::has_run_id(&witness.request(&info::command("server")).await.ok()?, run_id) {
             return None;
         }
         // The slot first: a primary that is still the same afterwards has given it away, and not lost it.
-        let marker = witness
-            .request(cmd("GET").arg(witness.key(&marker_key(&self.context.settings.key_prefix))))
+        let record = witness
+            .request(cmd("GET").arg(witness.key(&term_key(&self.context.settings.key_prefix))))
             .await;
-        let has_moved_slot = marker.is_err_and(|error| error.code() == Some("MOVED"));
+        let has_moved_slot = record.is_err_and(|error| error.code() == Some("MOVED"));
         let replication = self.replication(&witness).await.ok()?;
         let mut behind = Duration::MAX;
         for _ in 0..READINGS {

@@ -16,7 +16,7 @@ use crate::{
     error::{NodeError, WrongServer},
     proto::{
         id::digest,
-        nodes::{NodeClock, Run},
+        nodes::{Incarnation, NodeClock},
     },
     runtime::Rng,
     settings::Settings,
@@ -27,7 +27,7 @@ use crate::{
 pub(super) struct ServerInfo {
     /// Identifies this run of the server; `None` if the server reports no run id.
     pub(super) run_id: Option<String>,
-    pub(super) run: Run,
+    pub(super) incarnation: Incarnation,
     pub(super) clock: NodeClock,
     /// The script for requests, which the handshake has loaded.
     pub(super) batch: Edition,
@@ -82,14 +82,14 @@ pub(super) async fn handshake(
     for load in loads {
         error::required(load, "script|load")?;
     }
-    let run = Run {
+    let incarnation = Incarnation {
         // Zero stands for an unknown run.
         id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
         earliest_start: identity.earliest_start(sent, received, into),
         latest_start: identity.up_since(received, into),
         is_successor: false,
     };
-    let batch = Edition::of(run.id);
+    let batch = Edition::of(incarnation.id);
     // The probe follows the subscription, which it must see (R4).
     let (subscribe, probe) = (subscribe(connection, context, listen), probe(connection, context));
     let (loaded, is_subscribed, is_heard) =
@@ -99,7 +99,7 @@ pub(super) async fn handshake(
     let clock = NodeClock { micros: millis * 1000, at: received };
     let (eviction, refusal) = (Eviction::of(memory), refusal(write));
     let Identity { run_id, replication, .. } = identity;
-    Ok(ServerInfo { run_id, run, clock, batch, replication, eviction, listens, refusal })
+    Ok(ServerInfo { run_id, incarnation, clock, batch, replication, eviction, listens, refusal })
 }
 
 /// A write that changes nothing, since its key never exists. A server that is full or cannot persist refuses it.
@@ -128,8 +128,8 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
 async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.settings.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
-    let run = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);
-    let reply = match connection.invoke(&run).await {
+    let script = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);
+    let reply = match connection.invoke(&script).await {
         Ok(reply) => reply,
         // The user has no access to the probe's keys, but may still have access to the real lock keys.
         Err(error) if error.code() == Some("NOPERM") && !error::is_forbidden(&error) => {

@@ -97,15 +97,15 @@ impl Roster {
         term: Option<&Term>,
         now: Time,
     ) -> Time {
-        let (run, run_id) = (session.found.run, &session.found.run_id);
+        let (incarnation, run_id) = (session.found.incarnation, &session.found.run_id);
         self.with_history(index, session, |history| {
-            let Some(former) = &history.former else { return run.latest_start };
+            let Some(former) = &history.former else { return incarnation.latest_start };
             let is_same = former.run_id == *run_id && (run_id.is_some() || !former.moved);
             match term.zip(former.run_id.as_ref()) {
-                Some((term, former)) if term.follows(former) => run.latest_start,
-                _ if is_same => run.latest_start.max(former.up_since),
-                _ if former.was_beside(run.earliest_start) => now,
-                _ => run.latest_start.max(former.ended.min(now)),
+                Some((term, former)) if term.follows(former) => incarnation.latest_start,
+                _ if is_same => incarnation.latest_start.max(former.up_since),
+                _ if former.was_beside(incarnation.earliest_start) => now,
+                _ => incarnation.latest_start.max(former.ended.min(now)),
             }
         })
     }
@@ -116,7 +116,7 @@ impl Roster {
             run_id: session.found.run_id.clone(),
             heard: session.liveness.last(),
             ended,
-            up_since: session.found.run.latest_start,
+            up_since: session.found.incarnation.latest_start,
             moved: matches!(
                 session.liveness.cause(),
                 Some(SessionEnd::Moved | SessionEnd::Switched)

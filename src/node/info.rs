@@ -163,7 +163,7 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
 }
 
 /// Whether this reply to `INFO server` comes from the run `run_id`.
-pub(super) fn is_from_run(reply: &Value, run_id: &str) -> bool {
+pub(super) fn has_run_id(reply: &Value, run_id: &str) -> bool {
     info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
 }
 

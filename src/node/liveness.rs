@@ -59,14 +59,14 @@ impl SessionEnd {
     pub(super) fn text(self) -> &'static str {
         match self {
             Self::Broken => "the connection broke",
-            Self::Silent => "no answer in time",
-            Self::Garbled => "an answer was not understood",
+            Self::Silent => "no reply in time",
+            Self::Garbled => "a reply was not understood",
             Self::Unusable => "the server can no longer be used",
             Self::SeveralServers => "the address leads to several servers",
             Self::Deposed => "another server is the primary",
             Self::Replicated => "the server has got a replica",
             Self::Moved => "its address leads to another server",
-            Self::Switched => "another server answers on the connection",
+            Self::Switched => "another server replies on the connection",
         }
     }
 }
@@ -150,7 +150,7 @@ pub(super) struct PrimaryLease {
 struct Confirmations {
     /// The last moments at which the server had no successor, and at which it was in the same term.
     confirmed: Time,
-    marked: Time,
+    refreshed: Time,
     /// When the last call was made.
     used: Time,
     /// Why the last look-up failed.
@@ -159,7 +159,7 @@ struct Confirmations {
 
 impl Confirmations {
     fn as_of(&self) -> Time {
-        self.confirmed.min(self.marked)
+        self.confirmed.min(self.refreshed)
     }
 }
 
@@ -170,7 +170,7 @@ impl PrimaryLease {
             clock,
             state: watch::Sender::new(Confirmations {
                 confirmed: asked,
-                marked: asked,
+                refreshed: asked,
                 used: clock.now(),
                 failure: None,
             }),
@@ -216,7 +216,7 @@ impl PrimaryLease {
 
     /// Notes that a refresh of the term record, sent at `sent`, has found the server in the same term.
     pub(super) fn refresh(&self, sent: Time) {
-        self.state.send_modify(|state| state.marked = sent);
+        self.state.send_modify(|state| state.refreshed = sent);
     }
 
     /// Notes why a look-up has failed.

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     error::{NodeError, WrongServer},
-    proto::resource::{Resource, marker_key},
+    proto::resource::{Resource, term_key},
 };
 
 /// How many more connections show whether an address leads to several servers.
@@ -56,7 +56,7 @@ pub struct Server {
     pub hides_replication: bool,
     /// The address of each replica, and a connection if it can be reached.
     pub replicas: Vec<(String, Option<MultiplexedConnection>)>,
-    /// If the server serves in terms: the key of the marker, and how long a successor waits besides its grace and
+    /// If the server serves in terms: the key of the term record, and how long a successor waits besides its grace and
     /// `address_lag`.
     pub terms: Option<(String, Duration)>,
     /// How many shards the server's cluster has; zero outside a cluster.
@@ -117,7 +117,7 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<Server, Node
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,
-        terms: has_terms.then(|| (marker_key(&context.settings.key_prefix), PRIMARY_LEASE)),
+        terms: has_terms.then(|| (term_key(&context.settings.key_prefix), PRIMARY_LEASE)),
         shards: discovery.shards().len(),
         has_lag: !discovery.has_sentinels(),
     })

@@ -109,8 +109,8 @@ impl Session {
 
     /// The connection as the protocol sees it.
     pub(super) fn link(&self) -> Link {
-        let ServerInfo { run, listens: pushes, .. } = self.found;
-        Link { epoch: self.epoch, run, clock: *lock(&self.node_clock), pushes }
+        let ServerInfo { incarnation, listens: pushes, .. } = self.found;
+        Link { epoch: self.epoch, incarnation, clock: *lock(&self.node_clock), pushes }
     }
 
     /// Runs a script, and returns its answers.
@@ -130,7 +130,7 @@ impl Session {
         let received = self.clock.now();
         self.liveness.heard(received);
         // A reply of the wrong shape may be another call's, so later replies may be shifted too.
-        let answers = invocation.answers(reply, |millis| self.learn_clock(millis, sent, received));
+        let answers = invocation.replies(reply, |millis| self.learn_clock(millis, sent, received));
         let answers = answers.inspect_err(|error| self.judge(error))?;
         answers.iter().filter_map(codec::failure).for_each(|error| self.judge(&error));
         if let Some(lease) = lease.filter(|lease| !lease.covers(received)) {
@@ -154,7 +154,7 @@ impl Session {
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 Box::pin(async {
                     let server = self.connection.request(&info::command("server")).await;
-                    self.expect_same_run(&server.map_err(failed)?)?;
+                    self.expect_same_incarnation(&server.map_err(failed)?)?;
                     self.connection
                         .load_and_run(self.found.batch.load(), call)
                         .await
@@ -167,8 +167,8 @@ impl Session {
     }
 
     /// Ends the session unless this reply to `INFO server` proves that the server is still the same.
-    fn expect_same_run(&self, reply: &Value) -> Result<(), NodeError> {
-        if self.found.run_id.as_ref().is_some_and(|run_id| info::is_from_run(reply, run_id)) {
+    fn expect_same_incarnation(&self, reply: &Value) -> Result<(), NodeError> {
+        if self.found.run_id.as_ref().is_some_and(|run_id| info::has_run_id(reply, run_id)) {
             return Ok(());
         }
         self.liveness.lose(SessionEnd::Switched);
@@ -180,10 +180,10 @@ impl Session {
     /// is still the same one.
     pub(super) async fn heartbeat(&self, checks_server: bool) {
         let sent = self.clock.now();
-        let checks_run =
+        let checks_incarnation =
             checks_server && self.found.replication.is_none() && self.found.run_id.is_some();
         let read = match checks_server {
-            true => info::command(if checks_run { "server" } else { "replication" }),
+            true => info::command(if checks_incarnation { "server" } else { "replication" }),
             false => cmd("TIME"),
         };
         let mut replies = match timeout(
@@ -206,8 +206,8 @@ impl Session {
         if let Some(millis) = codec::time(&read) {
             self.learn_clock(millis, sent, now);
         }
-        if checks_run && read != Value::Nil {
-            let _ = self.expect_same_run(&read);
+        if checks_incarnation && read != Value::Nil {
+            let _ = self.expect_same_incarnation(&read);
         }
         if info::replication(&read).is_some_and(|it| self.is_replicated(&it)) {
             self.liveness.lose(SessionEnd::Replicated);

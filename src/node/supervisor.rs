@@ -206,10 +206,10 @@ impl Supervisor {
         })?;
         let term = self.join_term(&session, log).await?;
         if let Some(term) = &term {
-            session.found.run = term.run(session.found.run);
+            session.found.incarnation = term.incarnation(session.found.incarnation);
             session.liveness.lease.get_or_init(|| PrimaryLease::new(clock, began));
         }
-        session.found.run.latest_start =
+        session.found.incarnation.latest_start =
             self.roster.start_of(index, &session, term.as_ref(), clock.now());
         session.liveness.heard(clock.now());
         Ok((session, term))
@@ -249,8 +249,9 @@ impl Supervisor {
         let primary = self.primary(session);
         let lag = self.discovery.lag();
         let mut term =
-            Term::join(&primary, &self.context, (run_id, found.run), replication, lag).await?;
-        let (id, joined) = (term.run(found.run).id, clock.now());
+            Term::join(&primary, &self.context, (run_id, found.incarnation), replication, lag)
+                .await?;
+        let (id, joined) = (term.incarnation(found.incarnation).id, clock.now());
         let on_wait = |resumes: Time| {
             let left = resumes.since(clock.now());
             self.publish(Err(NodeError::Failover { left }), Some(resumes));
@@ -261,7 +262,7 @@ impl Supervisor {
         term.begin(&primary, on_wait).await?;
         // A term that was past its grace when this client first connected is no news.
         let left = term.counts_from().since(clock.now());
-        if term.run(found.run).is_successor && (self.epoch > 0 || !left.is_zero()) {
+        if term.incarnation(found.incarnation).is_successor && (self.epoch > 0 || !left.is_zero()) {
             log.failover(id, left);
         }
         Ok(Some(term))

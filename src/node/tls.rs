@@ -67,7 +67,7 @@ fn current(settings: &TlsSettings) -> Result<TlsCertificates, BuildError> {
     let Some(client) = &settings.client else {
         return Ok(TlsCertificates { client_tls: None, root_cert });
     };
-    let (client_cert, client_key) = client.tell();
+    let (client_cert, client_key) = client.get();
     let chain = certificates(CLIENT, &client_cert)?;
     let key = PrivateKeyDer::from_pem_slice(&client_key)
         .map_err(|_| BuildError::invalid(CLIENT, "contains no private key in PEM format"))?;

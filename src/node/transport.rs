@@ -229,7 +229,7 @@ impl Connection {
                 }
                 let mut values = manager.send_packed_commands(&pipeline, 0, pipeline.len()).await?;
                 if let Some(run_id) = run_id
-                    && !values.pop().is_some_and(|server| info::is_from_run(&server, &run_id))
+                    && !values.pop().is_some_and(|server| info::has_run_id(&server, &run_id))
                 {
                     return Err((ErrorKind::Io, "the server may have restarted").into());
                 }
@@ -307,7 +307,7 @@ fn client(
     if let Some(credentials) =
         context.settings.credentials.as_ref().filter(|_| !address.is_sentinel())
     {
-        let (user, password) = credentials.tell();
+        let (user, password) = credentials.get();
         login = login.set_password(password);
         if !user.is_empty() {
             login = login.set_username(user);

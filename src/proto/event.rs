@@ -20,10 +20,10 @@ pub(crate) struct Subject {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum EventKind {
     /// A quorum agreed on the ticket.
-    InLine { position: u64 },
+    InQueue { position: u64 },
     /// The caller received a guard.
     Acquired { token: u64, wait: Duration },
-    /// The request ended before its turn: it was dropped, left the line, or timed out.
+    /// The request ended before its turn: it was dropped, left the queue, or timed out.
     Left { position: u64, wait: Duration },
     /// The guard was released or dropped.
     Released { token: u64, held: Duration },

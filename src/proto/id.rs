@@ -1,8 +1,8 @@
 //! Holder ids, the values stored in lock keys and queues.
 //!
-//! The format is `<uuid>:<client>:<span>:<client name>:<unix ms of the request>`, followed by `:shared` for a reader and
+//! The format is `<uuid>:<client>:<period>:<client name>:<unix ms of the request>`, followed by `:shared` for a reader and
 //! by `:<weight>/<limit>` for a permit. The uuid identifies the request, and breaks ties between tickets at random.
-//! `<client>` is twelve hexadecimal digits that name the client's channel. `<span>` is the length in milliseconds of a
+//! `<client>` is twelve hexadecimal digits that name the client's channel. `<period>` is the length in milliseconds of a
 //! vote that a node hands to the request (R3). A label follows the client name after a tab. The name, label
 //! and time are only for inspection.
 
@@ -69,7 +69,7 @@ impl ClientId {
 pub(crate) struct HolderId {
     uuid: Uuid,
     kind: Kind,
-    span: Duration,
+    period: Duration,
     text: Arc<str>,
 }
 
@@ -79,7 +79,7 @@ impl HolderId {
         client: &ClientId,
         label: Option<&str>,
         kind: Kind,
-        span: Duration,
+        period: Duration,
         unix_millis: u64,
     ) -> Self {
         let ClientId { name, digits } = client;
@@ -91,9 +91,9 @@ impl HolderId {
         let (tab, label) = label.map_or(("", ""), |label| ("\t", label));
         let text = format!(
             "{uuid}:{digits}:{}:{name}{tab}{label}:{unix_millis}{suffix}",
-            span.as_millis()
+            period.as_millis()
         );
-        Self { uuid, kind, span, text: text.into() }
+        Self { uuid, kind, period, text: text.into() }
     }
 
     pub(crate) fn uuid(&self) -> Uuid {
@@ -105,8 +105,8 @@ impl HolderId {
     }
 
     /// How long a vote lasts that a node hands to this request.
-    pub(crate) fn span(&self) -> Duration {
-        self.span
+    pub(crate) fn period(&self) -> Duration {
+        self.period
     }
 
     /// The id as the nodes store it.

@@ -10,7 +10,7 @@ use super::{
 /// What a node is asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Op {
-    /// Asks for the vote, or else for a place in line.
+    /// Asks for the vote, or else for a place in the queue.
     Enqueue,
     /// Like `Enqueue`, but a refusal says what is in the way (R11).
     Try,
@@ -39,7 +39,7 @@ pub(crate) struct Command {
     /// How long the vote is to last.
     pub(crate) ttl: Duration,
     /// When the place is to end, in milliseconds of the node's clock (R3).
-    pub(crate) stamp: u64,
+    pub(crate) expiry: u64,
     /// For a permit's scan: a time on the node's clock, in milliseconds, at which the scan had not yet begun.
     pub(crate) since: Option<u64>,
     /// How long after it is sent the command may run (R1).
@@ -100,7 +100,7 @@ impl Listed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Push {
     pub(crate) request: uuid::Uuid,
-    /// The stamp of the place that got the vote; 0 only prompts the request to ask.
-    pub(crate) stamp: u64,
+    /// The expiry of the place that got the vote; 0 only prompts the request to ask.
+    pub(crate) expiry: u64,
     pub(crate) counter: u64,
 }

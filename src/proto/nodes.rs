@@ -14,7 +14,7 @@ use crate::error::NodeError;
 
 /// One run of a server: the life of its process, or the time for which it serves in place of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Run {
+pub(crate) struct Incarnation {
     /// A digest of the run id; 0 if the server reports none.
     pub(crate) id: u64,
     /// The server started between these two times.
@@ -35,7 +35,7 @@ pub(crate) struct NodeClock {
 impl NodeClock {
     /// A lower bound on the node's clock at `time`, in microseconds. The clocks may drift apart by the factor `drift`.
     pub(crate) fn at(self, time: Time, drift: f64) -> u64 {
-        let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let later = micros(scaled(time.since(self.at), 1.0 - drift));
         let earlier = micros(scaled(self.at.since(time), 1.0 + drift));
         self.micros.saturating_add(later).saturating_sub(earlier)
@@ -55,7 +55,7 @@ impl NodeClock {
 pub(crate) struct Link {
     /// Rises with every new connection to the node.
     pub(crate) epoch: u64,
-    pub(crate) run: Run,
+    pub(crate) incarnation: Incarnation,
     pub(crate) clock: NodeClock,
     /// Whether the node pushes to this client. If not, the client polls.
     pub(crate) pushes: bool,
@@ -84,7 +84,7 @@ pub(crate) struct Status {
 pub(crate) struct Nodes {
     status: Vec<Status>,
     /// For each node, the first run that this client saw, and when the attempt began that reached it.
-    first: Vec<Option<(Run, Time)>>,
+    first: Vec<Option<(Incarnation, Time)>>,
     /// Once the client has seen a new deployment: the range of times in which its servers started.
     deployed: Option<(Time, Time)>,
     /// When each connected node's grace ends.
@@ -116,21 +116,31 @@ impl Nodes {
         self.status = status;
         self.clocks_ahead = self.find_clocks_ahead(timing);
         for (first, status) in self.first.iter_mut().zip(&self.status) {
-            *first = first.or(status.link.as_ref().ok().map(|link| link.run).zip(status.attempt));
+            *first = first.or(status
+                .link
+                .as_ref()
+                .ok()
+                .map(|link| link.incarnation)
+                .zip(status.attempt));
         }
         if self.deployed.is_none() && !timing.cold_start_grace && self.has_heard_all() {
             self.deployed = self.common_start();
         }
         // An older server may know of leases that the others have forgotten.
         let is_oldest = |(_, latest): &(Time, Time)| {
-            self.first_runs().all(|run| latest.since(run.earliest_start) <= TOGETHER)
+            self.first_incarnations()
+                .all(|incarnation| latest.since(incarnation.earliest_start) <= TOGETHER)
         };
         self.deployed = self.deployed.filter(is_oldest);
         for index in self.indices() {
-            let Ok(Link { run, .. }) = self.status[index].link else { continue };
-            let is_exempt = timing.restart_grace.is_zero() || self.is_newly_deployed(index, run);
-            self.grace_ends[index] =
-                if is_exempt { Time::ORIGIN } else { run.latest_start.plus(timing.grace()) };
+            let Ok(Link { incarnation, .. }) = self.status[index].link else { continue };
+            let is_exempt =
+                timing.restart_grace.is_zero() || self.is_newly_deployed(index, incarnation);
+            self.grace_ends[index] = if is_exempt {
+                Time::ORIGIN
+            } else {
+                incarnation.latest_start.plus(timing.grace())
+            };
         }
     }
 
@@ -226,7 +236,7 @@ impl Nodes {
     /// The error for a connected node that is in its grace.
     pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
         let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
-        Some(match self.link(index).ok()?.run.is_successor {
+        Some(match self.link(index).ok()?.incarnation.is_successor {
             true => NodeError::Failover { left },
             false => NodeError::RestartGrace { left },
         })
@@ -249,14 +259,15 @@ impl Nodes {
         self.indices().filter(|it| self.clock_error(*it).is_none()).flat_map(|it| self.link(it))
     }
 
-    fn first_runs(&self) -> impl Iterator<Item = Run> {
-        self.first.iter().flatten().map(|(run, _)| *run)
+    fn first_incarnations(&self) -> impl Iterator<Item = Incarnation> {
+        self.first.iter().flatten().map(|(incarnation, _)| *incarnation)
     }
 
     /// The range of times in which the first runs started, if they started together.
     fn common_start(&self) -> Option<(Time, Time)> {
-        let earliest = self.first_runs().map(|run| run.earliest_start).min()?;
-        let latest = self.first_runs().map(|run| run.latest_start).max()?;
+        let earliest =
+            self.first_incarnations().map(|incarnation| incarnation.earliest_start).min()?;
+        let latest = self.first_incarnations().map(|incarnation| incarnation.latest_start).max()?;
         (latest.since(earliest) <= TOGETHER).then_some((earliest, latest))
     }
 
@@ -271,14 +282,15 @@ impl Nodes {
         self.indices().all(|i| self.first[i].is_some() || self.status[i].attempt >= Some(reached))
     }
 
-    /// Whether `run` belongs to a new deployment. A run that follows one that the client has seen never does.
-    fn is_newly_deployed(&self, index: NodeIndex, run: Run) -> bool {
+    /// Whether `incarnation` belongs to a new deployment. A run that follows one that the client has seen never does.
+    fn is_newly_deployed(&self, index: NodeIndex, incarnation: Incarnation) -> bool {
         let (Some((start, _)), Some((first, _))) = (self.deployed, self.first[index]) else {
             return false;
         };
-        let is_first = first.id == run.id && run.earliest_start <= first.latest_start;
+        let is_first =
+            first.id == incarnation.id && incarnation.earliest_start <= first.latest_start;
         // If another server has served in between, the first one's start counts from its return.
-        is_first && first.latest_start.max(run.latest_start).since(start) <= TOGETHER
+        is_first && first.latest_start.max(incarnation.latest_start).since(start) <= TOGETHER
     }
 }
 
@@ -292,11 +304,15 @@ mod tests {
 
     /// A node whose run `id` started at `start`, reached at 100 s.
     fn up(id: u64, start: u64) -> Status {
-        let run =
-            Run { id, earliest_start: at(start), latest_start: at(start), is_successor: false };
+        let incarnation = Incarnation {
+            id,
+            earliest_start: at(start),
+            latest_start: at(start),
+            is_successor: false,
+        };
         let clock = NodeClock { micros: 0, at: Time::ORIGIN };
         Status {
-            link: Ok(Link { epoch: id, run, clock, pushes: true }),
+            link: Ok(Link { epoch: id, incarnation, clock, pushes: true }),
             attempt: Some(at(100)),
             resumes: None,
         }
@@ -347,7 +363,7 @@ mod tests {
     fn s5_a_first_server_that_returns_to_its_address_gets_the_grace() {
         let first = || [up(1, 99), up(1, 99), up(1, 99)];
         let mut back = first();
-        back[1].link.as_mut().expect("up").run.latest_start = at(200);
+        back[1].link.as_mut().expect("up").incarnation.latest_start = at(200);
         assert_eq!(exempt(&[first(), back]), [0, 2]);
     }
 

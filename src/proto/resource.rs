@@ -14,7 +14,7 @@ const SUFFIXES: [&str; 3] = [":redlock-fifo:queue", ":redlock-fifo:waiters", ":r
 pub(crate) const SEMAPHORE: &str = ":redlock-fifo:permits";
 
 /// Follows the prefix in the key that records the term of a replicated server.
-const MARKER: &str = ":redlock-fifo:term";
+const TERM: &str = ":redlock-fifo:term";
 
 /// A valid name and its four keys. The keys share one allocation, because every request builds its own set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,7 +67,7 @@ impl Resource {
             }
             None => ("{", "}"),
         };
-        if SUFFIXES.iter().chain([&SEMAPHORE, &MARKER]).any(|suffix| keys.ends_with(suffix)) {
+        if SUFFIXES.iter().chain([&SEMAPHORE, &TERM]).any(|suffix| keys.ends_with(suffix)) {
             return refuse("the name ends in a reserved suffix, such as `:redlock-fifo:queue`");
         }
         keys.push_str(kind);
@@ -100,8 +100,8 @@ impl Resource {
 }
 
 /// The key that records the term of a replicated server.
-pub(crate) fn marker_key(prefix: &str) -> String {
-    format!("{prefix}{MARKER}")
+pub(crate) fn term_key(prefix: &str) -> String {
+    format!("{prefix}{TERM}")
 }
 
 /// A key's Redis Cluster hash tag: the text between the first `{` and the next `}`, unless it is empty.

@@ -1,4 +1,4 @@
-//! The durations of the protocol. Those of a request all derive from its *span*, *place* and *timeout*.
+//! The durations of the protocol. Those of a request all derive from its *lease period*, *place* and *timeout*.
 //!
 //! As in Redlock (redis.io, "Distributed Locks with Redis"), a vote is trusted for its length minus a drift allowance,
 //! counted from when its command was *sent*.
@@ -64,11 +64,11 @@ pub(crate) const PAUSE: Duration = millis(1);
 /// The length of such a burst, as the sum of the pauses that it skips.
 pub(crate) const BURST: Duration = millis(32);
 
-/// A waiter with fewer waiters than this ahead of it is at the front of the line.
+/// A waiter with fewer waiters than this ahead of it is at the front of the queue.
 pub(crate) const FRONT: u64 = 64;
 
 /// Behind the front, a place lasts this long for each further waiter ahead, up to [`LONGEST_FAR_PLACE`]. The keep-alives
-/// of a long line then cost the same for any ttl (R13).
+/// of a long queue then cost the same for any ttl (R13).
 const PLACE_PER_WAITER: Duration = millis(25);
 const LONGEST_FAR_PLACE: Duration = millis(60_000);
 
@@ -100,33 +100,33 @@ impl Default for Timing {
 
 impl Timing {
     /// The longest that a vote of `ttl` is trusted at a time. The restart grace outlasts it (R6).
-    pub(crate) fn span(&self, ttl: Duration) -> Duration {
+    pub(crate) fn period(&self, ttl: Duration) -> Duration {
         if self.restart_grace.is_zero() { ttl } else { ttl.min(self.restart_grace) }
     }
 
-    /// How long a place in line lasts without a keep-alive.
-    pub(crate) fn place(&self, ttl: Duration) -> Duration {
-        self.fifo_ephemeral_ttl.min(self.span(ttl))
+    /// How long a place in the queue lasts without a keep-alive.
+    pub(crate) fn waiter_ttl(&self, ttl: Duration) -> Duration {
+        self.fifo_ephemeral_ttl.min(self.period(ttl))
     }
 
     /// The same for a waiter that has `ahead` waiters in front of it (R13).
     pub(crate) fn place_behind(&self, ttl: Duration, ahead: u64) -> Duration {
-        self.place(ttl).max(far_place(ahead))
+        self.waiter_ttl(ttl).max(far_place(ahead))
     }
 
     /// How long a node has to answer a command. Answers that take much more than a third of the validity never leave
     /// the least validity, so the request would keep its votes without ever taking the lock (L1).
     pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
-        self.node_timeout.min(self.span(ttl) / 3).min(self.refresh(ttl) + GRANULARITY)
+        self.node_timeout.min(self.period(ttl) / 3).min(self.refresh(ttl) + GRANULARITY)
     }
 
     /// How long a vote of `ttl` can be trusted after its command was sent.
     pub(crate) fn validity(&self, ttl: Duration) -> Duration {
-        let span = self.span(ttl);
-        span.saturating_sub(self.drift(span))
+        let period = self.period(ttl);
+        period.saturating_sub(self.drift(period))
     }
 
-    /// The shortest ttl whose vote can be trusted for `validity`, if no span limits it.
+    /// The shortest ttl whose vote can be trusted for `validity`, if no lease period limits it.
     pub(crate) fn ttl_for(&self, validity: Duration) -> Duration {
         scaled(validity.saturating_add(GRANULARITY), 1.0 / (1.0 - self.clock_drift_factor))
     }
@@ -138,7 +138,7 @@ impl Timing {
 
     /// How often a holder confirms a vote that lasts for `ttl`.
     pub(crate) fn refresh(&self, ttl: Duration) -> Duration {
-        self.keep_alive(self.span(ttl))
+        self.keep_alive(self.period(ttl))
     }
 
     /// How often a waiter refreshes a place that lasts for `place`.
@@ -148,7 +148,7 @@ impl Timing {
 
     /// How often a waiter asks that cannot rely on a push.
     pub(crate) fn poll(&self, ttl: Duration) -> Duration {
-        self.fifo_retry_delay.max(PAUSE).min(self.keep_alive(self.place(ttl)))
+        self.fifo_retry_delay.max(PAUSE).min(self.keep_alive(self.waiter_ttl(ttl)))
     }
 
     /// How often a waiter asks nodes that never push. It asks sooner the nearer its turn is, and less often the longer the
@@ -195,8 +195,8 @@ impl Timing {
         duration.saturating_add(self.drift(duration))
     }
 
-    /// The shortest span whose drift allowance is `allowance`.
-    pub(crate) fn span_with_drift(&self, allowance: Duration) -> Duration {
+    /// The shortest lease period whose drift allowance is `allowance`.
+    pub(crate) fn with_drift(&self, allowance: Duration) -> Duration {
         scaled(
             allowance.saturating_sub(GRANULARITY),
             1.0 / self.clock_drift_factor.max(f64::EPSILON),
@@ -245,7 +245,7 @@ pub(crate) fn as_millis(duration: Duration) -> u64 {
 }
 
 /// `interval` after `from`, or up to an eighth sooner, so that commands due at about the same time share a batch.
-pub(crate) fn about(from: Time, interval: Duration) -> Time {
+pub(crate) fn coalesce(from: Time, interval: Duration) -> Time {
     from.plus(interval).aligned(interval / 8)
 }
 
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_is_trusted_for_one_span_less_a_hundredth_and_two_milliseconds() {
+    fn a_vote_is_valid_for_one_period_less_a_hundredth_and_two_milliseconds() {
         let timing = Timing::default();
         assert_eq!(timing.validity(millis(10_000)), millis(9898));
         assert_eq!(timing.validity(millis(600_000)), millis(29_698));

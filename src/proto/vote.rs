@@ -1,7 +1,7 @@
 //! One request on one node: the call that is open (R1), pushes (R3), and whether the vote counts (R6).
 //!
 //! Two facts are kept apart. [`Standing`] is what the node has for the request; give-backs and repairs go by it.
-//! [`Trust`] is how long the client counts the vote; quorums go by it. A node in its grace can have a vote that does not
+//! [`Validity`] is how long the client counts the vote; quorums go by it. A node in its grace can have a vote that does not
 //! count, and can have forgotten one that still does.
 
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(crate) enum Standing {
 
 /// A vote that counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Trust {
+pub(crate) struct Validity {
     pub(crate) until: Time,
     /// The node's counter when this unbroken trust began, and the highest since then (R9).
     pub(crate) first: u64,
@@ -51,7 +51,7 @@ pub(crate) struct Sent {
     pub(crate) ttl: Duration,
     /// The length of the place that the command asks for, and its end on the node's clock.
     pub(crate) place: Duration,
-    pub(crate) stamp: u64,
+    pub(crate) expiry: u64,
     /// The request's round at that time.
     pub(crate) round: u32,
     /// The connection that carried the command, and the end of that server's grace.
@@ -68,7 +68,7 @@ pub(crate) struct Sent {
 enum Call {
     /// It was answered, or nothing was sent yet.
     #[default]
-    Answered,
+    Replied,
     Open,
     /// It is open, and a push has already said "voted".
     Pushed,
@@ -80,17 +80,17 @@ enum Call {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Vote {
     pub(crate) standing: Standing,
-    trust: Option<Trust>,
+    validity: Option<Validity>,
     last: Option<Sent>,
     call: Call,
     /// The round of the last command that was answered, and when the answer came.
-    pub(crate) answered_round: u32,
-    pub(crate) answered_at: Time,
+    pub(crate) replied_round: u32,
+    pub(crate) replied_at: Time,
     /// When the last command was sent that the node answered with a vote or a ticket. What the request knows of the
     /// line on this node is at least that recent.
     pub(crate) known_as_of: Time,
-    /// The highest stamp that a push may repeat.
-    last_near_stamp: u64,
+    /// The highest expiry that a push may repeat.
+    last_near_expiry: u64,
     /// Why the last call failed.
     pub(crate) failure: Option<NodeError>,
     /// Whether the last call arrived after its deadline.
@@ -105,8 +105,8 @@ pub(crate) struct Vote {
 
 impl Vote {
     /// The trust in this vote, if it counts at `now`.
-    pub(crate) fn trust(&self, now: Time) -> Option<Trust> {
-        self.trust.filter(|trust| trust.until > now)
+    pub(crate) fn validity(&self, now: Time) -> Option<Validity> {
+        self.validity.filter(|validity| validity.until > now)
     }
 
     pub(crate) fn last(&self) -> Option<&Sent> {
@@ -127,17 +127,17 @@ impl Vote {
         }
     }
 
-    /// The stamp for a place that is to end at `millis`. Its two lowest bits tell the node whether the client listens
+    /// The expiry for a place that is to end at `millis`. Its two lowest bits tell the node whether the client listens
     /// (R4), and whether the place is far from the front (R13).
     ///
-    /// A push grants the vote by repeating a stamp, so a stamp near the front is never used twice (R3). No push repeats
+    /// A push grants the vote by repeating an expiry, so an expiry near the front is never used twice (R3). No push repeats
     /// a far one, which lets a place get shorter as its waiter moves up.
-    pub(crate) fn next_stamp(&mut self, millis: u64, listens: bool, is_far: bool) -> u64 {
+    pub(crate) fn next_expiry(&mut self, millis: u64, listens: bool, is_far: bool) -> u64 {
         if is_far {
             return millis.next_multiple_of(4) + 2 + u64::from(listens);
         }
-        self.last_near_stamp = millis.max(self.last_near_stamp + 1).next_multiple_of(4);
-        self.last_near_stamp + u64::from(listens)
+        self.last_near_expiry = millis.max(self.last_near_expiry + 1).next_multiple_of(4);
+        self.last_near_expiry + u64::from(listens)
     }
 
     /// Whether the node's last answer was that the request has no vote.
@@ -175,7 +175,7 @@ impl Vote {
     /// Stops counting the vote, and marks it to be given back (R2).
     pub(crate) fn give_back(&mut self) {
         if matches!(self.standing, Standing::Voted { .. }) {
-            (self.trust, self.standing) = (None, Standing::Outranked);
+            (self.validity, self.standing) = (None, Standing::Outranked);
         }
     }
 
@@ -188,10 +188,10 @@ impl Vote {
             }
             (Op::Release, _) => {
                 // A vote that counts may be gone: a restarted node has forgotten it, or it expires on the release's way.
-                let may_be_gone = |it: Trust| sent.at < sent.grace_end || it.until < sent.ends;
-                let is_excused = self.trust(sent.at).is_some_and(may_be_gone);
+                let may_be_gone = |it: Validity| sent.at < sent.grace_end || it.until < sent.ends;
+                let is_excused = self.validity(sent.at).is_some_and(may_be_gone);
                 self.standing = Standing::Releasing { must_find: !is_excused };
-                self.trust = None;
+                self.validity = None;
             }
             // `give_back` has already ended the trust.
             (Op::GiveBack, _) | (_, Standing::Releasing { .. } | Standing::Released { .. }) => {
@@ -208,7 +208,7 @@ impl Vote {
     pub(crate) fn on_reply(&mut self, reply: &Reply, now: Time, timing: &Timing) {
         let Some(last) = self.last else { return };
         let was_pushed = std::mem::take(&mut self.call) == Call::Pushed;
-        (self.answered_round, self.answered_at) = (last.round, now);
+        (self.replied_round, self.replied_at) = (last.round, now);
         (self.failure, self.was_late) = (None, false);
         if matches!(reply, Reply::Waiting { .. }) {
             self.known_as_of = last.at;
@@ -233,8 +233,8 @@ impl Vote {
         };
         // Nobody else counts this node before its grace ends, so a vote that it has forgotten is good until then (R6).
         // Usually that time is long past, and the trust ends at once.
-        if let Some(trust) = &mut self.trust {
-            trust.until = trust.until.min(last.grace_end);
+        if let Some(validity) = &mut self.validity {
+            validity.until = validity.until.min(last.grace_end);
         }
     }
 
@@ -248,13 +248,13 @@ impl Vote {
         if let (true, Some(last)) = (has_not_run, self.last) {
             self.expires = last.expires_before;
         }
-        // A node whose key has never been a lock has nothing to release, and would refuse that for a whole span.
+        // A node whose key has never been a lock has nothing to release, and would refuse that for a whole lease period.
         let is_release = self.last.is_some_and(|last| last.op == Op::Release);
-        if is_release && error == NodeError::NotALock && self.answered_at == Time::ORIGIN {
+        if is_release && error == NodeError::NotALock && self.replied_at == Time::ORIGIN {
             self.expires = Time::ORIGIN;
         }
-        let is_answer = has_not_run || error == NodeError::NotALock;
-        self.call = if is_answer { Call::Answered } else { Call::Lost };
+        let is_reply = has_not_run || error == NodeError::NotALock;
+        self.call = if is_reply { Call::Replied } else { Call::Lost };
         // The reading of the node's clock may have been old. The answer has brought a new one.
         let is_first_late = error == NodeError::Late && !self.was_late;
         self.was_late = error == NodeError::Late;
@@ -265,16 +265,16 @@ impl Vote {
         }
     }
 
-    /// Handles a push that came over the connection `epoch`. A handed vote lasts for `span` (R3).
+    /// Handles a push that came over the connection `epoch`. A handed vote lasts for `period` (R3).
     pub(crate) fn on_push(
         &mut self,
         push: Push,
         epoch: u64,
-        span: Duration,
+        period: Duration,
         now: Time,
         timing: &Timing,
     ) {
-        if push.stamp == 0 {
+        if push.expiry == 0 {
             self.is_prompted = true;
             // A node prompts only the first waiter, and requests that have its vote.
             if let Standing::Waiting { ahead: Some(ahead), .. } = &mut self.standing {
@@ -282,13 +282,13 @@ impl Vote {
             }
         }
         // Any other push concerns an earlier command, and the answer to the last one tells more.
-        let is_answer = |last: &Sent| (last.stamp, last.epoch) == (push.stamp, epoch);
-        let Some(last) = self.last.filter(is_answer) else { return };
+        let is_reply = |last: &Sent| (last.expiry, last.epoch) == (push.expiry, epoch);
+        let Some(last) = self.last.filter(is_reply) else { return };
         if self.call == Call::Open {
             self.call = Call::Pushed;
         }
-        (self.answered_round, self.answered_at) = (last.round, now);
-        self.on_voted(push.counter, span, now, timing);
+        (self.replied_round, self.replied_at) = (last.round, now);
+        self.on_voted(push.counter, period, now, timing);
     }
 
     /// Handles the answer "voted" to the last command, for a vote of `ttl`.
@@ -302,12 +302,12 @@ impl Vote {
         (self.standing, self.known_as_of) = (Standing::Voted { counter, since, ttl }, last.at);
         // A vote counts if it continues one that still counts, or if it was asked for after the grace (R6).
         let until = last.at.plus(timing.validity(ttl));
-        self.trust = match self.trust(now) {
-            Some(Trust { until: old, first, seen }) => {
-                Some(Trust { until: until.max(old), first, seen: seen.max(counter) })
+        self.validity = match self.validity(now) {
+            Some(Validity { until: old, first, seen }) => {
+                Some(Validity { until: until.max(old), first, seen: seen.max(counter) })
             }
             None if last.at >= last.grace_end => {
-                Some(Trust { until, first: counter, seen: counter })
+                Some(Validity { until, first: counter, seen: counter })
             }
             None => None,
         };

@@ -1,4 +1,4 @@
--- What the scripts share: the clock, the counter, and the line. This file only reads the clock and defines functions.
+-- What the scripts share: the clock, the counter, and the queue. This file only reads the clock and defines functions.
 --
 -- The script for requests is common.lua, locks.lua, permits.lua, enqueue.lua, confirm.lua, release.lua and batch.lua,
 -- in this order. The operators' scripts, inspect.lua and revoke.lua, each follow the first three.
@@ -6,14 +6,14 @@
 -- A lock or a semaphore has four keys. Numbers are decimal, and times are ms on this node's clock.
 --   key      a lock's plain Redlock key (locks.lua), or a semaphore's totals (permits.lua)
 --   queue    sorted set: id -> ticket number
---   waiters  sorted set: id -> its stamp, the time at which its place ends. A shared vote has a negative score
+--   waiters  sorted set: id -> its expiry, the time at which its place ends. A shared vote has a negative score
 --            instead: minus the time at which the vote ends.
 --   counter  the source of ticket numbers and fencing tokens
 --
--- An id is <uuid>:<client>:<span>:<client name>:<unix ms>. A reader's id goes on with ':shared', and a permit's with
+-- An id is <uuid>:<client>:<lease period>:<client name>:<unix ms>. A reader's id goes on with ':shared', and a permit's with
 -- ':<weight>/<limit>'. The client's channel is 'redlock-fifo:<client>'.
 --
--- The two lowest bits of a stamp are flags. 1 says that the client listens to its channel on this node (R4). 2 says that
+-- The two lowest bits of an expiry are flags. 1 says that the client listens to its channel on this node (R4). 2 says that
 -- the waiter was far from the front, so it seldom asks and must be prompted (R13).
 --
 -- Redis skips its memory check once a script has written. Whatever keeps an existing lease or place alive therefore
@@ -87,23 +87,23 @@ local function shared_votes(lock, most)
   return redis.call('ZRANGEBYSCORE', lock.waiters, '-inf', -now - 1, 'LIMIT', 0, most)
 end
 
----- The line (F1, F2, F3)
+---- The queue (F1, F2, F3)
 
--- How many more waiters this call may examine. Long lines must not block the server, so later calls do the rest.
+-- How many more waiters this call may examine. Long queues must not block the server, so later calls do the rest.
 local budget = 1000
 
--- The budget for one line. Each line gets a minimum, however much the earlier lines of the batch have used.
-local function line_budget() return math.max(budget, 64) end
+-- The budget for one queue. Each line gets a minimum, however much the earlier lines of the batch have used.
+local function queue_budget() return math.max(budget, 64) end
 
 local function head_of(lock) return redis.call('ZRANGE', lock.queue, 0, 0)[1] end
 
-local function stamp_of(lock, id) return tonumber(redis.call('ZSCORE', lock.waiters, id) or 0) end
+local function expiry_of(lock, id) return tonumber(redis.call('ZSCORE', lock.waiters, id) or 0) end
 
-local function keep_place(lock, id, number, stamp)
+local function keep_place(lock, id, number, expiry)
   redis.call('ZADD', lock.queue, number, id)
-  redis.call('ZADD', lock.waiters, stamp, id)
-  keep_until(lock.queue, stamp)
-  keep_until(lock.waiters, stamp)
+  redis.call('ZADD', lock.waiters, expiry, id)
+  keep_until(lock.queue, expiry)
+  keep_until(lock.waiters, expiry)
 end
 
 -- Removes the place of `id`. Returns whether it had one.
@@ -114,7 +114,7 @@ end
 
 -- Drops the places that have ended, all together (F3).
 local function drop_ended_places(lock)
-  local ended = redis.call('ZRANGEBYSCORE', lock.waiters, 0, now, 'LIMIT', 0, line_budget())
+  local ended = redis.call('ZRANGEBYSCORE', lock.waiters, 0, now, 'LIMIT', 0, queue_budget())
   if #ended == 0 then return end
   budget = budget - #ended
   redis.call('ZREM', lock.waiters, unpack(ended))
@@ -125,38 +125,38 @@ end
 
 local function channel_of(id) return 'redlock-fifo:' .. (string.match(id, '^[%x-]+:(%x+):') or '') end
 
--- Queues a message to the client of `id`. The stamp 0 only prompts it to ask.
-local function push(lock, id, stamp, counter)
-  lock.pushes[#lock.pushes + 1] = { channel_of(id), digits(stamp) .. ' ' .. digits(counter) .. ' ' .. id }
+-- Queues a message to the client of `id`. The expiry 0 only prompts it to ask.
+local function push(lock, id, expiry, counter)
+  lock.pushes[#lock.pushes + 1] = { channel_of(id), digits(expiry) .. ' ' .. digits(counter) .. ' ' .. id }
 end
 
 -- Whether a waiter's place has ended, or its client no longer listens. PUBLISH would also count pattern subscribers.
 -- If the user may not count subscribers, the waiter stays.
-local function has_gone(id, stamp)
-  return stamp <= now or stamp % 2 == 1 and redis.pcall('PUBSUB', 'NUMSUB', channel_of(id))[2] == 0
+local function has_gone(id, expiry)
+  return expiry <= now or expiry % 2 == 1 and redis.pcall('PUBSUB', 'NUMSUB', channel_of(id))[2] == 0
 end
 
-local function is_far(stamp) return stamp % 4 >= 2 end
+local function is_far(expiry) return expiry % 4 >= 2 end
 
--- Serves the line in order while there is room: each waiter gets a vote of its span, and a push. It never skips a
+-- Serves the queue in order while there is room: each waiter gets a vote of its lease period, and a push. It never skips a
 -- waiter that is still there (F1). `caller` gets no push, and counts as there. Returns whether `caller` was served.
 local function hand_off(lock, hint, caller)
   local counter, has_served_caller = nil, false
-  for _ = 1, line_budget() do
+  for _ = 1, queue_budget() do
     local head = head_of(lock)
     if not head then return has_served_caller end
-    local stamp = stamp_of(lock, head)
+    local expiry = expiry_of(lock, head)
     if not lock.kind.has_room(lock, head) then
       -- The first waiter must know that it is, because it polls in case the holder dies (L2).
-      if is_far(stamp) and head ~= caller then push(lock, head, 0, 0) end
+      if is_far(expiry) and head ~= caller then push(lock, head, 0, 0) end
       return has_served_caller
     end
     budget = budget - 1
     remove_place(lock, head)
-    if head == caller or not has_gone(head, stamp) then
+    if head == caller or not has_gone(head, expiry) then
       counter = counter or count(lock, hint)
       lock.kind.give(lock, head, tonumber(string.match(head, '^[%x-]+:%x+:(%d+):')))
-      if head == caller then has_served_caller = true else push(lock, head, is_far(stamp) and 0 or stamp, counter) end
+      if head == caller then has_served_caller = true else push(lock, head, is_far(expiry) and 0 or expiry, counter) end
     end
   end
   -- The budget is used up. The next waiter's own call goes on from here.

@@ -1,6 +1,6 @@
 -- The commands of a request that is not yet the holder; batch.lua lists their arguments and answers.
 --
---   enqueue    Asks for the vote, or else for a place in line. This is the first round, the write-back of the agreed
+--   enqueue    Asks for the vote, or else for a place in the queue. This is the first round, the write-back of the agreed
 --              number, the keep-alive, and with `since` a permit's scan.
 --   try        The same, but a refusal says what is in the way. A lock's first round gets no place (R11).
 --   give back  Removes the request's vote, and then enqueues (R2).
@@ -11,7 +11,7 @@
 local MOST_LISTED = 64
 
 -- What a try for a lock is told is in its way. Another client's value may be of any length.
-local function name_of(owner) return owner and string.sub(owner, 1, 64) or 'a line' end
+local function name_of(owner) return owner and string.sub(owner, 1, 64) or 'a queue' end
 
 -- Whether the head of the queue comes before the ticket `number` of `id`. Ties are broken as in a sorted set, by the
 -- bytes of the ids; Lua's `<` would use the server's locale.
@@ -55,7 +55,7 @@ end
 local function waiting(lock, command, number)
   local ahead, blocked_for = redis.call('ZRANK', lock.queue, command.id), lock.kind.time_left(lock)
   if lock.kind.has_room(lock, command.id) then
-    blocked_for = math.min(blocked_for, math.max(stamp_of(lock, head_of(lock)) - now, 0))
+    blocked_for = math.min(blocked_for, math.max(expiry_of(lock, head_of(lock)) - now, 0))
   end
   if command.name ~= 'try' then return { 'waiting', number, ahead, blocked_for, 0, {} } end
   if lock.kind == locks then
@@ -71,30 +71,30 @@ local function enqueue(lock, command)
   if command.name == 'give back' then kind.remove(lock, id) end
   if kind.prolong(lock, id, command.ttl) then return still_voted(lock, command) end
 
-  local has_line = head_of(lock)
-  if has_line then
+  local has_queue = head_of(lock)
+  if has_queue then
     drop_ended_places(lock)
     -- A first round that is sent again keeps the number that it already has.
     number = number or tonumber(redis.call('ZSCORE', lock.queue, id))
   end
   if not number then
     -- A new request comes after those that are waiting, so serve them first (F4).
-    if has_line then
+    if has_queue then
       hand_off(lock, command.hint)
-      has_line = head_of(lock)
+      has_queue = head_of(lock)
     end
     number = count(lock, command.hint)
-    if not has_line and kind.has_room(lock, id) then
+    if not has_queue and kind.has_room(lock, id) then
       kind.give(lock, id, command.ttl)
       return voted(lock, command)
     end
     if command.name == 'try' and kind == locks then
-      return { 'refused', number, kind.time_left(lock), { name_of(not has_line and lock.owner) } }
+      return { 'refused', number, kind.time_left(lock), { name_of(not has_queue and lock.owner) } }
     end
   end
 
   raise_counter(lock, command.floor)
-  keep_place(lock, id, number, command.stamp)
+  keep_place(lock, id, number, command.expiry)
   if hand_off(lock, command.hint, id) then return voted(lock, command) end
   return waiting(lock, command, number)
 end

@@ -1,4 +1,4 @@
--- Reports the votes and the line of a lock or a semaphore. Changes nothing.
+-- Reports the votes and the queue of a lock or a semaphore. Changes nothing.
 --
 -- KEYS    its four keys; see common.lua
 -- ARGV    most          how many shared votes, and how many waiters, to list at most
@@ -18,11 +18,11 @@ for i, id in ipairs((is_semaphore or owner == SHARED) and shared_votes(lock, mos
   shared[i] = { id, shared_end(lock, id) - now }
 end
 
-local line = {}
+local queued = {}
 for i, id in ipairs(redis.call('ZRANGE', lock.queue, 0, most - 1)) do
-  line[i] = { id, tonumber(redis.call('ZSCORE', lock.queue, id)), math.max(stamp_of(lock, id) - now, 0) }
+  queued[i] = { id, tonumber(redis.call('ZSCORE', lock.queue, id)), math.max(expiry_of(lock, id) - now, 0) }
 end
 
 local left, waiting = redis.call('PTTL', lock.key), redis.call('ZCARD', lock.queue)
 if left == -1 then return { now, { 'error', 'WRONGTYPE a key without an expiry is not a lock' } } end
-return { now, { 'report', #shared > 0 and '' or owner, math.max(left, 0), waiting, shared, line } }
+return { now, { 'report', #shared > 0 and '' or owner, math.max(left, 0), waiting, shared, queued } }

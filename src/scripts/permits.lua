@@ -25,7 +25,7 @@ function permits.load(lock)
   lock.used, lock.limit, lock.lapsed, lock.ends = tonumber(used), tonumber(limit), tonumber(lapsed), tonumber(ends)
   local ended = redis.call('ZRANGEBYSCORE', lock.waiters, -now, -1, 'LIMIT', 0, -1)
   if #ended == 0 then return end
-  lock.lapsed = math.max(lock.lapsed, -stamp_of(lock, ended[1]))
+  lock.lapsed = math.max(lock.lapsed, -expiry_of(lock, ended[1]))
   for _, id in ipairs(ended) do lower_used(lock, id) end
   redis.call('ZREMRANGEBYSCORE', lock.waiters, -now, -1)
 end

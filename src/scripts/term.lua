@@ -1,24 +1,24 @@
--- Keeps the marker of a replicated server, which says when the present primary's term begins. See node/term.rs.
+-- Keeps the term record of a replicated server, which says when the present primary's term begins. See node/term.rs.
 --
--- The marker is replicated like any key and never expires, so a successor finds its predecessor's. The clients also
+-- The term record is replicated like any key and never expires, so a successor finds its predecessor's. The clients also
 -- share their look-ups through it.
 --
--- KEYS    the marker
--- ARGV    action    join   on a new connection: begins a term if the marker is another's
---                   beat   later: never begins a term, because its ids may be stale
---                   vouch  a beat that brings the start forward, because the predecessor has lost nothing
+-- KEYS    the term record
+-- ARGV    action    join   on a new connection: begins a term if the term record is another's
+--                   refresh   later: never begins a term, because its ids may be stale
+--                   vouch  a refresh that brings the start forward, because the predecessor has lost nothing
 --         run, id   the server's run id and replication id
 --         promoted  1 if the server has been a replica
 --         replicas  how many the client has seen within an hour
---         span      in ms; join: the overlap; vouch: how much of the grace may count as served
+--         duration      in ms; join: the takeover delay; vouch: how much of the grace may count as served
 --         uptime    in ms, at least
 --         confirmed a look-up that led to this server began at this time or later; 0 if none
--- answer  {clock in ms, {'term', begins, since, confirmed, replicas, previous run, previous id, ms from its last beat to the join}}
+-- answer  {clock in ms, {'term', begins, since, confirmed, replicas, previous run, previous id, ms from its last refresh to the join}}
 --           begins    the term's first moment; 0 if it has no predecessor
 --           since     the moment from which the restart grace runs
 --           confirmed the latest such time of any client in this term
 --           replicas  the highest such number within an hour
---         {clock in ms, {'over'}} if the marker is not this term's
+--         {clock in ms, {'over'}} if the term record is not this term's
 --         {clock in ms, {'error', message}} if the server refuses the write
 --
 -- Upholds S1 and S2 across failovers.
@@ -26,11 +26,11 @@
 local HOUR = 3600000
 local TEXTS = { 'run', 'id', 'previous_run', 'previous_id' }
 local NUMBERS = {
-  'begins', 'since', 'marked', 'replicas', 'counted', 'previous_begins', 'previous_since', 'gap', 'confirmed',
+  'begins', 'since', 'refreshed', 'replicas', 'counted', 'previous_begins', 'previous_since', 'gap', 'confirmed',
 }
 
 local action, run, id, promoted = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '1'
-local replicas, span, uptime, confirmed = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]), tonumber(ARGV[8])
+local replicas, duration, uptime, confirmed = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]), tonumber(ARGV[8])
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
@@ -57,14 +57,14 @@ local function write(term)
 end
 
 local function begin(previous)
-  local begins = (previous or promoted) and now + span or 0
-  previous = previous or { run = '-', id = '-', begins = 0, since = 0, marked = now, replicas = 0, counted = now }
+  local begins = (previous or promoted) and now + duration or 0
+  previous = previous or { run = '-', id = '-', begins = 0, since = 0, refreshed = now, replicas = 0, counted = now }
   return {
     run = run, begins = begins, since = begins > 0 and begins or now - uptime, confirmed = 0,
     -- A replica that has not followed the successor yet may still be promoted.
     replicas = previous.replicas, counted = previous.counted,
     previous_run = previous.run, previous_id = previous.id,
-    previous_begins = previous.begins, previous_since = previous.since, gap = math.max(now - previous.marked, 0),
+    previous_begins = previous.begins, previous_since = previous.since, gap = math.max(now - previous.refreshed, 0),
   }
 end
 
@@ -78,12 +78,12 @@ end
 
 if action == 'vouch' and now < term.begins then
   term.begins = math.max(now, term.previous_begins)
-  term.since = math.max(now - span, term.previous_since)
+  term.since = math.max(now - duration, term.previous_since)
 end
 if replicas >= term.replicas or now - term.counted > HOUR then term.replicas, term.counted = replicas, now end
 -- A time in the future is from before the clock was set back, and would confirm the primary until it is reached.
 local function unless_future(moment) return moment <= now and moment or 0 end
-term.id, term.marked, term.confirmed = id, now, math.max(unless_future(term.confirmed), unless_future(confirmed))
+term.id, term.refreshed, term.confirmed = id, now, math.max(unless_future(term.confirmed), unless_future(confirmed))
 local refusal = write(term)
 if refusal then return { now, { 'error', refusal } } end
 return {

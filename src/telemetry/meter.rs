@@ -70,13 +70,13 @@ pub(crate) fn describe() {
         use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
         describe_histogram!(WAIT, Unit::Seconds, "How long requests waited.");
         describe_histogram!(HOLD, Unit::Seconds, "How long leases were held.");
-        describe_histogram!(AHEAD, Unit::Count, "Waiters ahead when a request joined the line.");
+        describe_histogram!(AHEAD, Unit::Count, "Waiters ahead when a request joined the queue.");
         describe_histogram!(MARGIN, Unit::Count, "Fraction of a lease remaining at renewal.");
-        describe_gauge!(WAITERS, Unit::Count, "Requests waiting in line.");
+        describe_gauge!(WAITERS, Unit::Count, "Requests waiting in the queue.");
         describe_gauge!(HOLDERS, Unit::Count, "Leases currently held.");
         describe_gauge!(BARE, Unit::Count, "Leases held on only a bare quorum of the nodes.");
         describe_gauge!(NODES_UP, Unit::Count, "Open connections to the node.");
-        describe_counter!(HANDOFFS, Unit::Count, "Leases acquired after waiting in line.");
+        describe_counter!(HANDOFFS, Unit::Count, "Leases acquired after waiting in the queue.");
         describe_counter!(RENEWALS, Unit::Count, "Successful renewals.");
         describe_counter!(LOST, Unit::Count, "Leases lost.");
         describe_counter!(SPLIT_VOTES, Unit::Count, "Times a waiter gave its votes back.");

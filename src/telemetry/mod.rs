@@ -146,7 +146,7 @@ impl Call {
         let (lock, error) = (error.name(), error.kind());
         let unanswered = matches!(error, ErrorKind::NoQuorum { .. });
         if unanswered && let Some(suppressed) = self.limits.unanswered.pass(self.clock.now()) {
-            let help = "no lock is granted until a majority of the nodes answers and may vote; `error` has the cause for each node";
+            let help = "no lock is granted until a majority of the nodes replies and may vote; `error` has the cause for each node";
             warn!(target: TARGET, lock, %error, suppressed, help, "no quorum");
         } else {
             debug!(target: TARGET, lock, %error, "no lock");
@@ -157,7 +157,7 @@ impl Call {
 // ---- Requests
 
 /// Emits an event with the fields that all request events share.
-macro_rules! tell {
+macro_rules! log {
     ($level:ident, $subject:expr, $($rest:tt)*) => {
         $level!(
             target: TARGET,
@@ -179,9 +179,9 @@ pub(crate) fn emit<'a>(
 ) {
     let mode = Meter::Mode(MODES[mode(subject.kind)]);
     match kind {
-        EventKind::InLine { position } => {
+        EventKind::InQueue { position } => {
             mode.observe(meter::AHEAD, position as f64, None);
-            tell!(debug, subject, position, "in line");
+            log!(debug, subject, position, "in the queue");
         }
         EventKind::Acquired { token, wait } => {
             limits.grace.store(false, Ordering::Relaxed);
@@ -191,17 +191,17 @@ pub(crate) fn emit<'a>(
                 mode.count(meter::HANDOFFS, 1, None);
             }
             let wait_ms = millis(wait);
-            tell!(debug, subject, fencing_token = token, wait_ms, "lock acquired");
+            log!(debug, subject, fencing_token = token, wait_ms, "lock acquired");
         }
         EventKind::Left { position, wait } => {
             mode.observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "left")));
             let wait_ms = millis(wait);
-            tell!(debug, subject, position, wait_ms, "left the line");
+            log!(debug, subject, position, wait_ms, "left the queue");
         }
         EventKind::Released { token, held } => {
             given_up(mode, held, "released");
             let held_ms = millis(held);
-            tell!(debug, subject, fencing_token = token, held_ms, "lock released");
+            log!(debug, subject, fencing_token = token, held_ms, "lock released");
         }
         EventKind::Lost { token, held, why, overdue, faults } => {
             given_up(mode, held, "lost");
@@ -213,17 +213,17 @@ pub(crate) fn emit<'a>(
             let help = "another holder may have been working at the same time: keys were deleted or evicted, or \
                         servers lost their data";
             let fencing_token = token;
-            tell!(warn, subject, fencing_token, help, "lease was lost before its release");
+            log!(warn, subject, fencing_token, help, "lease was lost before its release");
         }
         EventKind::Renewed { token, margin, ttl } => {
             mode.count(meter::RENEWALS, 1, None);
             mode.observe(meter::MARGIN, margin.as_secs_f64() / ttl.as_secs_f64(), None);
             let margin_ms = millis(margin);
-            tell!(debug, subject, fencing_token = token, margin_ms, "lease renewed");
+            log!(debug, subject, fencing_token = token, margin_ms, "lease renewed");
         }
         EventKind::Split => {
             mode.count(meter::SPLIT_VOTES, 1, None);
-            tell!(debug, subject, "votes are split, giving mine back");
+            log!(debug, subject, "votes are split, giving mine back");
         }
         EventKind::Unpolled { granted } => {
             mode.count(meter::UNPOLLED, 1, None);
@@ -248,15 +248,7 @@ pub(crate) fn emit<'a>(
             let help = "the waiter lets others go first until a majority answers in time: check the nodes, or use a \
                         ttl and a node_timeout of several round trips";
             let (timeout_ms, waiter_ttl_ms) = (millis(timeout), millis(place));
-            tell!(
-                warn,
-                subject,
-                timeout_ms,
-                waiter_ttl_ms,
-                suppressed,
-                help,
-                "waiter stands aside"
-            );
+            log!(warn, subject, timeout_ms, waiter_ttl_ms, suppressed, help, "waiter stands aside");
         }
     }
 }
@@ -288,7 +280,7 @@ fn lost(
              blocking calls and pauses, or raise the ttl"
         }
     };
-    tell!(
+    log!(
         warn,
         subject,
         fencing_token = token,
@@ -304,12 +296,12 @@ fn lost(
 fn unpolled(subject: &Subject, granted: Duration, warned: Option<u64>) {
     let granted_ms = millis(granted);
     let Some(suppressed) = warned else {
-        tell!(debug, subject, granted_ms, "granted, but nobody took it");
+        log!(debug, subject, granted_ms, "granted, but nobody took it");
         return;
     };
     let help = "either the runtime is blocked, or a lock future or ticket is not being polled: await it in its own \
                 task, or drop it";
-    tell!(warn, subject, granted_ms, suppressed, help, "granted, but nobody took it");
+    log!(warn, subject, granted_ms, suppressed, help, "granted, but nobody took it");
 }
 
 fn given_up(mode: Meter<'_>, held: Duration, end: &'static str) {

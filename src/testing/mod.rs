@@ -27,7 +27,7 @@ use self::{
 };
 use crate::{
     node::{Transport, codec},
-    proto::resource::{self, Resource, SEMAPHORE, marker_key},
+    proto::resource::{self, Resource, SEMAPHORE, term_key},
 };
 
 /// A set of servers in this process, which several clients can share.
@@ -347,10 +347,10 @@ fn untagged(key: &str) -> &str {
     tagged.map_or(key, |(_, key)| key)
 }
 
-/// The first keys of the locks and semaphores that have a holder or a line, in order.
+/// The first keys of the locks and semaphores that have a holder or a queue, in order.
 fn locks_in_use(store: &Store, now: i64) -> Vec<String> {
     let in_use = |key| match resource::owner_of(untagged(key)) {
-        _ if key.ends_with(&marker_key("")) => None,
+        _ if key.ends_with(&term_key("")) => None,
         // A semaphore's totals outlive its votes, and so does every counter.
         (owner, 0) if !owner.ends_with(SEMAPHORE) => Some(owner),
         (owner, 1) => Some(owner),

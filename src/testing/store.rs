@@ -65,8 +65,8 @@ impl Store {
                 Value::Okay
             }
             ["PTTL", key] => Value::Int(self.ttl(now, key)),
-            ["PEXPIRE", key, span] => {
-                let expires = now.checked_add(integer(span)?).ok_or(BAD_EXPIRY)?;
+            ["PEXPIRE", key, duration] => {
+                let expires = now.checked_add(integer(duration)?).ok_or(BAD_EXPIRY)?;
                 let entry = self.keys.get_mut(key).filter(|entry| entry.is_alive(now));
                 Value::Int(entry.map(|entry| entry.expires = Some(expires)).is_some().into())
             }
@@ -176,8 +176,8 @@ impl Store {
         let expires = match *expiry {
             [] => None,
             ["KEEPTTL"] => old.and_then(|old| old.expires),
-            ["PX", span] => {
-                Some(positive(span).and_then(|it| it.checked_add(now)).ok_or(BAD_EXPIRY)?)
+            ["PX", duration] => {
+                Some(positive(duration).and_then(|it| it.checked_add(now)).ok_or(BAD_EXPIRY)?)
             }
             ["PXAT", at] => Some(positive(at).ok_or(BAD_EXPIRY)?),
             _ => return Err(UNSUPPORTED),

@@ -93,7 +93,7 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
             Stall(replica) => {
                 real[replica].run("CONFIG SET masterauth wrong");
                 real[replica].run("CLIENT KILL TYPE master");
-                network.state().fleet.servers[replica].replication.lag = test_support::PATIENCE;
+                network.state().fleet.servers[replica].replication.lag = test_support::TIMEOUT;
             }
             Promote(replica) => {
                 real[replica].run("REPLICAOF NO ONE");

@@ -6,7 +6,7 @@ use std::{task::Poll, time::Duration};
 use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockGuard, Ticket, testing::MemoryCluster};
 use tokio::time::sleep;
 
-use crate::rig::{EPHEMERAL, Outcome, PATIENCE, TTL, settle};
+use crate::rig::{EPHEMERAL, Outcome, TIMEOUT, TTL, settle};
 
 /// The default of `node_timeout`.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -16,7 +16,7 @@ const MOST_POLLS: usize = 12;
 
 /// What the nodes do while a future is polled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sickness {
+enum NodeFault {
     None,
     OneRefuses,
     OneIsSlow,
@@ -25,7 +25,7 @@ enum Sickness {
     AllHang,
 }
 
-impl Sickness {
+impl NodeFault {
     const ALL: [Self; 6] = [
         Self::None,
         Self::OneRefuses,
@@ -88,19 +88,19 @@ impl Scene {
     }
 
     /// The lock is to be had by the next caller; nothing is left when all is over.
-    async fn finish(self, sickness: Sickness, case: &str) {
-        if !sickness.spares_a_quorum() {
-            sickness.heal(&self.cluster);
+    async fn finish(self, fault: NodeFault, case: &str) {
+        if !fault.spares_a_quorum() {
+            fault.heal(&self.cluster);
         }
         settle().await;
         let start = tokio::time::Instant::now();
         let lock = self.next.lock("r", TTL).wait_timeout(TTL * 2);
         let guard = lock.await.unwrap_or_else(|error| panic!("{case}: {error}"));
-        assert!(start.elapsed() <= sickness.delay(), "{case}: {:?}", start.elapsed());
+        assert!(start.elapsed() <= fault.delay(), "{case}: {:?}", start.elapsed());
         drop(guard);
-        sickness.heal(&self.cluster);
-        self.client.shutdown(PATIENCE).await.unwrap();
-        self.next.shutdown(PATIENCE).await.unwrap();
+        fault.heal(&self.cluster);
+        self.client.shutdown(TIMEOUT).await.unwrap();
+        self.next.shutdown(TIMEOUT).await.unwrap();
         for node in self.cluster.nodes() {
             assert!(node.used().is_empty(), "{case}: {node:?} still has {:?}", node.used());
         }
@@ -125,31 +125,31 @@ async fn poll_and_drop<F: Future>(polls: usize, future: F) -> Option<F::Output> 
     None
 }
 
-/// Drops what `act` does at each of its polls, under each sickness. `prepare` comes before that, and
+/// Drops what `act` does at each of its polls, under each fault. `prepare` comes before that, and
 /// `after` has what it made.
 async fn sweep<P, T>(
     prepare: impl AsyncFn(&Scene) -> P,
     act: impl AsyncFn(&Scene, &mut P) -> T,
     after: impl AsyncFn(&Scene, P, Option<T>, &str),
 ) {
-    for sickness in Sickness::ALL {
+    for fault in NodeFault::ALL {
         let mut finished = false;
         for polls in 1..=MOST_POLLS {
-            let case = format!("{sickness:?}, dropped after {polls} polls");
+            let case = format!("{fault:?}, dropped after {polls} polls");
             let scene = Scene::new().await;
             let mut prepared = prepare(&scene).await;
             // The votes beyond the quorum come in as well.
             settle().await;
-            sickness.befall(&scene.cluster);
+            fault.befall(&scene.cluster);
             let outcome = poll_and_drop(polls, act(&scene, &mut prepared)).await;
             finished = outcome.is_some();
             after(&scene, prepared, outcome, &case).await;
-            scene.finish(sickness, &case).await;
+            scene.finish(fault, &case).await;
             if finished {
                 break;
             }
         }
-        assert!(finished || !sickness.spares_a_quorum(), "{sickness:?}: it never came to an end");
+        assert!(finished || !fault.spares_a_quorum(), "{fault:?}: it never came to an end");
     }
 }
 
@@ -266,13 +266,13 @@ async fn acquire_then_the_ticket() {
 
 #[tokio::test(start_paused = true)]
 async fn acquire_called_again_has_kept_the_place() {
-    for sickness in [Sickness::None, Sickness::OneIsSlow, Sickness::OneHangs] {
+    for fault in [NodeFault::None, NodeFault::OneIsSlow, NodeFault::OneHangs] {
         for polls in 1..=MOST_POLLS {
             let scene = Scene::new().await;
             let (held, mut first) = queue(&scene).await;
             let mut second = scene.next.lock("r", TTL).enqueue().await.unwrap();
             settle().await;
-            sickness.befall(&scene.cluster);
+            fault.befall(&scene.cluster);
             let release = tokio::spawn(async move {
                 sleep(Duration::from_millis(5)).await;
                 held.release().await
@@ -282,7 +282,7 @@ async fn acquire_called_again_has_kept_the_place() {
                 Some(guard) => guard.unwrap(),
                 None => tokio::select! {
                     biased;
-                    _ = second.acquire() => panic!("{sickness:?}, {polls}: passed over"),
+                    _ = second.acquire() => panic!("{fault:?}, {polls}: passed over"),
                     guard = first.acquire() => guard.unwrap(),
                 },
             };
@@ -290,7 +290,7 @@ async fn acquire_called_again_has_kept_the_place() {
             release.await.unwrap().unwrap();
             drop(guard);
             second.acquire().await.unwrap().release().await.unwrap();
-            scene.finish(sickness, "kept").await;
+            scene.finish(fault, "kept").await;
         }
     }
 }
@@ -362,7 +362,7 @@ async fn c4_several_locks_of_which_nobody_polls_for_the_last_block_nobody() {
         // It is first again.
         drop(all.await.unwrap());
         drop(behind);
-        scene.finish(Sickness::None, "polled again").await;
+        scene.finish(NodeFault::None, "polled again").await;
     }
 }
 
@@ -421,10 +421,10 @@ async fn shutdown_called_again_waits_for_the_same() {
         let scene = Scene::new().await;
         drop(hold(&scene).await);
         scene.cluster.nodes().for_each(|node| node.pause());
-        assert!(poll_and_drop(polls, scene.client.shutdown(PATIENCE)).await.is_none());
+        assert!(poll_and_drop(polls, scene.client.shutdown(TIMEOUT)).await.is_none());
         let refused = scene.client.lock("r", TTL).await;
         assert!(matches!(refused.kind(), Err(ErrorKind::ShutDown)));
-        scene.finish(Sickness::AllHang, "shut down").await;
+        scene.finish(NodeFault::AllHang, "shut down").await;
     }
 }
 
@@ -437,11 +437,11 @@ async fn a_future_that_is_never_polled_sends_nothing() {
     sleep(TTL).await;
     drop((lock, enqueue));
     assert_eq!(calls(&scene), 0);
-    scene.finish(Sickness::None, "never polled").await;
+    scene.finish(NodeFault::None, "never polled").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn aborted_tasks_leave_the_line_and_release() {
+async fn aborted_tasks_leave_the_queue_and_release() {
     let scene = Scene::new().await;
     let guard = hold(&scene).await;
     let holder = tokio::spawn(async move {
@@ -460,7 +460,7 @@ async fn aborted_tasks_leave_the_line_and_release() {
     let guard = next.acquire().await.unwrap();
     assert_eq!(start.elapsed(), Duration::ZERO);
     drop(guard);
-    scene.finish(Sickness::None, "aborted").await;
+    scene.finish(NodeFault::None, "aborted").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -477,5 +477,5 @@ async fn children_learn_that_the_guard_is_gone() {
         assert_eq!(watcher.await.unwrap(), LeaseLost::Released);
     }
     assert_eq!(before.await, LeaseLost::Released);
-    scene.finish(Sickness::None, "watched").await;
+    scene.finish(NodeFault::None, "watched").await;
 }

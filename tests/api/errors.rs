@@ -6,7 +6,7 @@ use redlock_fifo::FifoRedlock;
 use redlock_fifo::testing::MemoryCluster;
 use std::{pin::pin, time::Duration};
 
-use crate::rig::{Outcome, PATIENCE, TTL, millis, secs, settle, with_defaults};
+use crate::rig::{Outcome, TIMEOUT, TTL, millis, secs, settle, with_defaults};
 
 #[tokio::test(start_paused = true)]
 async fn the_set_patience_ends_after_so_many_polls() {
@@ -30,7 +30,7 @@ async fn the_set_patience_ends_after_so_many_polls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_line_is_said_to_be_full() {
+async fn a_full_queue_is_said_to_be_full() {
     let cluster = MemoryCluster::new(3);
     let client =
         FifoRedlock::builder().memory(&cluster).fifo_queue_length(2).connect().await.unwrap();
@@ -73,7 +73,7 @@ async fn a_client_that_is_shut_down_says_so() {
     let waiting = tokio::spawn(client.lock("shorts", TTL));
     settle().await;
 
-    let mut shutdown = pin!(client.shutdown(PATIENCE));
+    let mut shutdown = pin!(client.shutdown(TIMEOUT));
     assert!(shutdown.as_mut().now_or_never().is_none());
 
     let outcomes = [

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use crate::rig::{
-    GRACE, PATIENCE, RawKeys, TTL, calls, client, lengthen, millis, nodes, secs, settle,
+    GRACE, RawKeys, TIMEOUT, TTL, calls, client, lengthen, millis, nodes, secs, settle,
 };
 
 const SLOW: Duration = millis(8);
@@ -90,8 +90,8 @@ async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Du
     let (guard, ()) = tokio::join!(biased; lock, release);
     let took = start.elapsed();
     drop(guard);
-    holder.shutdown(PATIENCE).await.unwrap();
-    waiter.shutdown(PATIENCE).await.unwrap();
+    holder.shutdown(TIMEOUT).await.unwrap();
+    waiter.shutdown(TIMEOUT).await.unwrap();
     took
 }
 

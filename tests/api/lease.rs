@@ -207,9 +207,9 @@ async fn an_extension_gives_what_was_asked_for() {
             blocked.delete("r");
         });
         guard.extend(GRACE).await.unwrap();
-        let trusted = GRACE.mul_f64(1.0 - drift) - millis(5) - start.elapsed();
+        let valid = GRACE.mul_f64(1.0 - drift) - millis(5) - start.elapsed();
         let validity = guard.remaining();
-        assert!(validity >= trusted, "{drift}, {auto_extend}, {far}: {validity:?}");
+        assert!(validity >= valid, "{drift}, {auto_extend}, {far}: {validity:?}");
     }
 }
 

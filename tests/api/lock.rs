@@ -8,7 +8,7 @@ use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryCluster};
 use tokio::time::{Instant, advance, sleep};
 
 use crate::rig::{
-    GRACE, Outcome, PATIENCE, RawKeys, TTL, assert_no_residue, client, held, lengthen, millis,
+    GRACE, Outcome, RawKeys, TIMEOUT, TTL, assert_no_residue, client, held, lengthen, millis,
     nodes, secs, settle, values, with_defaults,
 };
 
@@ -275,7 +275,7 @@ async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
     let lost = Err(ErrorKind::Lost(LeaseLost::Expired));
     assert_eq!(released.release().await.kind(), lost);
     drop(dropped);
-    client.shutdown(PATIENCE).await.unwrap();
+    client.shutdown(TIMEOUT).await.unwrap();
 
     assert_eq!([values(&cluster, "shorts"), values(&cluster, "trousers")], held);
     shorts.verify().await.unwrap();
@@ -291,7 +291,7 @@ async fn another_clients_value_survives_our_release() {
     cluster.node(1).delete("shorts");
     assert!(cluster.node(1).set_nx("shorts", "abcde", TTL));
     guard.release().await.unwrap();
-    client.shutdown(PATIENCE).await.unwrap();
+    client.shutdown(TIMEOUT).await.unwrap();
     let theirs = Some("abcde".to_owned());
     assert_eq!(values(&cluster, "shorts"), [None, theirs, None]);
     cluster.node(1).delete("shorts");

@@ -9,7 +9,7 @@ use test_support::events::{PAGE, code};
 use test_support::recorder::{Ledger, Recorded, listed};
 use tokio::time::{sleep, timeout};
 
-use crate::rig::{PATIENCE, with_defaults};
+use crate::rig::{TIMEOUT, with_defaults};
 
 const TTL: Duration = Duration::from_secs(9);
 const MODES: [&str; 3] = ["exclusive", "shared", "permits"];
@@ -48,7 +48,7 @@ async fn waiting_and_holding_are_measured() {
     sleep(Duration::from_secs(9)).await;
     held.release().await.unwrap();
     drop(next.acquire().await.unwrap());
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
 
     assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=acquired}"), [0.0, 10.0]);
     assert_eq!(ledger.values("wait_seconds{mode=exclusive,end=left}"), [1.0]);
@@ -200,7 +200,7 @@ async fn what_goes_wrong_is_counted() {
     assert_eq!(ledger.sum("unpolled_grants_total{mode=exclusive}"), 1.0);
     assert_eq!(ledger.sum("waiters{mode=exclusive}"), 1.0, "it keeps its number");
     drop((expired, forgotten));
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
     assert_eq!(
         (ledger.sum("waiters{mode=exclusive}"), ledger.sum("holders{mode=exclusive}")),
         (0.0, 0.0)

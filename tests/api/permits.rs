@@ -19,11 +19,11 @@ use crate::rig::{
 
 #[tokio::test(start_paused = true)]
 async fn a_hundred_permits_are_mostly_in_use() {
-    let (hold, span) = (millis(30), millis(700));
+    let (hold, duration) = (millis(30), millis(700));
     let mut figures = Vec::new();
     for count in [1, 3] {
         let vendor = client(&nodes(&vec![4; count])).await.semaphore("vendor", 100);
-        let end = Instant::now() + span;
+        let end = Instant::now() + duration;
         let worker = |vendor: Semaphore| async move {
             let mut inside = Duration::ZERO;
             while let Ok(permit) = timeout_at(end, vendor.acquire(TTL)).await {
@@ -35,7 +35,7 @@ async fn a_hundred_permits_are_mostly_in_use() {
         };
         let workers: JoinSet<_> = (0..100).map(|_| worker(vendor.clone())).collect();
         let inside: Duration = workers.join_all().await.into_iter().sum();
-        figures.push(inside.div_duration_f64(span));
+        figures.push(inside.div_duration_f64(duration));
     }
     println!("permits in use on one node and on three: {figures:.1?} of 100");
     assert!(figures[0] >= 80.0 && figures[1] >= 65.0, "{figures:.1?}");
@@ -183,7 +183,7 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_lock_stands_in_the_lines_of_a_semaphore() {
+async fn no_lock_stands_in_the_queues_of_a_semaphore() {
     let redlock = client(&nodes(&[1])).await;
     for name in ["s:redlock-fifo:permits", "{s:redlock-fifo:permits}:redlock-fifo:queue"] {
         assert_invalid(redlock.lock(name, TTL).await, "redlock-fifo");

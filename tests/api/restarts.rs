@@ -8,7 +8,7 @@ use tokio::time::{Instant, advance, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
 use crate::rig::{
-    EPHEMERAL, GRACE, Outcome, PATIENCE, RawKeys, TTL, assert_no_residue, client, lengthen, millis,
+    EPHEMERAL, GRACE, Outcome, RawKeys, TIMEOUT, TTL, assert_no_residue, client, lengthen, millis,
     nodes, patient, secs, settle, with_defaults,
 };
 
@@ -134,7 +134,7 @@ async fn l1_all_that_wait_for_the_end_of_a_grace_are_served() {
     for sick in [false, true] {
         let cluster = nodes(&[2; 3]);
         sleep(secs(100)).await;
-        // Two of them find room in the line, and the others wait for it.
+        // Two of them find room in the queue, and the others wait for it.
         let builder = FifoRedlock::builder().memory(&cluster).fifo_queue_length(2);
         let redlock = builder.connect().await.unwrap();
         for node in 0..2 {
@@ -354,7 +354,7 @@ async fn c3_what_was_on_its_way_to_a_node_that_restarts_is_not_carried_out() {
     cluster.node(0).set_latency(Duration::ZERO);
     sleep(millis(10)).await;
     guard.release().await.unwrap();
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
     sleep(millis(1000)).await;
     assert_eq!(cluster.node(0).get("r"), None);
 }
@@ -371,7 +371,7 @@ async fn c1_nothing_is_left_on_a_node_that_comes_up_as_it_is_asked() {
     sleep(millis(5)).await;
     cluster.node(2).restart();
     drop(lock);
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
     sleep(secs(2)).await;
     for node in cluster.nodes() {
         assert_eq!(node.used(), Vec::<String>::new(), "{node:?}: C1, C3");

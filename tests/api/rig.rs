@@ -8,7 +8,7 @@ use redlock_fifo::{
     testing::{MemoryCluster, MemoryNode},
 };
 
-pub(crate) use test_support::PATIENCE;
+pub(crate) use test_support::TIMEOUT;
 use tokio::time::{Instant, advance};
 
 /// The ttl of a lock, unless a test needs another.
@@ -41,7 +41,7 @@ pub(crate) async fn client(cluster: &MemoryCluster) -> FifoRedlock {
     patient(cluster).connect().await.unwrap()
 }
 
-/// A client whose waiters never give up, and whose `enqueue` accepts a line of any length.
+/// A client whose waiters never give up, and whose `enqueue` accepts a queue of any length.
 pub(crate) async fn unbounded(cluster: &MemoryCluster) -> FifoRedlock {
     patient(cluster).fifo_queue_length(None).connect().await.unwrap()
 }
@@ -69,7 +69,7 @@ pub(crate) fn calls(cluster: &MemoryCluster) -> u64 {
 /// Nothing may be left once the clients are shut down.
 pub(crate) async fn assert_no_residue(cluster: &MemoryCluster, clients: &[&FifoRedlock]) {
     for client in clients {
-        client.shutdown(PATIENCE).await.unwrap();
+        client.shutdown(TIMEOUT).await.unwrap();
     }
     for node in cluster.nodes() {
         assert_eq!(node.used(), [""; 0], "{node:?}");

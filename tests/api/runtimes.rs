@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::rig::{Outcome, PATIENCE, RawKeys, lengthen, with_defaults};
+use crate::rig::{Outcome, RawKeys, TIMEOUT, lengthen, with_defaults};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -143,7 +143,7 @@ fn calls_beside_a_blocked_runtime_end_with_the_patience() {
         }
         cluster.node(0).resume();
         cluster.node(2).resume();
-        home.block_on(ahead.shutdown(PATIENCE)).unwrap();
+        home.block_on(ahead.shutdown(TIMEOUT)).unwrap();
         lengthen(&cluster, Duration::from_millis(100));
         let (tell, told) = mpsc::channel();
         std::thread::spawn(move || {
@@ -171,7 +171,7 @@ fn c3_shutdown_beside_a_blocked_runtime_ends_when_all_has_expired() {
         (redlock, guard)
     });
     drop(guard);
-    let shut = small().block_on(async { timeout(3 * TTL, redlock.shutdown(PATIENCE)).await });
+    let shut = small().block_on(async { timeout(3 * TTL, redlock.shutdown(TIMEOUT)).await });
     assert_eq!(shut, Ok(Ok(())));
 }
 
@@ -241,7 +241,7 @@ async fn c3_shutdown_leaves_nothing_behind_a_crowd_that_comes_and_goes() {
     for task in tasks {
         task.await.unwrap();
     }
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
     let left: Vec<_> = cluster.nodes().map(|node| node.used()).collect();
     assert!(left.iter().all(Vec::is_empty), "{left:?}");
 }
@@ -254,6 +254,6 @@ async fn c3_a_guard_that_is_dropped_on_a_plain_thread_is_released() {
     sleep(10 * TTL).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     std::thread::spawn(move || drop(guard)).join().unwrap();
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
     assert!(cluster.nodes().all(|node| node.get("r").is_none()));
 }

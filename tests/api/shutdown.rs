@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::rig::{
-    Outcome, PATIENCE, RawKeys, TTL, assert_no_residue, client, held, lengthen, millis, nodes,
+    Outcome, RawKeys, TIMEOUT, TTL, assert_no_residue, client, held, lengthen, millis, nodes,
     patient, secs, with_defaults,
 };
 
@@ -62,7 +62,7 @@ async fn c3_a_shutdown_beside_a_hung_node_takes_two_node_timeouts() {
         cluster.node(0).pause();
         drop(held);
         let start = Instant::now();
-        redlock.shutdown(PATIENCE).await.unwrap();
+        redlock.shutdown(TIMEOUT).await.unwrap();
         let took = start.elapsed();
         assert!(took <= millis(1010), "{guards} guards: {took:?}");
     }
@@ -82,7 +82,7 @@ async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
     cluster.node(1).stop();
     drop(guard);
     let start = Instant::now();
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
     let took = start.elapsed();
     assert!(took < short + millis(2000), "{took:?}");
 }
@@ -102,7 +102,7 @@ async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
     sleep(millis(1000)).await;
     assert!(cluster.nodes().all(|node| node.used().is_empty()));
     let start = Instant::now();
-    one.shutdown(PATIENCE).await.unwrap();
+    one.shutdown(TIMEOUT).await.unwrap();
     assert!(start.elapsed() < millis(3000), "took {:?}", start.elapsed());
 }
 
@@ -117,7 +117,7 @@ async fn a_shutdown_ends_the_pause_between_two_rounds() {
     let start = Instant::now();
     let lock = tokio::spawn(client.lock("r", TTL));
     tokio::time::sleep(secs(1)).await;
-    client.shutdown(PATIENCE).await.unwrap();
+    client.shutdown(TIMEOUT).await.unwrap();
     assert_eq!(lock.await.unwrap().kind(), Err(ErrorKind::ShutDown));
     assert!(start.elapsed() < pause);
 }
@@ -131,7 +131,7 @@ async fn a_shutdown_ends_the_pause_before_the_next_term() {
     let term = tokio::spawn(async move { leader.lock("r", TTL).lead(async |_| ()).await });
     sleep(TTL).await;
     let since = Instant::now();
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
     assert_eq!(term.await.unwrap().kind(), Err(ErrorKind::ShutDown));
     assert!(since.elapsed() < TTL);
 }
@@ -231,7 +231,7 @@ async fn c3_shutdown_beside_a_dead_node_is_done_when_a_quorum_has_confirmed() {
         released.release().await.unwrap();
         drop(dropped);
         let asked = Instant::now();
-        redlock.shutdown(PATIENCE).await.unwrap();
+        redlock.shutdown(TIMEOUT).await.unwrap();
         let took = asked.elapsed();
         assert!(took <= millis(10_000), "{nodes} nodes: {took:?}");
     }
@@ -246,7 +246,7 @@ async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
     nodes().for_each(|node| node.set_latency(millis(200)));
     let release = tokio::spawn(guard.release());
     tokio::task::yield_now().await;
-    client.shutdown(PATIENCE).await.unwrap();
+    client.shutdown(TIMEOUT).await.unwrap();
     assert!(nodes().all(|node| node.used().is_empty()));
     release.await.unwrap().unwrap();
 }
@@ -261,7 +261,7 @@ async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
     let mut release = std::pin::pin!(guard.release());
     assert!(release.as_mut().now_or_never().is_none());
     let start = Instant::now();
-    client.shutdown(PATIENCE).await.unwrap();
+    client.shutdown(TIMEOUT).await.unwrap();
     assert!(start.elapsed() >= TTL);
     cluster.nodes().for_each(|node| node.resume());
 }

@@ -7,7 +7,7 @@ use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
 use test_support::events::{Listener, listed};
 use tokio::time::{advance, sleep};
 
-use crate::rig::{Outcome, PATIENCE, RawKeys};
+use crate::rig::{Outcome, RawKeys, TIMEOUT};
 
 const TTL: Duration = Duration::from_secs(9);
 
@@ -16,7 +16,7 @@ fn the_page_lists_every_event_above_debug_and_no_other() {
     let source = include_str!("../../src/telemetry/mod.rs");
     let source = source.split("#[cfg(test)]").next().unwrap();
     let mut told = BTreeSet::new();
-    for call in ["tell!(", "info!(", "warn!(", "error!("] {
+    for call in ["log!(", "info!(", "warn!(", "error!("] {
         for (at, _) in source.match_indices(call) {
             let mut depth = 0;
             let end = source[at..].find(|letter| {
@@ -50,7 +50,7 @@ async fn a_healthy_run_is_told_at_debug_only() {
     let mut two = two;
     let second = two.acquire().await.unwrap();
     drop(second);
-    redlock.shutdown(PATIENCE).await.unwrap();
+    redlock.shutdown(TIMEOUT).await.unwrap();
 
     let told = listener.told();
     assert!(told.iter().all(|told| told.level == "DEBUG"), "{told:#?}");
@@ -60,32 +60,32 @@ async fn a_healthy_run_is_told_at_debug_only() {
         "connected",
         "connected",
         "lock acquired",
-        "in line",
-        "in line",
+        "in the queue",
+        "in the queue",
         "lease renewed",
-        "left the line",
+        "left the queue",
         "lock released",
         "lock acquired",
         "lock released",
     ];
     assert_eq!(names, expected);
     let events: Vec<_> = told.iter().filter(|told| !told.name().is_empty()).collect();
-    let [.., acquired, in_line, behind, renewed, left, released, handed, _] = *events else {
+    let [.., acquired, in_queue, behind, renewed, left, released, handed, _] = *events else {
         panic!("{events:#?}");
     };
     assert_eq!(acquired.get("lock"), "a");
     assert!(acquired.get("holder_id").contains(":web-1:"), "{acquired:?}");
     assert_eq!(acquired.number("fencing_token"), one);
     assert_eq!(acquired.number("wait_ms"), 0);
-    assert!(!acquired.fields.contains_key("ticket"), "it never stood in line");
-    assert_eq!((in_line.number("position"), behind.number("position")), (0, 1));
-    assert!(in_line.number("ticket") < behind.number("ticket"));
+    assert!(!acquired.fields.contains_key("ticket"), "it never stood in the queue");
+    assert_eq!((in_queue.number("position"), behind.number("position")), (0, 1));
+    assert!(in_queue.number("ticket") < behind.number("ticket"));
     // Validity less a third of the ttl, on a grid of an eighth of that.
     assert!((5800..6300).contains(&renewed.number("margin_ms")), "{renewed:?}");
     assert_eq!((left.number("position"), left.number("wait_ms")), (1, 4000));
     assert_eq!((released.number("held_ms"), released.number("fencing_token")), (4000, one));
     assert_eq!(handed.number("wait_ms"), 4000);
-    assert_eq!(handed.number("ticket"), in_line.number("ticket"));
+    assert_eq!(handed.number("ticket"), in_queue.number("ticket"));
 
     let calls: Vec<_> = listener.spans();
     let calls: Vec<_> =
@@ -123,7 +123,7 @@ async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     let lost = listener.only("lease lost");
     assert_eq!(lost.level, "WARN");
     let faults = "redis://memory-0:6379/0: not connected (connection refused); \
-        redis://memory-2:6379/0: not connected (no answer in time)";
+        redis://memory-2:6379/0: not connected (no reply in time)";
     assert_eq!(lost.get("faults"), faults);
     assert_eq!(lost.get("cause"), "it ran out before it was extended");
     assert!(lost.get("help").contains("`faults`"), "{lost:?}");
@@ -133,7 +133,7 @@ async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     let told = listener.told();
     let failed = told.iter().filter(|told| told.name() == "call failed");
     let failed: BTreeSet<_> = failed.map(|told| (told.get("node"), told.get("error"))).collect();
-    let hung = ("redis://memory-2:6379/0", "no answer in time");
+    let hung = ("redis://memory-2:6379/0", "no reply in time");
     assert_eq!(failed, BTreeSet::from([hung]));
 }
 
@@ -208,11 +208,12 @@ async fn a_call_without_a_guard_tells_its_error() {
     let told = listener.only("no lock");
     assert_eq!(told.get("lock"), "a");
     assert!(
-        told.get("error").contains("timed out after 1.0s while next in line (the lease in the way")
+        told.get("error")
+            .contains("timed out after 1.0s while next in the queue (the lease in the way")
     );
-    assert_eq!(listener.only("left the line").number("wait_ms"), 1000);
+    assert_eq!(listener.only("left the queue").number("wait_ms"), 1000);
     assert!(redlock.try_lock("a", TTL).await.unwrap().is_none());
-    listener.only("left the line");
+    listener.only("left the queue");
     drop(held);
 }
 
@@ -277,7 +278,7 @@ fn a_client_that_has_released_everything_ends_without_a_word() {
     }));
     assert!(!stops_after(async |redlock| {
         drop(redlock.lock("a", TTL).await.unwrap());
-        redlock.shutdown(PATIENCE).await.unwrap();
+        redlock.shutdown(TIMEOUT).await.unwrap();
     }));
     assert!(stops_after(async |redlock| drop(redlock.lock("a", TTL).await.unwrap())));
 }

@@ -98,7 +98,7 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
     let granted = Instant::now();
     let guard = next.acquire().await.unwrap();
     assert!(granted.elapsed() <= EPHEMERAL + millis(500));
-    // Polled again, it is first in line again.
+    // Polled again, it is first in the queue again.
     assert_pending!(forgotten.poll());
     settle().await;
     let last = two.lock("r", TTL).enqueue().await.unwrap();
@@ -139,9 +139,9 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     assert_no_residue(&cluster, &[&one, &two]).await;
 }
 
-/// Its turn has come and gone when the call is polled again. The ticket is a place in line all the same.
+/// Its turn has come and gone when the call is polled again. The ticket is a place in the queue all the same.
 #[tokio::test(start_paused = true)]
-async fn f1_c4_a_ticket_whose_call_was_left_unpolled_stands_in_line() {
+async fn f1_c4_a_ticket_whose_call_was_left_unpolled_stands_in_queue() {
     let cluster = nodes(&[1; 3]);
     let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let mut enqueue = Box::pin(one.lock("r", TTL).enqueue());
@@ -228,7 +228,7 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
 
 /// It has no caller meanwhile, so nobody but the client itself can bring it back.
 #[tokio::test(start_paused = true)]
-async fn f2_a_ticket_that_nobody_awaits_is_back_in_line_after_an_outage() {
+async fn f2_a_ticket_that_nobody_awaits_is_back_in_queue_after_an_outage() {
     let cluster = MemoryCluster::new(3);
     sleep(10 * TTL).await;
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);

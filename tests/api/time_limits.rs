@@ -19,7 +19,7 @@ fn kinds(redlock: &FifoRedlock) -> [LockRequest; 4] {
 
 /// The limit of 1.2 s is shorter than the interval between a waiter's keep-alives.
 #[tokio::test(start_paused = true)]
-async fn f2_nobody_gives_up_in_a_moving_line() {
+async fn f2_nobody_gives_up_in_a_moving_queue() {
     for latencies in [&[2][..], &[1, 3, 8]] {
         let builder = FifoRedlock::builder().memory(&nodes(latencies));
         let builder = builder.retry_delay(millis(20)).fifo_retry_delay(millis(20));
@@ -30,7 +30,7 @@ async fn f2_nobody_gives_up_in_a_moving_line() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f2_a_waiter_still_gives_up_in_a_line_that_stands() {
+async fn f2_a_waiter_still_gives_up_in_a_queue_that_stands() {
     let redlock = with_defaults(&nodes(&[2; 3])).await;
     let (_holder, asked) = (redlock.lock("r", TTL).await.unwrap(), Instant::now());
     for outcome in join_all((0..300).map(|_| redlock.lock("r", secs(1)))).await {

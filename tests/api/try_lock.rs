@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use crate::rig::{
-    PATIENCE, RawKeys, TTL, client, held, lengthen, millis, nodes, orders, secs, settle,
+    RawKeys, TIMEOUT, TTL, client, held, lengthen, millis, nodes, orders, secs, settle,
     with_defaults,
 };
 
@@ -122,7 +122,7 @@ async fn l4_try_lock_that_is_polled_after_its_votes_have_ended_asks_again() {
         sleep(pause).await;
         let guard = asked.await.unwrap();
         guard.expect("it is free").release().await.unwrap();
-        redlock.shutdown(PATIENCE).await.unwrap();
+        redlock.shutdown(TIMEOUT).await.unwrap();
         assert!(cluster.nodes().all(|node| node.get("r").is_none()));
     }
 }

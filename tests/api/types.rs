@@ -9,7 +9,7 @@ use redlock_fifo::{
     testing::{MemoryCluster, MemoryNode},
 };
 
-use crate::rig::PATIENCE;
+use crate::rig::TIMEOUT;
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -79,7 +79,7 @@ async fn every_future_of_the_api_can_be_sent() {
     sendable(other.leave()).await.unwrap();
     assert!(sendable(client.admin().inspect("a")).await.is_ok());
     drop(guard);
-    sendable(client.shutdown(PATIENCE)).await.unwrap();
+    sendable(client.shutdown(TIMEOUT)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

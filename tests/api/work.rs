@@ -135,7 +135,7 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
     let cluster = nodes(&[1; 3]);
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let busy = other.lock("busy", TTL).await.unwrap();
-    // One job is in line for its second lock when the shutdown begins, and one asks afterwards.
+    // One job is in the queue for its second lock when the shutdown begins, and one asks afterwards.
     let job = |name: &str, pause| {
         let inner = redlock.clone();
         tokio::spawn(redlock.lock(name, TTL).run(async move |_| {

@@ -18,7 +18,7 @@ const NAME: &str = "invoice:42";
 const TTL: Duration = Duration::from_secs(10);
 
 /// How long a test waits for what must come, on however busy a machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A peer's ttl, in milliseconds, that outlasts the test.
 const LONG: u64 = 600_000;
@@ -42,7 +42,7 @@ fn values(servers: &[Server]) -> Vec<Option<String>> {
 /// The values once they are the same on all nodes, and `locked` or not. Clients return as soon as a majority has
 /// answered, so the last node may lag.
 async fn settled(servers: &[Server], locked: bool) -> Vec<Option<String>> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let values = values(servers);
         if values[0].is_some() == locked && values.iter().all(|value| *value == values[0]) {
@@ -95,7 +95,7 @@ async fn it_excludes_us(package: Package) {
 
     let unlocked = Instant::now();
     peer.unlock();
-    let guard = timeout(PATIENCE, ticket.acquire()).await.expect("long before its ttl").unwrap();
+    let guard = timeout(TIMEOUT, ticket.acquire()).await.expect("long before its ttl").unwrap();
     let waited = unlocked.elapsed();
     println!("{package:?}: served {waited:?} after its unlock");
     guard.release().await.unwrap();
@@ -109,7 +109,7 @@ async fn its_late_unlock_does_not_harm_us(package: Package) {
     let locked = Instant::now();
     // On a busy machine so short a lock may end before the peer has it.
     while !peer.locks(NAME, 1000) {
-        assert!(locked.elapsed() < PATIENCE, "it never gets the free lock");
+        assert!(locked.elapsed() < TIMEOUT, "it never gets the free lock");
     }
     let guard = redlock.lock(NAME, TTL).await.unwrap();
     assert!(locked.elapsed() >= Duration::from_secs(1), "not before its end");

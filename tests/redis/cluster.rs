@@ -6,7 +6,7 @@ use futures::future::{join_all, try_join_all};
 use redis::aio::ConnectionManager;
 use redlock_fifo::{BuildError, Builder, FifoRedlock, LockGuard, admin::Handoff};
 use test_support::{
-    PATIENCE, Server,
+    Server, TIMEOUT,
     cluster::{Cluster, begin_move, move_slot},
     connect, patient, soon, until,
 };
@@ -20,7 +20,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// A builder that does not wait until new servers have served their grace.
 fn builder(url: &str) -> Builder {
     let builder = patient().nodes([url]).restart_grace(Duration::ZERO);
-    builder.address_lag(Duration::from_secs(1)).connect_timeout(PATIENCE)
+    builder.address_lag(Duration::from_secs(1)).connect_timeout(TIMEOUT)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,7 +36,7 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
     let urls = cluster.members().map(Server::url).chain([seeds]);
     let clients = join_all(urls.map(|url| connect(builder(&url)))).await;
     let (url, owner) =
-        (cluster.shards[0].replica.url(), &cluster.shard_of(&cluster.marker()).0.primary);
+        (cluster.shards[0].replica.url(), &cluster.shard_of(&cluster.record()).0.primary);
 
     let guard = soon("a lock", clients[0].lock("door", HOUR)).await.unwrap();
     for client in &clients {
@@ -102,17 +102,17 @@ async fn a_cluster_that_is_named_wrongly_is_refused_with_advice() {
 async fn s8_a_release_during_a_slot_move_is_not_applied_by_half() {
     let cluster = Cluster::start(2).await;
     let client = connect(builder(&cluster.shards[0].primary.url())).await;
-    let marker = cluster.marker();
-    let (shard, other) = cluster.shard_of(&marker);
+    let record = cluster.record();
+    let (shard, other) = cluster.shard_of(&record);
     let pool = client.semaphore("pool", 4);
     let _staying = soon("a permit", pool.acquire(HOUR)).await.unwrap();
     let leaving = soon("a permit", pool.acquire(TTL * 3)).await.unwrap();
     let mut ticket = pool.acquire_many(3, HOUR).enqueue().await.unwrap();
 
     // All keys of the semaphore exist now, and the handoff would empty its queue.
-    begin_move(&marker, &shard.primary, &other.primary);
+    begin_move(&record, &shard.primary, &other.primary);
     leaving.release().await.unwrap_err();
-    move_slot(&marker, &shard.primary, &other.primary, Duration::ZERO).await;
+    move_slot(&record, &shard.primary, &other.primary, Duration::ZERO).await;
     let _three = soon("three permits", ticket.acquire()).await.unwrap();
     let mut fifth = soon("a place", pool.acquire(HOUR).enqueue()).await.unwrap();
     let granted = timeout(TTL / 3, fifth.acquire()).await;

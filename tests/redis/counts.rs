@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::try_join_all;
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 use test_support::{
-    PATIENCE, Server, all_vote, builder, client, connect, now, residue, servers, until,
-    until_in_line,
+    Server, TIMEOUT, all_vote, builder, client, connect, now, residue, servers, until,
+    until_in_queue,
 };
 use tokio::time::sleep;
 
@@ -154,7 +154,7 @@ async fn quiet(count: usize) -> (Vec<Server>, FifoRedlock) {
 
 async fn quiet_client(servers: &[Server]) -> FifoRedlock {
     let builder = builder(servers).fifo_ephemeral_ttl(LONG).fifo_retry_delay(LONG / 10);
-    let redlock = connect(builder.restart_grace(LONG).node_timeout(PATIENCE)).await;
+    let redlock = connect(builder.restart_grace(LONG).node_timeout(TIMEOUT)).await;
     // `connect` waits only for a quorum.
     until("all are connected", || all_vote(&redlock)).await;
     redlock
@@ -216,14 +216,14 @@ async fn a_handoff_takes_one_call_per_node_and_no_extension() {
         let mut counted = Vec::new();
         for turn in 1..=10 {
             let mut ticket = clients[turn % 2].lock("r", LONG).enqueue().await.expect("enqueued");
-            until_in_line(&servers, 1).await;
+            until_in_queue(&servers, 1).await;
             sleep(SETTLE).await;
             reset(&servers);
             guard.release().await.expect("held");
             guard = ticket.acquire().await.expect("served");
             // Asking a server blocks this thread, which has the last push to read first.
             sleep(SETTLE).await;
-            until_in_line(&servers, 0).await;
+            until_in_queue(&servers, 0).await;
             counted.push(servers.iter().map(|server| sent(server).0).collect());
             for server in &servers {
                 assert!(server.number(&["PTTL", "r"]) > 1_700_000, "the vote lasts for the ttl");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlock_fifo::{FifoRedlock, NodeError, WrongServer};
 use test_support::{
-    PATIENCE, Server, all_vote, calls, causes, client, connect, events::Listener, patient, servers,
+    Server, TIMEOUT, all_vote, calls, causes, client, connect, events::Listener, patient, servers,
     told, unhurried, until, urls,
 };
 use tokio::time::timeout;
@@ -51,7 +51,7 @@ async fn the_first_call_of_a_lazy_client_succeeds_without_a_warning() {
                 "enqueue" => drop(redlock.lock("r", TTL).enqueue().await.expect(call)),
                 _ => drop(redlock.admin().inspect("r").await.expect(call)),
             }
-            redlock.shutdown(PATIENCE).await.expect("nothing is held");
+            redlock.shutdown(TIMEOUT).await.expect("nothing is held");
             let mut warnings = listener.told();
             warnings.retain(|told| ["WARN", "ERROR"].contains(&told.level.as_str()));
             assert!(warnings.is_empty(), "{call} on {count} nodes: {warnings:#?}");
@@ -81,7 +81,7 @@ async fn a_wrong_password_is_reported_once_and_heals_when_the_server_accepts_it(
     let url = format!("{}?user=ann&pass=new", server.url());
     let redlock = unhurried().nodes([url]).connect_lazy().expect("valid");
     let wrong = NodeError::WrongServer(WrongServer::NeedsAuthentication);
-    let failed = timeout(PATIENCE, redlock.lock("r", TTL).wait_forever()).await.expect("fails");
+    let failed = timeout(TIMEOUT, redlock.lock("r", TTL).wait_forever()).await.expect("fails");
     assert_eq!(causes(&failed), std::slice::from_ref(&wrong));
     assert!(!failed.unwrap_err().is_retryable());
     assert_eq!((problem(&redlock), redlock.health().is_ready()), (Some(wrong), false));
@@ -138,7 +138,7 @@ async fn a_supplied_connection_is_reported_as_polled_and_its_first_waiter_polls_
     let before = calls(&servers[0]);
     until("it has polled", || calls(&servers[0]) >= before + 3).await;
     guard.release().await.expect("held");
-    drop(timeout(PATIENCE, ticket.acquire()).await.expect("in time").expect("served"));
+    drop(timeout(TIMEOUT, ticket.acquire()).await.expect("in time").expect("served"));
     assert_eq!(listener.only("node is polled").get("node"), "connection 0");
 }
 
@@ -163,5 +163,5 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
     set("maxmemory-policy", "allkeys-lfu");
     back(3).await;
     assert_eq!(listener.only(EVICTS).get("policy"), "allkeys-lfu");
-    redlock.shutdown(PATIENCE).await.expect("nothing is held");
+    redlock.shutdown(TIMEOUT).await.expect("nothing is held");
 }

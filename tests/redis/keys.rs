@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use redlock_fifo::NodeError;
-use test_support::{PATIENCE, builder, causes, client, servers};
+use test_support::{TIMEOUT, builder, causes, client, servers};
 use tokio::time::timeout;
 
 const TTL: Duration = Duration::from_secs(30);
@@ -13,7 +13,7 @@ const TTL: Duration = Duration::from_secs(30);
 async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() {
     let servers = servers(3);
     let redlock = builder(&servers)
-        .node_timeout(PATIENCE)
+        .node_timeout(TIMEOUT)
         .retry_count(1)
         .key_prefix("app:")
         .connect()
@@ -69,7 +69,7 @@ async fn a_name_that_somebody_else_uses_is_told_at_once() {
     all(&["SET", "theirs", "{\"card\": 4111}"]);
     all(&["HSET", "map", "card", "4111"]);
     for name in ["theirs", "map"] {
-        let lock = timeout(PATIENCE, redlock.lock(name, ttl).wait_forever()).await;
+        let lock = timeout(TIMEOUT, redlock.lock(name, ttl).wait_forever()).await;
         let lock = lock.unwrap();
         let not_a_lock = causes(&lock).into_iter().filter(|it| *it == NodeError::NotALock);
         assert!(not_a_lock.count() >= 2, "{lock:?}");
@@ -85,7 +85,7 @@ async fn a_name_that_somebody_else_uses_is_told_at_once() {
         assert_eq!(server.text(&["GET", "theirs"]), "{\"card\": 4111}");
     }
     assert_eq!(servers[0].text(&["GET", "mixed"]), "theirs");
-    redlock.shutdown(PATIENCE).await.expect("nothing is held");
+    redlock.shutdown(TIMEOUT).await.expect("nothing is held");
 }
 
 /// Somebody uses the name, or the key of its counter, for something else.
@@ -106,7 +106,7 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
         let guard = redlock.lock(format!("good {turn}"), TTL).await;
         guard.unwrap().release().await.unwrap();
     }
-    redlock.shutdown(TTL / 2).await.expect("refusals are no reason to wait for a span");
+    redlock.shutdown(TTL / 2).await.expect("refusals are no reason to wait for a duration");
 }
 
 /// Of one batch, one key is somebody else's: the script ends there, and what it did before is done.
@@ -130,7 +130,7 @@ async fn a_release_beside_a_key_of_another_type_is_no_lost_lease() {
 async fn a_search_for_names_ends_when_it_is_dropped() {
     let servers = servers(1);
     servers[0].command(&["EVAL", "for i = 1, 20000 do redis.call('SET', i, '') end", "0"]);
-    let redlock = builder(&servers).node_timeout(PATIENCE).connect().await.unwrap();
+    let redlock = builder(&servers).node_timeout(TIMEOUT).connect().await.unwrap();
     let scans = || servers[0].commandstats().get("scan").copied().unwrap_or(0);
     redlock.admin().list().await.unwrap();
     let whole = scans();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redis::Value;
-use test_support::{PATIENCE, Server, client, servers, until_in_line};
+use test_support::{Server, TIMEOUT, client, servers, until_in_queue};
 
 const TTL: Duration = Duration::from_secs(10);
 const UNLOCK: &str = r#"if redis.call("get",KEYS[1]) == ARGV[1] then return redis.call("del",KEYS[1]) else return 0 end"#;
@@ -28,7 +28,7 @@ async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
     assert!(tried.is_none(), "{tried:?}");
 
     let waiter = tokio::spawn(redlock.lock("r", TTL).wait_forever());
-    until_in_line(held, 1).await;
+    until_in_queue(held, 1).await;
     assert!(held[..2].iter().all(peer_unlocks));
     // On one more the peer still has it: now a quorum is ours to have.
     let guard = waiter.await.expect("no panic").expect("served");
@@ -48,7 +48,7 @@ async fn s1_our_guard_excludes_a_peer() {
     assert!(unlocked.count() < 3);
     guard.verify().await.expect("held");
     guard.release().await.expect("held");
-    redlock.shutdown(PATIENCE).await.expect("nothing is held");
+    redlock.shutdown(TIMEOUT).await.expect("nothing is held");
     assert!(servers.iter().all(|server| peer_locks(server, "60000")));
 }
 

@@ -5,7 +5,7 @@ use std::{fmt::Debug, time::Duration};
 use futures::future::join_all;
 use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, NodeError, Ticket};
 use test_support::{
-    PATIENCE, Server, builder, calls, causes, events::Listener, left, now, servers, until, waiting,
+    Server, TIMEOUT, builder, calls, causes, events::Listener, left, now, servers, until, waiting,
 };
 use tokio::time::{sleep, timeout};
 
@@ -78,7 +78,7 @@ fn refusal(server: &Server) -> Option<String> {
     const TRY: &str = "local told = redis.pcall('DEL', KEYS[1])
         return type(told) == 'table' and told.err or ''";
     let told = server.text(&["EVAL", TRY, "1", "nobody's"]);
-    // Redis 6 names the line of the script first.
+    // Redis 6 names the queue of the script first.
     let code = told.rsplit(": -").next()?.trim_start_matches('-').split(' ').next();
     code.filter(|code| !code.is_empty()).map(str::to_owned)
 }
@@ -94,25 +94,25 @@ fn votes(servers: &[Server]) -> Vec<Option<String>> {
     servers.iter().map(|server| vote(server).expect("a text")).collect()
 }
 
-/// A line for `r`, in order, that all servers know of.
+/// A queue for `r`, in order, that all servers know of.
 async fn line(clients: &[FifoRedlock], servers: &[Server], length: usize) -> Vec<Ticket> {
     let mut line = Vec::new();
     for turn in 0..length {
         let client = &clients[turn % clients.len()];
         line.push(client.lock("r", TTL).enqueue().await.expect("enqueued"));
     }
-    until("all stand in line everywhere", || {
+    until("all stand in the queue everywhere", || {
         servers.iter().all(|server| waiting(server) == length as i64)
     })
     .await;
     line
 }
 
-/// Serves a line in its order, with tokens above `last`.
+/// Serves a queue in its order, with tokens above `last`.
 async fn serve(line: &mut [Ticket], mut last: u64) -> u64 {
     for place in 0..line.len() {
         let (ticket, behind) = line[place..].split_first_mut().expect("one");
-        let guard = timeout(PATIENCE, ticket.acquire()).await;
+        let guard = timeout(TIMEOUT, ticket.acquire()).await;
         let guard = guard.expect("served").expect("served");
         assert!(guard.fencing_token() > last, "S2: waiter {place}");
         last = guard.fencing_token();
@@ -129,7 +129,7 @@ async fn serve(line: &mut [Ticket], mut last: u64) -> u64 {
 /// Ends all clients. Nothing may be left on the servers then.
 async fn end(clients: Vec<FifoRedlock>, servers: &[Server]) {
     for client in clients {
-        client.shutdown(PATIENCE).await.expect("nothing is held");
+        client.shutdown(TIMEOUT).await.expect("nothing is held");
     }
     assert_eq!(left(servers), [""; 0], "C1, C3");
 }
@@ -147,8 +147,8 @@ async fn a_node_that_refuses_every_write_is_warned_of_once() {
             guard.release().await.expect("confirmed");
         }
     };
-    timeout(PATIENCE, asked).await.expect("warned of");
-    client.shutdown(PATIENCE).await.expect("nothing is held");
+    timeout(TIMEOUT, asked).await.expect("warned of");
+    client.shutdown(TIMEOUT).await.expect("nothing is held");
     let told = listener.only("node refuses commands");
     assert_eq!((told.level.as_str(), told.get("code")), ("WARN", "MISCONF"));
     assert_eq!(told.get("node"), servers[1].url().replace("redis+unix://", "unix:"));
@@ -174,11 +174,11 @@ async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
         let (first, behind) = line.split_at_mut(2);
         last = serve(first, last).await;
 
-        let guard = timeout(PATIENCE, behind[0].acquire()).await.expect("served").expect("served");
+        let guard = timeout(TIMEOUT, behind[0].acquire()).await.expect("served").expect("served");
         assert!(guard.fencing_token() > last, "S2: {cause:?}");
         last = guard.fencing_token();
         cause.pass(&servers[2]).await;
-        until("the lease stands everywhere, and the line, too", || {
+        until("the lease stands everywhere, and the queue, too", || {
             let votes = votes(&servers);
             votes[0].is_some()
                 && votes.iter().all(|vote| *vote == votes[0])
@@ -208,7 +208,7 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         let extended = guard.extend(TTL).await;
         assert!(cause.is_why(&extended), "L6: {extended:?}");
         assert!(guard.is_held(), "L6: it has what it had");
-        let lost = timeout(PATIENCE, guard.lost()).await;
+        let lost = timeout(TIMEOUT, guard.lost()).await;
         assert_eq!(lost, Ok(LeaseLost::Expired), "S3");
         assert!(now() - since < 2 * TTL, "S3: {:?}", now() - since);
         assert!(!guard.is_held(), "S3");
@@ -227,7 +227,7 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         cause.pass_all(&servers).await;
         // Its places are lost (F2), but not its tickets: each is served, and none beside another.
         let turns = line.iter_mut().map(async |ticket| {
-            let guard = timeout(PATIENCE, ticket.acquire()).await;
+            let guard = timeout(TIMEOUT, ticket.acquire()).await;
             let guard = guard.expect("served").expect("served");
             let token = guard.fencing_token();
             let since = now();
@@ -267,8 +267,10 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
         let leaves = waits.lock("r", LONG).enqueue().await.expect("enqueued");
         let mut next = waits.lock("r", LONG).enqueue().await.expect("enqueued");
         let mut other = waits.lock("dropped", LONG).enqueue().await.expect("enqueued");
-        until("all stand in line everywhere", || servers.iter().all(|server| waiting(server) == 2))
-            .await;
+        until("all stand in the queue everywhere", || {
+            servers.iter().all(|server| waiting(server) == 2)
+        })
+        .await;
         let tokens = [released.fencing_token(), dropped.fencing_token()];
         cause.befall_all(&servers).await;
 
@@ -293,7 +295,7 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
 
         let since = now();
         for (ticket, last) in [&mut next, &mut other].into_iter().zip(tokens) {
-            let guard = timeout(PATIENCE, ticket.acquire()).await;
+            let guard = timeout(TIMEOUT, ticket.acquire()).await;
             let guard = guard.expect("served").expect("served");
             assert!(guard.fencing_token() > last, "S2: {guard:?} after {last}");
             assert!(guard.is_held(), "S3: {guard:?}");
@@ -307,7 +309,7 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
     }
 }
 
-/// A line of five keeps its places and its order while two servers refuse for some leases of theirs.
+/// A queue of five keeps its places and its order while two servers refuse for some leases of theirs.
 async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: impl FnOnce()) {
     let (holding, one, two) = (client(servers).await, client(servers).await, client(servers).await);
     let held = holding.lock("r", 6 * TTL).await.expect("free");
@@ -316,8 +318,10 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
         let client = [&one, &two][turn % 2];
         line.push(client.lock("r", TTL).enqueue().await.expect("enqueued"));
     }
-    until("all stand in line everywhere", || servers.iter().all(|server| waiting(server) == 5))
-        .await;
+    until("all stand in the queue everywhere", || {
+        servers.iter().all(|server| waiting(server) == 5)
+    })
+    .await;
     refuse();
     sleep(4 * LEASE).await;
     recover();
@@ -330,9 +334,9 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
         let guard = tokio::select! {
             biased;
             guard = newcomer.acquire() => {
-                panic!("F2: the newcomer passed waiter {place}, {kept:?} were left in line: {guard:?}")
+                panic!("F2: the newcomer passed waiter {place}, {kept:?} were left in the queue: {guard:?}")
             }
-            guard = timeout(PATIENCE, ticket.acquire()) => guard.expect("served").expect("served"),
+            guard = timeout(TIMEOUT, ticket.acquire()) => guard.expect("served").expect("served"),
         };
         assert!(guard.fencing_token() > last, "F1: waiter {place}");
         last = guard.fencing_token();
@@ -340,7 +344,7 @@ async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: imp
     }
     let guard = newcomer.acquire().await.expect("served");
     guard.release().await.expect("held");
-    assert_eq!(kept, [5; 3], "F2: nobody was thrown out of the line");
+    assert_eq!(kept, [5; 3], "F2: nobody was thrown out of the queue");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

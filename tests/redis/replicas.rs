@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::Value;
 use redlock_fifo::LockGuard;
-use test_support::{PATIENCE, connect, proxy::Proxy, sentinel::Group, soon, unhurried};
+use test_support::{TIMEOUT, connect, proxy::Proxy, sentinel::Group, soon, unhurried};
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(3);
@@ -48,7 +48,7 @@ async fn the_documented_rights_suffice_for_a_failover() {
 async fn l6_a_lease_survives_a_primary_without_memory() {
     let Group { primary, replicas: _replicas, .. } = Group::start(1).await;
     let client = connect(unhurried().nodes([primary.url()]).restart_grace(Duration::ZERO)).await;
-    let guard = soon("a lock", client.lock("r", PATIENCE)).await.unwrap();
+    let guard = soon("a lock", client.lock("r", TIMEOUT)).await.unwrap();
     primary.run("CONFIG SET maxmemory 1");
     // After this time, only a confirmation that the full server has stored lets its replies count.
     sleep(TTL).await;

@@ -10,7 +10,7 @@ use std::{
 
 use redlock_fifo::{FifoRedlock, LeaseLost, LockGuard, Ticket};
 use test_support::{
-    PATIENCE, Server, client, connections, now, patient, residue, servers, until, urls,
+    Server, TIMEOUT, client, connections, now, patient, residue, servers, until, urls,
 };
 use tokio::{
     runtime::{Builder, Runtime},
@@ -29,7 +29,7 @@ fn plainly<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Opti
     thread::spawn(move || {
         let _ = done.send(work());
     });
-    finished.recv_timeout(PATIENCE).ok()
+    finished.recv_timeout(TIMEOUT).ok()
 }
 
 fn small() -> Runtime {
@@ -64,7 +64,7 @@ async fn s3_lost_completes_in_time_while_the_clients_runtime_is_blocked() {
     let (guard, block) = on_a_blocked_runtime(&servers);
     let lost = tokio::spawn(guard.lost());
     let lock = next.lock("r", TTL).wait_forever();
-    let second = timeout(PATIENCE, lock).await.expect("served");
+    let second = timeout(TIMEOUT, lock).await.expect("served");
     let second = second.expect("served");
     assert!(!guard.is_held());
     let told = timeout(TTL, lost).await;
@@ -86,7 +86,7 @@ async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
     thread::spawn(move || {
         small().block_on(async {
             let redlock = client_at(&urls).await;
-            let first = redlock.lock("first", PATIENCE).await.expect("free");
+            let first = redlock.lock("first", TIMEOUT).await.expect("free");
             first.release().await.expect("held");
             give.send(redlock).expect("taken");
             while blocks.try_recv().is_err() {
@@ -107,7 +107,7 @@ async fn s3_run_stops_its_work_while_the_clients_runtime_is_blocked() {
     });
     begun.await.expect("the work begins");
     let lock = next.lock("r", TTL).wait_forever();
-    let second = timeout(PATIENCE, lock).await.expect("served");
+    let second = timeout(TIMEOUT, lock).await.expect("served");
     let stopped = timeout(TTL, work).await;
     assert!(stopped.is_ok(), "S3: the work goes on beside another's");
     drop((second, block));
@@ -172,7 +172,7 @@ async fn every_call_of_a_client_says_that_its_runtime_has_ended() {
     says_so("inspect", redlock.admin().inspect("r")).await;
     says_so("run", redlock.lock("r", TTL).run(async |_| ())).await;
     drop(left);
-    let shut_down = timeout(AT_ONCE, redlock.shutdown(PATIENCE)).await;
+    let shut_down = timeout(AT_ONCE, redlock.shutdown(TIMEOUT)).await;
     assert!(shut_down.is_ok(), "shutdown hangs");
 }
 
@@ -228,7 +228,7 @@ async fn c1_a_runtime_that_ends_leaves_leases_that_run_out_and_no_connection() {
         // What is left of the lease, and of the places of all who waited behind it.
         assert!(now() - asked < 3 * TTL, "{:?}", now() - asked);
         guard.release().await.unwrap();
-        next.shutdown(PATIENCE).await.expect("nothing is held");
+        next.shutdown(TIMEOUT).await.expect("nothing is held");
         until("it has run out", || residue(&servers, "r").is_empty()).await;
     }
 }

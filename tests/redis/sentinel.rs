@@ -4,7 +4,7 @@ use std::{fs, path::Path, process, time::Duration};
 
 use redlock_fifo::{BuildError, Builder, FifoRedlock, NodeError};
 use test_support::{
-    PATIENCE, Server, connect, patient,
+    Server, TIMEOUT, connect, patient,
     sentinel::{Group, SERVICE},
     soon, until,
 };
@@ -33,7 +33,7 @@ fn add_users(group: &Group) {
 }
 
 fn builder(url: &str) -> Builder {
-    patient().nodes([url]).restart_grace(TTL).connect_timeout(PATIENCE)
+    patient().nodes([url]).restart_grace(TTL).connect_timeout(TIMEOUT)
 }
 
 async fn assert_locks(client: &FifoRedlock) {

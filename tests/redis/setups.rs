@@ -7,7 +7,7 @@ use std::{
 
 use redlock_fifo::{BuildError, Builder, FifoRedlock, WrongServer};
 use test_support::{
-    PATIENCE, Server, builder, listening, now, patient, residue, servers, until, until_in_line,
+    Server, TIMEOUT, builder, listening, now, patient, residue, servers, until, until_in_queue,
 };
 use tokio::time::timeout;
 
@@ -42,13 +42,13 @@ async fn all_works(url: &str) {
     let inspection = one.admin().inspect("r").await.expect("answered");
     assert!(!inspection.holders().is_empty(), "{inspection:?}");
     guard.release().await.expect("held");
-    let next = timeout(PATIENCE / 6, ticket.acquire()).await;
+    let next = timeout(TIMEOUT / 6, ticket.acquire()).await;
     let next = next.expect("told at once").expect("served");
     let last = other.lock("r", TTL).enqueue().await.expect("enqueued");
     last.leave().await.expect("answered");
     next.release().await.expect("held");
-    one.shutdown(PATIENCE).await.expect("nothing is held");
-    other.shutdown(PATIENCE).await.expect("nothing is held");
+    one.shutdown(TIMEOUT).await.expect("nothing is held");
+    other.shutdown(TIMEOUT).await.expect("nothing is held");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,7 +84,7 @@ async fn a_server_whose_scripts_are_flushed_all_the_time() {
 
 /// By the steps of the page.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l6_f2_a_password_is_changed_under_a_lease_and_a_line() {
+async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
     let servers = servers(3);
     let user = |rule: &str| {
         for server in &servers {
@@ -112,7 +112,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_line() {
     assert!(timeout(2 * ttl, guard.lost()).await.is_err(), "L6");
     assert_eq!(other.admin().inspect("r").await.expect("answered").waiters().len(), 1, "F2");
     guard.release().await.expect("held");
-    let next = timeout(PATIENCE, ticket.acquire()).await;
+    let next = timeout(TIMEOUT, ticket.acquire()).await;
     next.expect("in time").expect("served").release().await.expect("held");
 }
 
@@ -145,8 +145,8 @@ async fn databases_of_a_server_have_locks_of_their_own() {
     let spaces = server.text(&["INFO", "keyspace"]);
     assert!(spaces.contains("db3:keys=2"), "{spaces}");
     drop((guard, other));
-    third.shutdown(PATIENCE).await.expect("nothing is held");
-    zeroth.shutdown(PATIENCE).await.expect("nothing is held");
+    third.shutdown(TIMEOUT).await.expect("nothing is held");
+    zeroth.shutdown(TIMEOUT).await.expect("nothing is held");
 }
 
 /// The rules of the user in the documentation, one each.
@@ -225,23 +225,23 @@ async fn handoffs(servers: &[Server], waiting: Builder) -> Vec<Duration> {
     let waiting: FifoRedlock = waiting.connect().await.expect("connected");
     let mut guard = holding.lock("r", TTL).await.expect("free");
     let mut handoffs = Vec::new();
-    for in_line_everywhere in [true, false, true, false] {
+    for in_queue_everywhere in [true, false, true, false] {
         let mut ticket = waiting.lock("r", TTL).enqueue().await.expect("enqueued");
         let waiter =
             tokio::spawn(async move { ticket.acquire().await.map(|guard| (guard, now())) });
-        if in_line_everywhere {
-            until_in_line(servers, 1).await;
+        if in_queue_everywhere {
+            until_in_queue(servers, 1).await;
         }
         let released = now();
         guard.release().await.expect("held");
-        let served = timeout(PATIENCE, waiter).await.expect("served");
+        let served = timeout(TIMEOUT, waiter).await.expect("served");
         let (next, at) = served.expect("no panic").expect("served");
         handoffs.push(at - released);
         guard = next;
     }
     guard.release().await.expect("held");
-    holding.shutdown(PATIENCE).await.expect("nothing is held");
-    waiting.shutdown(PATIENCE).await.expect("nothing is held");
+    holding.shutdown(TIMEOUT).await.expect("nothing is held");
+    waiting.shutdown(TIMEOUT).await.expect("nothing is held");
     assert_eq!(residue(servers, "r"), [""; 0]);
     println!("handoffs: {handoffs:?}");
     handoffs

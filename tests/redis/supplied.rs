@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::aio::ConnectionManager;
 use redlock_fifo::FifoRedlock;
 use test_support::{
-    PATIENCE, Server, connect, events::Listener, now, patient, proxy::Proxy, servers, unhurried,
+    Server, TIMEOUT, connect, events::Listener, now, patient, proxy::Proxy, servers, unhurried,
     until,
 };
 use tokio::time::timeout;
@@ -30,8 +30,8 @@ async fn s2_s5_a_server_that_restarts_behind_a_manager_has_no_vote_during_its_gr
     let stopped = now();
     server.restart();
     let reconnected = async { while redis::cmd("PING").exec_async(&mut manager).await.is_err() {} };
-    timeout(PATIENCE, reconnected).await.expect("reconnected");
-    let second = redlock.lock("r", GRACE).wait_timeout(PATIENCE).await.expect("served in the end");
+    timeout(TIMEOUT, reconnected).await.expect("reconnected");
+    let second = redlock.lock("r", GRACE).wait_timeout(TIMEOUT).await.expect("served in the end");
     assert!(now() - stopped >= GRACE, "S5: the vote counted after {:?}", now() - stopped);
     assert!(!first.is_held(), "S1: both are valid, {first:?} and {second:?}");
     assert!(second.fencing_token() > first.fencing_token(), "S2");
@@ -49,7 +49,7 @@ async fn s5_servers_that_restart_one_by_one_behind_managers_are_no_new_deploymen
 
     let stopped = now();
     servers.iter().for_each(Server::restart);
-    drop(redlock.lock("other", GRACE).wait_timeout(PATIENCE).await.expect("served in the end"));
+    drop(redlock.lock("other", GRACE).wait_timeout(TIMEOUT).await.expect("served in the end"));
     assert!(now() - stopped >= GRACE, "S5: the votes counted after {:?}", now() - stopped);
 }
 
@@ -84,7 +84,7 @@ async fn a_supplied_connection_to_a_server_that_evicts_keys_is_warned_of() {
     let warned = listener.only("node may evict locks");
     assert_eq!(warned.get("node"), "connection 0");
     assert_eq!(warned.get("policy"), "volatile-random");
-    redlock.shutdown(PATIENCE).await.expect("nothing is held");
+    redlock.shutdown(TIMEOUT).await.expect("nothing is held");
 }
 
 #[tokio::test]
@@ -102,12 +102,12 @@ async fn l6_a_backup_does_not_disturb_a_supplied_connection() {
         let manager = redis::Client::open(server.url()).unwrap().get_connection_manager().await;
         connect(unhurried().connection(manager.unwrap())).await
     };
-    let guard = client().await.lock("r", PATIENCE).await.unwrap();
+    let guard = client().await.lock("r", TIMEOUT).await.unwrap();
     // This is what `redis-cli --rdb` sends.
     let mut backup = std::net::TcpStream::connect(server.address()).unwrap();
     std::io::Write::write_all(&mut backup, b"SYNC\r\n").unwrap();
     until("the backup has begun", || server.info("connected_slaves") == "1").await;
 
-    assert!(client().await.try_lock("free", PATIENCE).await.unwrap().is_some());
+    assert!(client().await.try_lock("free", TIMEOUT).await.unwrap().is_some());
     guard.verify().await.unwrap();
 }

@@ -11,7 +11,7 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use redlock_fifo::{BuildError, Builder, WrongServer};
 use rustls::crypto::{CryptoProvider, ring};
-use test_support::{PATIENCE, Server, connect, listening, now, patient, servers, until};
+use test_support::{Server, TIMEOUT, connect, listening, now, patient, servers, until};
 use tokio::{runtime::Runtime, time::timeout};
 
 const TTL: Duration = Duration::from_secs(30);
@@ -143,13 +143,13 @@ async fn a_lock_is_handed_on_by_push_over_tls() {
         let waiter = tokio::spawn(async move { (ticket.acquire().await, now()) });
         let released = now();
         guard.release().await.expect("held");
-        let (next, at) = timeout(PATIENCE, waiter).await.expect("served").expect("no panic");
+        let (next, at) = timeout(TIMEOUT, waiter).await.expect("served").expect("no panic");
         let handoff = at - released;
         println!("{host}: {handoff:?}");
         assert!(handoff < Duration::from_secs(5), "{host}: {handoff:?}");
         next.expect("served").release().await.expect("held");
-        holding.shutdown(PATIENCE).await.expect("nothing is held");
-        waiting.shutdown(PATIENCE).await.expect("nothing is held");
+        holding.shutdown(TIMEOUT).await.expect("nothing is held");
+        waiting.shutdown(TIMEOUT).await.expect("nothing is held");
     }
 }
 
@@ -190,7 +190,7 @@ async fn a_client_shows_its_certificate_where_it_is_asked_for() {
     let (mine, foreign) = (ours.sign(&["client"]), other.sign(&["client"]));
     let redlock = connect(client().tls_client_pem(fixed(mine.certificate, mine.key))).await;
     drop(redlock.lock("r", TTL).await.expect("free"));
-    redlock.shutdown(PATIENCE).await.expect("nothing is held");
+    redlock.shutdown(TIMEOUT).await.expect("nothing is held");
 
     let none = client().connect().await.expect_err("refused");
     assert!(none.to_string().contains("CertificateRequired"), "{none}");
@@ -200,7 +200,7 @@ async fn a_client_shows_its_certificate_where_it_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_line() {
+async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_queue() {
     let (former, latter) = (Authority::new("former"), Authority::new("latter"));
     let server = former.sign(&["localhost"]);
     let nodes = [0; 3].map(|_| Encrypted::start(&server, &former, true));
@@ -213,8 +213,8 @@ async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_line() {
     let redlock = connect(client).await;
     let ttl = Duration::from_secs(2);
     let guard = redlock.lock("r", ttl).await.expect("free");
-    let first = redlock.lock("r", ttl).enqueue().await.expect("in line");
-    let second = redlock.lock("r", ttl).enqueue().await.expect("in line");
+    let first = redlock.lock("r", ttl).enqueue().await.expect("in the queue");
+    let second = redlock.lock("r", ttl).enqueue().await.expect("in the queue");
     *identity.lock().expect("no panic") = pem(latter.sign(&["client"]));
     for node in &nodes {
         // From now on the server refuses the former certificate.
@@ -240,7 +240,7 @@ async fn who_does_not_speak_tls_is_refused() {
     let url = plain.url().replace("redis://", "rediss://");
     let client = |url| patient().nodes([url]).connect_timeout(Duration::from_millis(1500));
     let plain = client(url).tls_ca_pem(authority.pem.clone());
-    // It waits for the end of a line that never comes.
+    // It waits for the end of a queue that never comes.
     let refused = plain.connect().await.expect_err("no node");
     assert!(matches!(refused, BuildError::Unreachable { .. }), "{refused:?}");
 

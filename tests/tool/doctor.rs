@@ -59,7 +59,7 @@ fn run(server: &Server, line: &str) {
     server.command(&line.split_whitespace().collect::<Vec<_>>());
 }
 
-/// The line of `INFO` that counts all changes to keys.
+/// The queue of `INFO` that counts all changes to keys.
 fn changes(server: &Server) -> String {
     let info = server.text(&["INFO", "persistence"]);
     info.lines().find(|line| line.starts_with("rdb_changes_since")).expect("a count").to_owned()

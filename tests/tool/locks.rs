@@ -19,7 +19,7 @@ use rustix::{
 };
 use serde_json::{Value, json};
 use test_support::{
-    PATIENCE, Server, builder, client, now, servers, unhurried, until, until_in_line_for, urls,
+    Server, TIMEOUT, builder, client, now, servers, unhurried, until, until_in_queue_for, urls,
 };
 
 use super::{command, outcome, start};
@@ -39,7 +39,7 @@ pub(super) fn read(servers: &[Server], args: &[&str]) -> (Value, Option<i32>) {
     (serde_json::from_str(&told).expect("JSON"), code)
 }
 
-/// The lines that it prints, without indentation and times.
+/// The queues that it prints, without indentation and times.
 pub(super) fn outline(servers: &[Server], args: &[&str]) -> Vec<String> {
     let (told, code) = ask(servers, args);
     assert_eq!(code, Some(0), "{told}");
@@ -99,12 +99,12 @@ async fn all_locks_are_listed_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_lock_is_shown_with_its_line() {
+async fn one_lock_is_shown_with_its_queue() {
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
     let _guard = web.lock("nightly", TTL).label("job 7").await.expect("free");
     let _waits = web.lock("nightly", TTL).enqueue().await.expect("room");
-    until_in_line_for(&servers, "nightly", 1).await;
+    until_in_queue_for(&servers, "nightly", 1).await;
     let seen = web.admin().inspect("nightly").await.expect("a quorum");
     let holder = seen.holders().first().expect("held").id();
     let waiter = seen.waiters()[0].id();
@@ -276,7 +276,7 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
     let redlock = client(&servers).await;
     let guard = redlock.lock("nightly", TTL).await.expect("free");
     let waits = redlock.lock("nightly", TTL).enqueue().await.expect("room");
-    until_in_line_for(&servers, "nightly", 1).await;
+    until_in_queue_for(&servers, "nightly", 1).await;
     let lines = |args: &[&str]| -> Vec<String> {
         let (told, _) = ask(&servers, &[&["top"], args].concat());
         told.lines().map(str::to_owned).collect()
@@ -383,7 +383,7 @@ fn top_ends_on_q_or_a_signal_and_restores_the_terminal() {
         let (screen, (sender, lines)) = (user.try_clone().expect("a copy"), mpsc::channel());
         let mut printed = BufReader::new(screen).lines().map_while(Result::ok);
         thread::spawn(move || printed.try_for_each(|line| sender.send(line)));
-        let line = || lines.recv_timeout(PATIENCE).expect("a line");
+        let line = || lines.recv_timeout(TIMEOUT).expect("a queue");
         assert!(line().contains("no locks"));
         assert_eq!(line(), "(q quits)");
         assert_eq!(before - modes(), LocalModes::ICANON | LocalModes::ECHO);

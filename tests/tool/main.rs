@@ -17,7 +17,7 @@ use std::{
     thread,
 };
 
-use test_support::{PATIENCE, Server, urls};
+use test_support::{Server, TIMEOUT, urls};
 
 fn start(servers: &[Server], args: &[&str]) -> Child {
     command(servers, args).spawn().expect("it runs")
@@ -41,7 +41,7 @@ fn command(servers: &[Server], args: &[&str]) -> Command {
 fn outcome(child: Child) -> (String, String, Option<i32>) {
     let (sender, ended) = mpsc::channel();
     thread::spawn(move || sender.send(child.wait_with_output()));
-    let output = ended.recv_timeout(PATIENCE).expect("it ends in time");
+    let output = ended.recv_timeout(TIMEOUT).expect("it ends in time");
     let output = output.expect("it ends");
     let text = |bytes| String::from_utf8(bytes).expect("a text");
     (text(output.stdout), text(output.stderr), output.status.code())

@@ -8,7 +8,7 @@ use std::{
 use futures::FutureExt;
 use redlock_fifo::{ErrorKind, LeaseLost, LockGuard};
 use serde_json::{Value, json};
-use test_support::{Server, client, eventually, residue, servers, until_in_line_for};
+use test_support::{Server, client, eventually, residue, servers, until_in_queue_for};
 
 use super::{
     command, first_line,
@@ -96,7 +96,7 @@ async fn readers_and_shared_waiters_are_listed_and_shown() {
     let admin = named(&servers, "admin").await;
     let _writer = admin.lock(NAME, TTL).enqueue().await.expect("room");
     let _later = admin.lock(NAME, TTL).shared().enqueue().await.expect("room");
-    until_in_line_for(&servers, NAME, 2).await;
+    until_in_queue_for(&servers, NAME, 2).await;
 
     let (told, code) = ask(&servers, &["list"]);
     assert_eq!(code, Some(0));

@@ -101,7 +101,7 @@ pub(crate) enum Command {
     Run(Run),
     /// List all locks that have a holder or waiters
     ///
-    /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters. If the output is
+    /// Prints one queue per lock, sorted by name: name, holder, remaining ttl and number of waiters. If the output is
     /// not a terminal, the columns are separated by tabs. Locks of other Redlock clients are not listed, and those of
     /// dead holders may be missing after a minute. The exit code is 1 if no locks are found.
     List {
@@ -215,7 +215,7 @@ Exit codes:
 
 /// Run a command under a lock, like flock(1)
 ///
-/// Waits in line, runs the command, and holds the lock until the command and every process that it started have ended.
+/// Waits in the queue, runs the command, and holds the lock until the command and every process that it started have ended.
 /// The command keeps the terminal and all open files. Its fencing token is in FENCING_TOKEN.
 #[cfg(unix)]
 #[derive(clap::Args)]

@@ -101,8 +101,8 @@ fn requests(requests: &[admin::Request]) -> Vec<Request> {
     requests.iter().map(request).collect()
 }
 
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn unix_ms(time: Option<SystemTime>) -> Option<u64> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    Answer, Aside, Cx, End, Failure, Hold, Lease, Phase, Polled, Request, Step, Tally, WAITING,
+    Aside, Cx, End, Failure, Hold, Lease, Phase, Polled, Request, Step, Tally, Verdict, WAITING,
 };
 use crate::{
     error::{ErrorKind, NodeError},
@@ -19,7 +19,7 @@ use crate::{
 pub(crate) enum Wait {
     /// For this long in all.
     AtMost(Duration),
-    /// For this long without moving up in line; `None` means forever.
+    /// For this long without moving up in the queue; `None` means forever.
     WhileMoving(Option<Duration>),
 }
 
@@ -104,7 +104,7 @@ impl Request {
         self.is_followed = true;
     }
 
-    /// Notes that the client's earlier requests have all left the line.
+    /// Notes that the client's earlier requests have all left the queue.
     pub(crate) fn become_foremost(&mut self) {
         self.is_foremost = true;
     }
@@ -130,7 +130,7 @@ impl Request {
             keep_until: now.plus(ttl),
             max_hold_end: None,
             doubt: None,
-            renewed_until: self.trusted_until(now)?,
+            renewed_until: self.valid_until(now)?,
         });
         self.phase = Phase::Held(lease);
         if let Some(hold) = hold {
@@ -157,24 +157,24 @@ impl Request {
     /// Like `grant`, but only while half of the validity is left. After a pause, the next answers bring that back.
     pub(super) fn fresh_grant(&self, cx: Cx<'_>) -> Option<u64> {
         let least = cx.now.plus(cx.timing.least_validity(self.ttl));
-        self.grant(cx.now).filter(|_| self.trusted_until(cx.now) >= Some(least))
+        self.grant(cx.now).filter(|_| self.valid_until(cx.now) >= Some(least))
     }
 
     /// The lowest value that a quorum's counters have reached, and had not passed when their votes began to count (R9).
     fn token(&self, now: Time) -> Option<u64> {
         let is_agreed = |token: &u64| {
             let has_it =
-                self.trusted(now).filter(|trust| (trust.first..=trust.seen).contains(token));
+                self.valid(now).filter(|validity| (validity.first..=validity.seen).contains(token));
             has_it.count() >= self.quorum().size()
         };
-        self.trusted(now).map(|trust| trust.first).filter(is_agreed).min()
+        self.valid(now).map(|validity| validity.first).filter(is_agreed).min()
     }
 
     /// What every command raises the node's counter to (R8). If a quorum of votes has no token, that is the highest of
     /// their counters: any quorum can agree on it, whichever node fails meanwhile.
     pub(super) fn floor(&self, now: Time) -> u64 {
         let highest =
-            || self.trusted_until(now).and(self.trusted(now).map(|trust| trust.first).max());
+            || self.valid_until(now).and(self.valid(now).map(|validity| validity.first).max());
         let token = match &self.phase {
             Phase::Held(lease) => Some(lease.token),
             _ => self.token(now).or_else(highest),
@@ -192,11 +192,11 @@ impl Request {
     /// For each node, whether it has recorded the ticket, and if not, why.
     fn record_tally(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match self.failure(node, cx) {
-            Some(error) => Answer::Fails(error.clone()),
+            Some(error) => Verdict::Fails(error.clone()),
             None if self.is_recorded(vote) || self.number.is_none() && vote.ahead().is_some() => {
-                Answer::Agrees
+                Verdict::Agrees
             }
-            None => Answer::Open,
+            None => Verdict::Open,
         })
     }
 
@@ -216,15 +216,15 @@ impl Request {
     /// For each node, whether it can help to grant this request, and if not, why.
     fn obstacles(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match (self.failure(node, cx), &vote.standing) {
-            (Some(error), _) => Answer::Fails(error.clone()),
+            (Some(error), _) => Verdict::Fails(error.clone()),
             // A request that stands aside has only sent releases.
-            (None, Standing::Waiting { .. } | Standing::Released { .. }) => Answer::Agrees,
+            (None, Standing::Waiting { .. } | Standing::Released { .. }) => Verdict::Agrees,
             (None, Standing::Voted { counter, .. }) => match cx.nodes.grace(node, cx.now) {
-                Some(grace) if vote.trust(cx.now).is_none() => Answer::Fails(grace),
-                _ if *counter < self.floor(cx.now) => Answer::Open,
-                _ => Answer::Agrees,
+                Some(grace) if vote.validity(cx.now).is_none() => Verdict::Fails(grace),
+                _ if *counter < self.floor(cx.now) => Verdict::Open,
+                _ => Verdict::Agrees,
             },
-            (None, _) => Answer::Open,
+            (None, _) => Verdict::Open,
         })
     }
 
@@ -239,7 +239,7 @@ impl Request {
 
     /// When the request will have waited for `without_moving` at one position. A try has a limit of its own (R11).
     ///
-    /// What the request knows of the line may be older than its limit. On reaching the limit it therefore asks all nodes
+    /// What the request knows of the queue may be older than its limit. On reaching the limit it therefore asks all nodes
     /// again, and gives up if their answers show that it is still stuck (R2). Without a quorum, it gives up once the
     /// outage itself has lasted as long as the limit.
     fn stalls_at(&mut self, without_moving: Duration, cx: Cx<'_>) -> Time {
@@ -291,7 +291,7 @@ impl Request {
             || matches!(&self.phase, Phase::Waiting { scan: Some(scan), .. } if scan.is_full(self.listed()))
     }
 
-    /// The time as of which the request knows the line on a quorum of the nodes.
+    /// The time as of which the request knows the queue on a quorum of the nodes.
     fn known_as_of(&self) -> Time {
         self.quorum().reached(self.votes.iter().map(|vote| vote.known_as_of)).unwrap_or_default()
     }

@@ -36,7 +36,7 @@ impl Request {
     /// Handles a push that came over the connection `epoch`.
     pub(crate) fn handle_push(&mut self, node: NodeIndex, epoch: u64, push: Push, cx: Cx<'_>) {
         self.handle_timeout(cx);
-        self.votes[node].on_push(push, epoch, self.id.span(), cx.now, cx.timing);
+        self.votes[node].on_push(push, epoch, self.id.period(), cx.now, cx.timing);
         self.handle_timeout(cx);
     }
 
@@ -61,7 +61,7 @@ impl Request {
             Phase::Held(lease) if lease.max_hold_end.is_some_and(|limit| limit <= cx.now) => {
                 self.lose(LeaseLost::MaxHold, cx);
             }
-            Phase::Held(lease) if self.valid_until(lease, cx.now) <= cx.now => {
+            Phase::Held(lease) if self.lease_end(lease, cx.now) <= cx.now => {
                 // A deleted vote is the cause if no quorum has confirmed the lease since.
                 self.lose(lease.doubt.map_or(LeaseLost::Expired, |_| LeaseLost::QuorumLost), cx);
             }
@@ -76,11 +76,11 @@ impl Request {
     }
 
     fn on_answer(&mut self, node: NodeIndex, reply: Reply, cx: Cx<'_>) {
-        let (valid_before, vote) = (self.trusted_until(cx.now), &mut self.votes[node]);
-        let was_trusted = vote.trust(cx.now).is_some();
+        let (valid_before, vote) = (self.valid_until(cx.now), &mut self.votes[node]);
+        let was_valid = vote.validity(cx.now).is_some();
         vote.on_reply(&reply, cx.now, cx.timing);
-        let was_deleted = was_trusted && vote.trust(cx.now).is_none();
-        let is_current = vote.answered_round == self.round;
+        let was_deleted = was_valid && vote.validity(cx.now).is_none();
+        let is_current = vote.replied_round == self.round;
         match (&mut self.phase, reply) {
             (Phase::Waiting { .. }, Reply::Voted { outranked: true, .. }) => self.give_back(),
             (Phase::Waiting { scan: Some(scan), .. }, Reply::Voted { owners: Some(list), .. })
@@ -104,8 +104,8 @@ impl Request {
 
     /// A node has told the holder that it has no vote (R7).
     fn on_denial(&mut self, was_deleted: bool, cx: Cx<'_>) {
-        let forgotten = self.count(|vote| vote.is_denied() && vote.trust(cx.now).is_some());
-        if self.trusted_until(cx.now).is_none() || forgotten >= self.quorum().size() {
+        let forgotten = self.count(|vote| vote.is_denied() && vote.validity(cx.now).is_some());
+        if self.valid_until(cx.now).is_none() || forgotten >= self.quorum().size() {
             self.lose(LeaseLost::QuorumLost, cx);
         } else if was_deleted {
             // Whatever deleted this vote may have deleted others, and a repair would hide that.
@@ -119,13 +119,13 @@ impl Request {
     /// Reports a renewal once a quorum has answered. Each answer may advance the validity slightly, so only an advance
     /// of half an interval counts.
     fn note_renewal(&mut self, before: Option<Time>, cx: Cx<'_>) {
-        let after = self.trusted_until(cx.now);
+        let after = self.valid_until(cx.now);
         let (Phase::Held(lease), Some(before), Some(after)) = (&mut self.phase, before, after)
         else {
             return;
         };
         if lease.renews && after >= lease.renewed_until.plus(cx.timing.refresh(lease.ttl) / 2) {
-            let (token, ttl) = (lease.token, cx.timing.span(lease.ttl));
+            let (token, ttl) = (lease.token, cx.timing.period(lease.ttl));
             self.events.push(EventKind::Renewed { token, margin: before.since(cx.now), ttl });
             lease.renewed_until = after;
         }
@@ -138,7 +138,7 @@ impl Request {
         self.agree(cx);
         self.move_up(cx.now);
         self.advance_scan(cx);
-        let (is_granted, place) = (self.grant(cx.now).is_some(), cx.timing.place(self.ttl));
+        let (is_granted, place) = (self.grant(cx.now).is_some(), cx.timing.waiter_ttl(self.ttl));
         let Phase::Waiting { granted, .. } = &mut self.phase else { return };
         *granted = is_granted.then(|| granted.unwrap_or(cx.now));
         if let Some(since) = granted.filter(|since| since.plus(place) <= cx.now) {
@@ -186,7 +186,7 @@ impl Request {
             return;
         };
         match self.position.replace(position) {
-            None => self.events.push(EventKind::InLine { position }),
+            None => self.events.push(EventKind::InQueue { position }),
             Some(before) if position < before => self.moved = now,
             Some(_) => {}
         }
@@ -195,7 +195,7 @@ impl Request {
     /// Begins, continues or abandons the scan of a request for permits. On a single node, a vote is the permit.
     fn advance_scan(&mut self, cx: Cx<'_>) {
         let Phase::Waiting { scan, .. } = &self.phase else { return };
-        let has_quorum = self.needs_scan() && self.trusted_until(cx.now).is_some();
+        let has_quorum = self.needs_scan() && self.valid_until(cx.now).is_some();
         let is_due = |scan: &Scan| self.next_scan(scan, cx).is_some_and(|at| at <= cx.now);
         let asks = has_quorum && scan.as_deref().is_none_or(is_due);
         let Phase::Waiting { scan, .. } = &mut self.phase else { return };
@@ -213,7 +213,7 @@ impl Request {
 
     /// When the next round of a scan is due; `None` if the scan has passed, or a quorum has yet to answer.
     pub(super) fn next_scan(&self, scan: &Scan, cx: Cx<'_>) -> Option<Time> {
-        let answered = self.count(|vote| vote.answered_round == self.round);
+        let answered = self.count(|vote| vote.replied_round == self.round);
         if answered < self.quorum().size() || scan.has_room(self.listed()) {
             return None;
         }
@@ -243,7 +243,7 @@ impl Request {
         if !self.is_cut_off(cx) {
             return None;
         }
-        let heard = self.quorum().reached(self.votes.iter().map(|vote| vote.answered_at))?;
+        let heard = self.quorum().reached(self.votes.iter().map(|vote| vote.replied_at))?;
         let ahead = self.votes.iter().filter_map(Vote::ahead).min().unwrap_or(0);
         Some(heard.max(self.moved).plus(cx.timing.place_behind(self.ttl, ahead)))
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Answer, Cx, Failure, Hold, Lease, Phase, Polled, Request, Step, Tally};
+use super::{Cx, Failure, Hold, Lease, Phase, Polled, Request, Step, Tally, Verdict};
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     proto::{
@@ -32,7 +32,7 @@ impl Request {
         let Phase::Held(lease) = &mut self.phase else { return false };
         (lease.has_guard, lease.renews) = (true, hold.auto_extend);
         lease.keep_until = lease.keep_until.max(now.plus(lease.ttl));
-        lease.max_hold_end = hold.max_hold.map(|span| now.plus(span));
+        lease.max_hold_end = hold.max_hold.map(|duration| now.plus(duration));
         true
     }
 
@@ -79,26 +79,26 @@ impl Request {
     /// How much longer the lease can be trusted; `None` unless the request is the holder.
     pub(crate) fn validity(&self, now: Time) -> Option<Duration> {
         let Phase::Held(lease) = &self.phase else { return None };
-        Some(self.valid_until(lease, now).since(now))
+        Some(self.lease_end(lease, now).since(now))
     }
 
     /// Whether a quorum has confirmed the lease in `round` or later; `None` while that is open.
     pub(super) fn verdict(&self, round: u32, cx: Cx<'_>) -> Option<Result<(), Tally>> {
         let Phase::Held(lease) = &self.phase else { return None };
         let tally = self.tally(cx, |node, vote| match self.failure(node, cx) {
-            _ if confirmed_in(vote, lease, cx) >= Some(round) => Answer::Agrees,
-            Some(error) => Answer::Fails(error.clone()),
-            None if vote.answered_round < round
+            _ if confirmed_in(vote, lease, cx) >= Some(round) => Verdict::Agrees,
+            Some(error) => Verdict::Fails(error.clone()),
+            None if vote.replied_round < round
                 || self.due(node, cx).is_some_and(|due| due <= cx.now) =>
             {
-                Answer::Open
+                Verdict::Open
             }
             None if vote.is_open() && !matches!(vote.standing, Standing::Waiting { .. }) => {
-                Answer::Open
+                Verdict::Open
             }
             None => {
                 let grace = cx.nodes.grace(node, cx.now).filter(|_| !vote.is_denied());
-                Answer::Fails(grace.unwrap_or(NodeError::NoLease))
+                Verdict::Fails(grace.unwrap_or(NodeError::NoLease))
             }
         });
         if tally.agreed >= self.quorum().size() {
@@ -115,8 +115,8 @@ impl Request {
         self.quorum().reached(self.votes.iter().filter_map(|vote| confirmed_in(vote, lease, cx)))
     }
 
-    pub(super) fn valid_until(&self, lease: &Lease, now: Time) -> Time {
-        let until = self.trusted_until(now).unwrap_or(now).min(lease.keep_until);
+    pub(super) fn lease_end(&self, lease: &Lease, now: Time) -> Time {
+        let until = self.valid_until(now).unwrap_or(now).min(lease.keep_until);
         lease.max_hold_end.map_or(until, |limit| until.min(limit))
     }
 }
@@ -134,5 +134,5 @@ impl Lease {
 /// The round in which a node last confirmed a vote that counts and is long enough.
 fn confirmed_in(vote: &Vote, lease: &Lease, cx: Cx<'_>) -> Option<u32> {
     let is_whole = matches!(vote.standing, Standing::Voted { ttl, .. } if ttl >= lease.wanted(cx));
-    (is_whole && vote.trust(cx.now).is_some()).then_some(vote.answered_round)
+    (is_whole && vote.validity(cx.now).is_some()).then_some(vote.replied_round)
 }

@@ -53,13 +53,13 @@ use crate::{
         scan::Scan,
         time::Time,
         timing::Timing,
-        vote::{Standing, Trust, Vote},
+        vote::{Standing, Validity, Vote},
     },
 };
 
 pub(crate) const AT_ONCE: Time = Time::ORIGIN;
 
-/// The number with which a holder stands in line for a vote that it lacks.
+/// The number with which a holder stands in the queue for a vote that it lacks.
 const REPAIR_TICKET: u64 = 0;
 
 /// What a request knows of the world.
@@ -88,7 +88,7 @@ pub(crate) struct Request {
     round: u32,
     /// The hint that the present commands carry, and when it was taken (R8).
     hint: Option<(u64, Time)>,
-    /// When the request was made, and when it last moved up in line or ended.
+    /// When the request was made, and when it last moved up in the queue or ended.
     made: Time,
     moved: Time,
     /// When the request last found its time limit reached, and asked all nodes again. See
@@ -100,7 +100,7 @@ pub(crate) struct Request {
     position: Option<u64>,
     /// Whether a caller watches the position.
     is_followed: bool,
-    /// Whether no earlier request of this client is in the same line.
+    /// Whether no earlier request of this client is in the same queue.
     is_foremost: bool,
     events: Vec<EventKind>,
 }
@@ -153,7 +153,7 @@ pub(crate) struct Hold {
 struct Lease {
     token: u64,
     since: Time,
-    /// The length that renewals ask for. The span follows it.
+    /// The length that renewals ask for. The lease period follows it.
     ttl: Duration,
     renews: bool,
     /// Whether a guard has the lease. If not, its call is still waiting for other names (R12).
@@ -199,7 +199,7 @@ pub(crate) struct Tally {
 }
 
 /// One node's part in a [`Tally`].
-enum Answer {
+enum Verdict {
     Agrees,
     Fails(NodeError),
     Open,
@@ -225,11 +225,11 @@ enum Stage {
         position: Option<u64>,
     },
     Aside,
-    /// With fewer `trusted` votes, the lease may end sooner.
+    /// With fewer `valid` votes, the lease may end sooner.
     Held {
         has_verdict: bool,
         confirmed: Option<u32>,
-        trusted: usize,
+        valid: usize,
     },
     Ended {
         has_outcome: bool,
@@ -304,13 +304,13 @@ impl Request {
         matches!(self.phase, Phase::Waiting { granted: Some(_), .. })
     }
 
-    pub(crate) fn is_in_line(&self) -> bool {
+    pub(crate) fn is_in_queue(&self) -> bool {
         self.waits() && !self.is_granted() && self.position.is_some()
     }
 
     /// Whether the request counts a node's vote.
     pub(crate) fn counts(&self, node: NodeIndex, now: Time) -> bool {
-        self.votes[node].trust(now).is_some()
+        self.votes[node].validity(now).is_some()
     }
 
     /// Whether at most a bare quorum is known to have the lease, so that one more fault could end it.
@@ -336,7 +336,7 @@ impl Request {
             Phase::Held(_) => Stage::Held {
                 has_verdict: self.round > 0 && self.verdict(self.round, cx).is_some(),
                 confirmed: self.confirmed(cx),
-                trusted: self.trusted(cx.now).count(),
+                valid: self.valid(cx.now).count(),
             },
             Phase::Ended(_) => Stage::Ended { has_outcome: self.release_outcome(cx).is_some() },
         };
@@ -365,13 +365,13 @@ impl Request {
         self.votes.iter().filter(|vote| is(vote)).count()
     }
 
-    fn trusted(&self, now: Time) -> impl Iterator<Item = Trust> {
-        self.votes.iter().filter_map(move |vote| vote.trust(now))
+    fn valid(&self, now: Time) -> impl Iterator<Item = Validity> {
+        self.votes.iter().filter_map(move |vote| vote.validity(now))
     }
 
     /// Until when a quorum of the votes counts; `None` if none does at `now`.
-    fn trusted_until(&self, now: Time) -> Option<Time> {
-        self.quorum().reached(self.trusted(now).map(|trust| trust.until))
+    fn valid_until(&self, now: Time) -> Option<Time> {
+        self.quorum().reached(self.valid(now).map(|validity| validity.until))
     }
 
     /// When the request got the oldest of its present votes.
@@ -393,13 +393,13 @@ impl Request {
         cx.nodes.indices().filter(|node| self.failure(*node, cx).is_some()).count()
     }
 
-    fn tally(&self, cx: Cx<'_>, answer: impl Fn(NodeIndex, &Vote) -> Answer) -> Tally {
+    fn tally(&self, cx: Cx<'_>, verdict: impl Fn(NodeIndex, &Vote) -> Verdict) -> Tally {
         let mut tally = Tally::default();
         for node in cx.nodes.indices() {
-            match answer(node, &self.votes[node]) {
-                Answer::Agrees => tally.agreed += 1,
-                Answer::Fails(error) => tally.failures.push((node, error)),
-                Answer::Open => tally.open.push(node),
+            match verdict(node, &self.votes[node]) {
+                Verdict::Agrees => tally.agreed += 1,
+                Verdict::Fails(error) => tally.failures.push((node, error)),
+                Verdict::Open => tally.open.push(node),
             }
         }
         tally

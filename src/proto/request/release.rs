@@ -1,6 +1,6 @@
 //! The end of a request, and the release of its votes and places (C1, C3).
 
-use super::{Answer, Cx, End, Failure, Phase, Polled, Request, Step, Tally};
+use super::{Cx, End, Failure, Phase, Polled, Request, Step, Tally, Verdict};
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     proto::{
@@ -34,7 +34,7 @@ impl Request {
                     Some((node, self.failure(node, cx).cloned().or(denial)?))
                 };
                 // This includes the votes that have run out.
-                let ended = self.trusted_until(Time::ORIGIN).filter(|_| why == LeaseLost::Expired);
+                let ended = self.valid_until(Time::ORIGIN).filter(|_| why == LeaseLost::Expired);
                 Some(EventKind::Lost {
                     token: lease.token,
                     held: now.since(lease.since),
@@ -97,11 +97,11 @@ impl Request {
 
     fn release_tally(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match (cx.nodes.link(node), &vote.failure) {
-            _ if vote.is_released() => Answer::Agrees,
-            (Err(error), _) => Answer::Fails(error.clone()),
-            _ if vote.expires <= cx.now => Answer::Agrees,
-            (_, Some(error)) if vote.is_releasing() => Answer::Fails(error.clone()),
-            _ => Answer::Open,
+            _ if vote.is_released() => Verdict::Agrees,
+            (Err(error), _) => Verdict::Fails(error.clone()),
+            _ if vote.expires <= cx.now => Verdict::Agrees,
+            (_, Some(error)) if vote.is_releasing() => Verdict::Fails(error.clone()),
+            _ => Verdict::Open,
         })
     }
 

@@ -7,7 +7,9 @@ use crate::proto::{
     message::{Command, Op},
     quorum::NodeIndex,
     time::Time,
-    timing::{FRONT, HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, about, doubling},
+    timing::{
+        FRONT, HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, coalesce, doubling,
+    },
     vote::{Sent, Standing, Vote},
 };
 
@@ -30,7 +32,7 @@ impl Request {
         let (link, op) = (nodes.link(node).ok()?, self.op(node));
         let (grace_end, place) = (nodes.grace_end(node), self.place(node, cx));
 
-        let (mut ttl, mut timeout, mut since) = (self.id.span(), timing.timeout(self.ttl), None);
+        let (mut ttl, mut timeout, mut since) = (self.id.period(), timing.timeout(self.ttl), None);
         match &mut self.phase {
             Phase::Held(lease) => {
                 (ttl, timeout) = (lease.wanted(cx), timing.timeout(lease.ttl));
@@ -51,13 +53,13 @@ impl Request {
         let (floor, vote) = (self.floor(now), &mut self.votes[node]);
         // No drift allowance here: after an idle time, it could use up a short place before the command arrives (F2).
         let place_end = link.clock.at(now.plus(place), 0.0) / 1000;
-        let stamp = vote.next_stamp(place_end, link.pushes, place > timing.place(self.ttl));
+        let expiry = vote.next_expiry(place_end, link.pushes, place > timing.waiter_ttl(self.ttl));
         let ends = now.plus(timing.by_a_slow_clock(timeout));
         let lasts = match op {
             Op::Release => None,
             Op::Confirm => Some(ttl),
             // A place may turn into a vote at its last moment.
-            _ => Some(ttl.max(place + self.id.span())),
+            _ => Some(ttl.max(place + self.id.period())),
         };
         let expires = lasts.map_or(Time::ORIGIN, |it| ends.plus(timing.by_a_slow_clock(it)));
         // A caller may be waiting for the release, which gets an attempt of its own.
@@ -66,22 +68,22 @@ impl Request {
         }
         let (round, epoch, expires_before) = (self.round, link.epoch, vote.expires);
         vote.send(
-            Sent { op, at: now, ttl, place, stamp, round, epoch, grace_end, ends, expires_before },
+            Sent { op, at: now, ttl, place, expiry, round, epoch, grace_end, ends, expires_before },
             expires,
         );
         let (resource, id, number) = (self.resource.clone(), self.id.clone(), self.number);
-        Some(Command { op, resource, id, number, floor, hint, ttl, stamp, since, timeout })
+        Some(Command { op, resource, id, number, floor, hint, ttl, expiry, since, timeout })
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) must run next, whatever the nodes do.
     pub(crate) fn poll_timeout(&self, cx: Cx<'_>) -> Option<Time> {
         match &self.phase {
             Phase::Waiting { granted, scan } => {
-                let unpolled = granted.map(|since| since.plus(cx.timing.place(self.ttl)));
+                let unpolled = granted.map(|since| since.plus(cx.timing.waiter_ttl(self.ttl)));
                 let next_scan = scan.as_ref().and_then(|scan| self.next_scan(scan, cx));
                 [unpolled, next_scan, self.cut_off_at(cx)].into_iter().flatten().min()
             }
-            Phase::Held(lease) => Some(self.valid_until(lease, cx.now)),
+            Phase::Held(lease) => Some(self.lease_end(lease, cx.now)),
             Phase::Aside(_) => None,
             Phase::Ended(_) => Some(self.expires()).filter(|expires| *expires > cx.now),
         }
@@ -90,7 +92,7 @@ impl Request {
     /// What the next command to a node is for.
     pub(crate) fn purpose(&self, node: NodeIndex, cx: Cx<'_>) -> Purpose {
         match (&self.phase, self.votes[node].last()) {
-            (Phase::Held(_), _) => Purpose::Renewal(self.trusted_until(cx.now).unwrap_or(AT_ONCE)),
+            (Phase::Held(_), _) => Purpose::Renewal(self.valid_until(cx.now).unwrap_or(AT_ONCE)),
             (Phase::Aside(_) | Phase::Ended(_), _) => Purpose::Release,
             (Phase::Waiting { .. }, Some(last)) if self.number.is_some() => {
                 Purpose::KeepAlive(last.at.plus(self.shorter_place(last, node, cx)))
@@ -127,7 +129,7 @@ impl Request {
     fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Time {
         let (vote, timing) = (&self.votes[node], cx.timing);
         let Some(last) = vote.last() else { return AT_ONCE };
-        let keep_alive = about(last.at, timing.keep_alive(self.shorter_place(last, node, cx)));
+        let keep_alive = coalesce(last.at, timing.keep_alive(self.shorter_place(last, node, cx)));
         let poll = match cx.nodes.pushes() {
             true => timing.poll(self.ttl),
             false => {
@@ -150,7 +152,7 @@ impl Request {
                 let polls = self.position == Some(0) || self.is_followed || !cx.nodes.pushes();
                 let next_poll = match self.first_vote() {
                     Some(since) => since.max(last.at).plus(poll),
-                    None if polls => about(last.at, poll),
+                    None if polls => coalesce(last.at, poll),
                     None => keep_alive,
                 };
                 next_poll.min(keep_alive).min(self.when_unblocked(vote))
@@ -174,7 +176,7 @@ impl Request {
             Standing::Waiting { blocked_until, ahead, .. }
                 if self.is_foremost || ahead < Some(FRONT) =>
             {
-                blocked_until.plus(PAUSE).max(vote.answered_at.plus(LEAST_INTERVAL))
+                blocked_until.plus(PAUSE).max(vote.replied_at.plus(LEAST_INTERVAL))
             }
             _ => Time::NEVER,
         }
@@ -182,13 +184,13 @@ impl Request {
 
     /// Whether the request lacks a quorum, and not just because answers are still on their way.
     fn may_be_split(&self, cx: Cx<'_>) -> bool {
-        self.trusted_until(cx.now).is_none() && self.count(Vote::is_denied) + self.failing(cx) > 0
+        self.valid_until(cx.now).is_none() && self.count(Vote::is_denied) + self.failing(cx) > 0
     }
 
     fn holder_due(&self, lease: &Lease, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         let (vote, wanted) = (&self.votes[node], lease.wanted(cx));
         let is_on_hold =
-            |doubt| vote.is_denied() && vote.answered_round >= doubt && !vote.is_prompted;
+            |doubt| vote.is_denied() && vote.replied_round >= doubt && !vote.is_prompted;
         if wanted < LEAST_INTERVAL || lease.doubt.is_some_and(is_on_hold) {
             return None;
         }
@@ -196,10 +198,10 @@ impl Request {
         Some(match vote.standing {
             Standing::Voted { ttl, .. } if ttl < wanted => AT_ONCE,
             Standing::Voted { .. } => {
-                about(last.at, cx.timing.refresh(lease.ttl)).min(when_counted(vote, node, cx))
+                coalesce(last.at, cx.timing.refresh(lease.ttl)).min(when_counted(vote, node, cx))
             }
             Standing::Waiting { number: REPAIR_TICKET, .. } => {
-                about(last.at, cx.timing.poll(self.ttl)).min(self.when_unblocked(vote))
+                coalesce(last.at, cx.timing.poll(self.ttl)).min(self.when_unblocked(vote))
             }
             // This node's push is probably on its way.
             Standing::Waiting { ahead: Some(_), .. } => lease.since.plus(PUSH_WAIT),
@@ -241,5 +243,5 @@ impl Request {
 
 /// When to ask a node again whose vote does not count: at the end of its grace (R6).
 fn when_counted(vote: &Vote, node: NodeIndex, cx: Cx<'_>) -> Time {
-    if vote.trust(cx.now).is_some() { Time::NEVER } else { cx.nodes.grace_end(node) }
+    if vote.validity(cx.now).is_some() { Time::NEVER } else { cx.nodes.grace_end(node) }
 }

@@ -78,7 +78,7 @@ async fn a_connection_that_ends_within_a_reply_is_no_wrong_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscription_that_is_answered_late_or_never_does_not_make_a_node_polled() {
+async fn a_subscription_that_is_replyed_late_or_never_does_not_make_a_node_polled() {
     for (command, delay) in
         [("SUBSCRIBE", millis(750)), ("SUBSCRIBE", secs(60)), ("HELLO", secs(60))]
     {

@@ -28,7 +28,7 @@ pub(super) struct Client {
     /// `None` until the caller asks.
     pub(super) request: Option<Request>,
     pub(super) nodes: Nodes,
-    pub(super) lines: Vec<Line>,
+    pub(super) channels: Vec<Channel>,
     /// Whether the process has begun to connect.
     pub(super) is_running: bool,
     pub(super) is_paused: bool,
@@ -39,14 +39,14 @@ pub(super) struct Client {
 
 /// The way between a client and a server.
 #[derive(Clone, Debug, PartialEq, Hash)]
-pub(super) struct Line {
+pub(super) struct Channel {
     pub(super) status: Status,
     pub(super) epoch: u64,
     pub(super) fault: Option<Fault>,
     /// The open call, and when the client stops waiting for it.
     pub(super) open: Option<(Open, Time)>,
-    /// The stamp of the last command.
-    pub(super) stamp: u64,
+    /// The expiry of the last command.
+    pub(super) expiry: u64,
     /// The pushes on their way. They arrive in any order, before or after the answer.
     pub(super) pushes: Vec<Push>,
 }
@@ -69,10 +69,11 @@ impl Client {
     pub(super) fn new(servers: usize) -> Self {
         let status = Status { link: Err(NodeError::TimedOut), attempt: None, resumes: None };
         let nodes = Nodes::new(vec![status.clone(); servers], &TIMING);
-        let line = Line { status, epoch: 0, fault: None, open: None, stamp: 0, pushes: Vec::new() };
-        let lines = vec![line; servers];
+        let channel =
+            Channel { status, epoch: 0, fault: None, open: None, expiry: 0, pushes: Vec::new() };
+        let channels = vec![channel; servers];
         let (is_running, is_paused) = (false, false);
-        Self { request: None, nodes, lines, is_running, is_paused, mishaps: 0, give_backs: 0 }
+        Self { request: None, nodes, channels, is_running, is_paused, mishaps: 0, give_backs: 0 }
     }
 
     pub(super) fn ask(&mut self, me: usize, ask: Ask, now: Time) {
@@ -97,10 +98,10 @@ impl Client {
 
     /// Records the end of a connection attempt.
     pub(super) fn connect(&mut self, node: usize, link: Option<Link>, cold: bool, now: Time) {
-        let line = &mut self.lines[node];
-        line.status =
+        let channel = &mut self.channels[node];
+        channel.status =
             Status { link: link.ok_or(NodeError::Broken), attempt: Some(now), resumes: None };
-        line.epoch = link.map_or(line.epoch, |link| link.epoch);
+        channel.epoch = link.map_or(channel.epoch, |link| link.epoch);
         self.update_nodes(cold);
         if link.is_some() {
             self.with(now, |request, _| request.handle_reconnect(node));
@@ -108,13 +109,13 @@ impl Client {
     }
 
     pub(super) fn update_nodes(&mut self, cold_start_grace: bool) {
-        let status = self.lines.iter().map(|line| line.status.clone()).collect();
+        let status = self.channels.iter().map(|channel| channel.status.clone()).collect();
         self.nodes.update(status, Time::ORIGIN, &Timing { cold_start_grace, ..TIMING });
     }
 
     /// Ends the open call without an answer. Returns its command if that has yet to arrive.
     pub(super) fn fail(&mut self, node: usize, error: NodeError, now: Time) -> Option<Call> {
-        let (open, _) = self.lines[node].open.take()?;
+        let (open, _) = self.channels[node].open.take()?;
         self.mishaps = self.mishaps.saturating_add(1);
         self.with(now, |request, cx| request.handle_reply(node, Err(error), cx));
         if let Open::Sent(call) = open { Some(call) } else { None }
@@ -137,16 +138,16 @@ impl Client {
     pub(super) fn transmit(&mut self, now: Time) {
         let Some(request) = &mut self.request else { return };
         let cx = cx(&self.nodes, now);
-        for (node, line) in self.lines.iter_mut().enumerate() {
+        for (node, channel) in self.channels.iter_mut().enumerate() {
             let Some(command) = request.poll_transmit(node, cx) else { continue };
-            assert!(line.open.is_none(), "R1: a second call to one node");
+            assert!(channel.open.is_none(), "R1: a second call to one node");
             self.give_backs = self.give_backs.saturating_add((command.op == Op::GiveBack).into());
             let until = now.plus(command.timeout);
             let clock = self.nodes.link(node).expect("a connection").clock;
             let deadline =
                 clock.at(now, TIMING.clock_drift_factor) / 1000 + as_millis(command.timeout);
-            line.stamp = command.stamp;
-            line.open = Some((Open::Sent(Call { command, deadline }), until));
+            channel.expiry = command.expiry;
+            channel.open = Some((Open::Sent(Call { command, deadline }), until));
         }
         request.poll_events();
     }
@@ -156,7 +157,7 @@ impl Client {
         let request = self.request.as_ref().filter(|_| !self.is_paused)?;
         let cx = cx(&self.nodes, now);
         let commands = self.nodes.indices().filter_map(|node| request.due(node, cx));
-        let timeouts = self.lines.iter().filter_map(|line| Some(line.open.as_ref()?.1));
+        let timeouts = self.channels.iter().filter_map(|channel| Some(channel.open.as_ref()?.1));
         let polled = (is_try && request.waits())
             .then(|| request.clone().poll_acquire(limit(is_try), None, cx));
         let limit = if let Some(Step::Until(limit)) = polled { Some(limit) } else { None };

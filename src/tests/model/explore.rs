@@ -13,7 +13,7 @@ use super::{
 };
 use crate::proto::request::Request;
 
-/// A little over a third of a span, so that three such steps outlast a vote or a grace.
+/// A little over a third of a lease period, so that three such steps outlast a vote or a grace.
 const STEP: u64 = 410;
 
 impl Model for Scenario {
@@ -52,12 +52,12 @@ impl Model for Scenario {
                 actions.push(Action::Poll(me));
             }
             let is_done = client.is(|request| request.is_finished(world.now));
-            for (node, line) in client.lines.iter().enumerate().filter(|_| !is_done) {
-                match line.fault {
+            for (node, channel) in client.channels.iter().enumerate().filter(|_| !is_done) {
+                match channel.fault {
                     Some(Fault::Cut | Fault::Jammed) => actions.push(Action::Heal(me, node)),
                     None => faults.extend([Action::Cut(me, node), Action::Jam(me, node)]),
                 }
-                if line.open.is_some() || !line.pushes.is_empty() {
+                if channel.open.is_some() || !channel.pushes.is_empty() {
                     faults.push(Action::Break(me, node));
                 }
             }
@@ -129,7 +129,7 @@ impl Model for Scenario {
             ForgottenVote,
             InheritedVote,
             UncountedVote,
-            ExemptRun
+            ExemptIncarnation
         );
         let sights = sights.into_iter().filter(|(sight, _)| self.shows.contains(sight));
         promises.into_iter().chain(sights.map(|(_, property)| property)).collect()
@@ -212,7 +212,7 @@ impl Chooser<Scenario> for RareFaults {
         0
     }
 
-    fn choose_action(&self, chance: &mut u64, _: &World, actions: &[Action]) -> usize {
+    fn choose_action(&self, rng: &mut u64, _: &World, actions: &[Action]) -> usize {
         let weight = |action: &Action| match action {
             Action::Deliver(..) | Action::Dial(..) => 60,
             Action::Start(_) | Action::Wait | Action::Push(..) | Action::Hear(..) => 30,
@@ -222,8 +222,8 @@ impl Chooser<Scenario> for RareFaults {
             Action::Restart(_) | Action::Leave(_) | Action::Pause(_) | Action::Finish => 2,
             Action::Cut(..) | Action::Jam(..) => 1,
         };
-        *chance = digest(chance);
-        let mut rest = *chance % actions.iter().map(weight).sum::<u64>();
+        *rng = digest(rng);
+        let mut rest = *rng % actions.iter().map(weight).sum::<u64>();
         let is_hit = |action| rest.checked_sub(weight(action)).map(|left| rest = left).is_none();
         actions.iter().position(is_hit).expect("less than the sum")
     }

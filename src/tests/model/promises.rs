@@ -24,7 +24,7 @@ pub(super) enum Promise {
     Exclusion,
     /// No two conflicting requests for a lock count one node.
     OneCount,
-    /// A vote that counts is on its node, unless the node has restarted within a span.
+    /// A vote that counts is on its node, unless the node has restarted within a lease period.
     CountedVoteStands,
     /// S2, S7: a token is above those of earlier conflicting leases; a permit's, of those granted before it asked.
     RisingTokens,
@@ -182,7 +182,7 @@ impl World {
 
     pub(super) fn shows(&self, sight: Sight) -> bool {
         let is_stray = |op| self.strays.iter().any(|(_, call)| call.command.op == op);
-        let any_line = |test: &dyn Fn(usize, &Client, usize) -> bool| {
+        let any_channel = |test: &dyn Fn(usize, &Client, usize) -> bool| {
             let mut clients = self.clients.iter().enumerate();
             clients.any(|(me, client)| (0..self.servers.len()).any(|node| test(me, client, node)))
         };
@@ -199,25 +199,25 @@ impl World {
             Sight::LostLease => {
                 self.clients.iter().any(|c| c.is(|r| matches!(r.ended(), Some(End::Lost(_)))))
             }
-            Sight::StalePush => any_line(&|_, client, node| {
-                let line = &client.lines[node];
-                line.pushes.iter().any(|push| push.stamp > 0 && push.stamp != line.stamp)
+            Sight::StalePush => any_channel(&|_, client, node| {
+                let channel = &client.channels[node];
+                channel.pushes.iter().any(|push| push.expiry > 0 && push.expiry != channel.expiry)
             }),
-            Sight::OvertakingPush => any_line(&|_, client, node| {
-                let line = &client.lines[node];
-                matches!(line.open, Some((Open::Answered(_), _)))
-                    && line.pushes.iter().any(|push| push.stamp == line.stamp)
+            Sight::OvertakingPush => any_channel(&|_, client, node| {
+                let channel = &client.channels[node];
+                matches!(channel.open, Some((Open::Answered(_), _)))
+                    && channel.pushes.iter().any(|push| push.expiry == channel.expiry)
             }),
             Sight::ForgottenVote => {
-                any_line(&|me, _, node| self.counts(me, node) && self.has(me, node) != Has::Vote)
+                any_channel(&|me, _, node| self.counts(me, node) && self.has(me, node) != Has::Vote)
             }
-            Sight::InheritedVote => any_line(&|me, client, node| {
+            Sight::InheritedVote => any_channel(&|me, client, node| {
                 in_grace(client, node) && self.counts(me, node) && self.has(me, node) == Has::Vote
             }),
-            Sight::UncountedVote => any_line(&|me, client, node| {
+            Sight::UncountedVote => any_channel(&|me, client, node| {
                 in_grace(client, node) && !self.counts(me, node) && self.has(me, node) == Has::Vote
             }),
-            Sight::ExemptRun => any_line(&|me, client, node| {
+            Sight::ExemptIncarnation => any_channel(&|me, client, node| {
                 let is_young = self.now < self.servers[node].started.plus(TIMING.restart_grace);
                 is_young && client.nodes.grace_end(node) == Time::ORIGIN && self.counts(me, node)
             }),
@@ -247,5 +247,5 @@ pub(super) enum Sight {
     InheritedVote,
     UncountedVote,
     /// A server counts although it has just started (R5).
-    ExemptRun,
+    ExemptIncarnation,
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::proto::{id::Kind, timing::Timing};
 
-/// The ttl, span, place and grace. It is short, so that few polls lie between a fault and its consequences.
+/// The ttl, lease period, place and grace. It is short, so that few polls lie between a fault and its consequences.
 pub(super) const TTL: Duration = Duration::from_millis(1200);
 
 pub(super) const TIMING: Timing = Timing {
@@ -204,7 +204,7 @@ pub(super) fn outages() -> Vec<Scenario> {
         "R5: a restart that a newcomer has missed" { restarts: 1, cuts: 1 }
             opening: BARE, newcomer: Some(1), shows: &[UncountedVote, AllServed];
         "R5: witnessed restarts of a new deployment" { restarts: 2 }
-            opening: BARE, is_new: true, shows: &[ExemptRun, UncountedVote];
+            opening: BARE, is_new: true, shows: &[ExemptIncarnation, UncountedVote];
         "R5: cold_start_grace" { restarts: 2, cuts: 1 }
             opening: BARE, newcomer: Some(1), cold_start_grace: true, shows: &[LostLease];
         "R6: a bare quorum and two restarts" { restarts: 2, cuts: 1 }
@@ -237,7 +237,7 @@ pub(super) fn storms() -> Vec<Scenario> {
         "one node" { restarts: 1, cuts: 1, pauses: 1, steps: 4 } nodes: 1;
         "no pushes" {} lie: Lie::TellsNobody;
         "a lazy caller" { steps: 6, jams: 1 } lazy: Some(0);
-        "a new deployment" { restarts: 2, cuts: 1, steps: 3 } is_new: true, shows: &[ExemptRun];
+        "a new deployment" { restarts: 2, cuts: 1, steps: 3 } is_new: true, shows: &[ExemptIncarnation];
         "a newcomer" { restarts: 1, cuts: 2, steps: 3 } newcomer: Some(2);
         "readers" { restarts: 1, cuts: 1, jams: 1, steps: 4 } asks: &[READ, WRITE, READ, WRITE], shows: &[TwoHolders];
         "tries" { restarts: 1, steps: 1 } asks: &[TRY, WRITE, TRY_READ, TRY], shows: &[Refusal];

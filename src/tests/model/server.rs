@@ -13,7 +13,7 @@ use crate::{
     proto::{
         id::Kind,
         message::{Command, List, Op, Push, Reply},
-        nodes::{Link, NodeClock, Run},
+        nodes::{Incarnation, Link, NodeClock},
         request::Request,
         time::Time,
     },
@@ -35,7 +35,7 @@ pub(super) enum Lie {
     RepeatsItsCounter,
     /// It gives later requests lower numbers.
     LetsNewcomersFirst,
-    /// Its pushes arrive with the stamp of the last command, whichever place got the vote.
+    /// Its pushes arrive with the expiry of the last command, whichever place got the vote.
     RestampsPushes,
     /// It claims to be as old as its first run.
     HidesItsRestart,
@@ -98,13 +98,13 @@ impl Server {
     /// What a handshake finds.
     pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> Link {
         let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
-        let run = Run {
+        let incarnation = Incarnation {
             id: self.restarts + 1,
             earliest_start: start,
             latest_start: start,
             is_successor: false,
         };
-        Link { epoch, run, clock: self.clock(now), pushes: true }
+        Link { epoch, incarnation, clock: self.clock(now), pushes: true }
     }
 
     /// Restarts without its last change if it keeps a backup, or else with no data.
@@ -144,8 +144,8 @@ impl Server {
         }
         let waiters = self.store.members(now, waiters).expect("a sorted set");
         match waiters.iter().find(|(_, other)| other == id) {
-            Some((stamp, _)) if *stamp > now => Has::Place,
-            Some((stamp, _)) if -stamp > now => Has::Vote,
+            Some((expiry, _)) if *expiry > now => Has::Place,
+            Some((expiry, _)) if -expiry > now => Has::Vote,
             _ => Has::Nothing,
         }
     }

@@ -37,7 +37,7 @@ pub(super) enum Action {
     Run(usize, usize),
     /// That answer arrives.
     Hear(usize, usize),
-    /// The nth push of a line arrives.
+    /// The nth push of a queue arrives.
     Push(usize, usize, usize),
     /// The same, and it will arrive again.
     Repeat(usize, usize, usize),
@@ -130,13 +130,13 @@ impl World {
             Action::Run(me, node) => self.run(me, node),
             Action::Hear(me, node) => self.hear(me, node),
             Action::Push(me, node, nth) | Action::Repeat(me, node, nth) => {
-                let line = &mut self.clients[me].lines[node];
-                let (mut push, epoch) = (line.pushes[nth], line.epoch);
+                let channel = &mut self.clients[me].channels[node];
+                let (mut push, epoch) = (channel.pushes[nth], channel.epoch);
                 if matches!(action, Action::Push(..)) {
-                    line.pushes.remove(nth);
+                    channel.pushes.remove(nth);
                 }
-                if self.scenario.lie == Lie::RestampsPushes && push.stamp > 0 {
-                    push.stamp = line.stamp;
+                if self.scenario.lie == Lie::RestampsPushes && push.expiry > 0 {
+                    push.expiry = channel.expiry;
                 }
                 self.clients[me]
                     .with(now, |request, cx| request.handle_push(node, epoch, push, cx));
@@ -147,13 +147,13 @@ impl World {
                 self.execute(node, &call);
             }
             Action::Cut(me, node) => {
-                self.clients[me].lines[node].fault = Some(Fault::Cut);
+                self.clients[me].channels[node].fault = Some(Fault::Cut);
                 self.clients[me].mishaps = u8::MAX;
                 self.reconnect(me, node);
             }
-            Action::Jam(me, node) => self.clients[me].lines[node].fault = Some(Fault::Jammed),
+            Action::Jam(me, node) => self.clients[me].channels[node].fault = Some(Fault::Jammed),
             Action::Heal(me, node) => {
-                if self.clients[me].lines[node].fault.take() == Some(Fault::Cut) {
+                if self.clients[me].channels[node].fault.take() == Some(Fault::Cut) {
                     self.reconnect(me, node);
                 }
             }
@@ -172,7 +172,7 @@ impl World {
                 self.strays.retain(|(other, _)| *other != node);
                 let strays = self.strays.clone();
                 for me in 0..self.clients.len() {
-                    if self.clients[me].lines[node].status.link.is_ok() {
+                    if self.clients[me].channels[node].status.link.is_ok() {
                         self.reconnect(me, node);
                     }
                 }
@@ -190,35 +190,35 @@ impl World {
         (0..self.servers.len()).for_each(|node| self.reconnect(me, node));
     }
 
-    /// Ends a line's connection, if it has one, and makes an attempt at the next.
+    /// Ends a queue's connection, if it has one, and makes an attempt at the next.
     fn reconnect(&mut self, me: usize, node: usize) {
         let (now, client) = (self.now, &mut *self.clients[me]);
         if !client.is_running {
             return;
         }
         self.strays.extend(client.fail(node, NodeError::Broken, now).map(|call| (node, call)));
-        let line = &mut client.lines[node];
-        line.pushes.clear();
-        let link = self.servers[node].link(line.epoch + 1, now, self.scenario.lie);
-        let link = Some(link).filter(|_| line.fault != Some(Fault::Cut));
+        let channel = &mut client.channels[node];
+        channel.pushes.clear();
+        let link = self.servers[node].link(channel.epoch + 1, now, self.scenario.lie);
+        let link = Some(link).filter(|_| channel.fault != Some(Fault::Cut));
         client.connect(node, link, self.scenario.cold_start_grace, now);
         self.go_on(me);
     }
 
-    /// Runs a line's command, and puts the answer on its way.
+    /// Runs a queue's command, and puts the answer on its way.
     fn run(&mut self, me: usize, node: usize) {
-        if let Some((Open::Sent(call), until)) = self.clients[me].lines[node].open.clone() {
+        if let Some((Open::Sent(call), until)) = self.clients[me].channels[node].open.clone() {
             let answer = self.execute(node, &call);
-            self.clients[me].lines[node].open = Some((answer, until));
+            self.clients[me].channels[node].open = Some((answer, until));
         }
     }
 
     fn execute(&mut self, node: usize, call: &Call) -> Open {
-        let listens = |me: &usize| self.clients[*me].lines[node].status.link.is_ok();
+        let listens = |me: &usize| self.clients[*me].channels[node].status.link.is_ok();
         let listeners = (0..self.clients.len()).filter(listens).map(|me| 1 << me).sum();
         let (reply, pushes) = self.servers[node].run(call, self.now, listeners, self.scenario.lie);
         for push in pushes.into_iter().filter(|push| listeners >> addressee(push) & 1 == 1) {
-            self.clients[addressee(&push)].lines[node].pushes.push(push);
+            self.clients[addressee(&push)].channels[node].pushes.push(push);
         }
         Open::Answered(reply)
     }
@@ -226,9 +226,9 @@ impl World {
     fn hear(&mut self, me: usize, node: usize) {
         let client = &mut *self.clients[me];
         if let (Some((Open::Answered(reply), _)), false) =
-            (client.lines[node].open.clone(), client.is_paused)
+            (client.channels[node].open.clone(), client.is_paused)
         {
-            client.lines[node].open = None;
+            client.channels[node].open = None;
             client.with(self.now, |request, cx| request.handle_reply(node, reply, cx));
             self.go_on(me);
         }
@@ -263,13 +263,15 @@ impl World {
         for me in 0..self.clients.len() {
             let client = &mut *self.clients[me];
             // Answers and heartbeats keep the readings of the clocks fresh.
-            for (line, server) in client.lines.iter_mut().zip(&self.servers) {
-                line.status.link.iter_mut().for_each(|link| link.clock = server.clock(now));
+            for (channel, server) in client.channels.iter_mut().zip(&self.servers) {
+                channel.status.link.iter_mut().for_each(|link| link.clock = server.clock(now));
             }
             client.update_nodes(self.scenario.cold_start_grace);
             for node in 0..self.servers.len() {
-                let line = &client.lines[node];
-                if !client.is_paused && line.open.as_ref().is_some_and(|(_, until)| *until <= now) {
+                let channel = &client.channels[node];
+                if !client.is_paused
+                    && channel.open.as_ref().is_some_and(|(_, until)| *until <= now)
+                {
                     let stray = client.fail(node, NodeError::TimedOut, now);
                     self.strays.extend(stray.map(|call| (node, call)));
                 }
@@ -288,16 +290,16 @@ impl World {
     pub(super) fn arrivals(&self) -> impl Iterator<Item = Action> {
         let clients = self.clients.iter().enumerate().filter(|(_, client)| client.is_running);
         clients.flat_map(|(me, client)| {
-            client.lines.iter().enumerate().flat_map(move |(node, line)| {
+            client.channels.iter().enumerate().flat_map(move |(node, channel)| {
                 let (flows, hears) =
-                    (line.fault.is_none(), line.fault.is_none() && !client.is_paused);
-                let call = match line.open {
-                    None if line.status.attempt.is_none() => Some(Action::Dial(me, node)),
+                    (channel.fault.is_none(), channel.fault.is_none() && !client.is_paused);
+                let call = match channel.open {
+                    None if channel.status.attempt.is_none() => Some(Action::Dial(me, node)),
                     Some((Open::Sent(_), _)) if flows => Some(Action::Deliver(me, node)),
                     Some((Open::Answered(_), _)) if hears => Some(Action::Hear(me, node)),
                     _ => None,
                 };
-                let pushes = 0..if hears { line.pushes.len() } else { 0 };
+                let pushes = 0..if hears { channel.pushes.len() } else { 0 };
                 call.into_iter().chain(pushes.map(move |nth| Action::Push(me, node, nth)))
             })
         })

@@ -40,7 +40,7 @@ fn a_batch_mixes_commands_and_one_that_fails_spares_the_rest() {
 }
 
 #[test]
-fn l2_a_line_is_served_although_another_has_used_the_budget_of_the_call() {
+fn l2_a_queue_is_served_although_another_has_used_the_budget_of_the_call() {
     let mut subject = Subject::new();
     subject.play(
         "
@@ -85,10 +85,10 @@ fn a_report_has_the_first_thousand_waiters() {
     assert_eq!((report.owner, report.waiting), (None, 0));
     subject.play("keys =>\n enqueue a => voted\n enqueue b*1001 => 1000 ahead for 10");
     let report = subject.inspect(&lock);
-    assert_eq!((report.waiting, report.line.len()), (1001, 1000));
-    let (last, number, left) = &report.line[999];
+    assert_eq!((report.waiting, report.queue.len()), (1001, 1000));
+    let (last, number, left) = &report.queue[999];
     assert_eq!(last, &**id("b0999").text());
-    assert!(report.line[998].1 < *number);
+    assert!(report.queue[998].1 < *number);
     assert!((4..=5).contains(&(left.as_secs() / 60)));
 }
 

@@ -6,7 +6,7 @@ use futures::future;
 use redis::{aio::ConnectionManager, cmd};
 use test_support::Server;
 
-use super::rig::{PATIENCE, Rig, until};
+use super::rig::{Rig, TIMEOUT, until};
 use crate::{
     error::NodeError,
     node::{codec::Invocation, url::Topology},
@@ -53,14 +53,14 @@ async fn s4_calls_that_time_out_do_nothing_later_and_short_ones_do_not_end_the_c
 #[tokio::test]
 async fn a_call_sends_nothing_until_it_is_polled_and_a_dropped_node_disconnects() {
     let (server, rig) = connected().await;
-    drop(rig.call(Op::Enqueue, "a", "r", PATIENCE));
+    drop(rig.call(Op::Enqueue, "a", "r", TIMEOUT));
     assert_eq!(rig.run(Op::Confirm, "a", "r").await, Ok(Reply::Gone));
     drop(rig);
     until(|| server.text(&["CLIENT", "LIST"]).lines().count() == 1).await;
 }
 
 #[tokio::test]
-async fn s5_a_restart_breaks_the_open_call_and_is_a_new_run() {
+async fn s5_a_restart_breaks_the_open_call_and_is_a_new_incarnation() {
     let (server, rig) = connected().await;
     let before = rig.link().expect("up");
     server.pause();
@@ -69,12 +69,14 @@ async fn s5_a_restart_breaks_the_open_call_and_is_a_new_run() {
     until(|| matches!(rig.link(), Err(NodeError::Down(_)))).await;
     server.restart();
     rig.back_after(before.epoch).await;
-    let after = rig.link().expect("up").run;
-    assert!(after.id != before.run.id && after.latest_start > before.run.latest_start);
+    let after = rig.link().expect("up").incarnation;
+    assert!(
+        after.id != before.incarnation.id && after.latest_start > before.incarnation.latest_start
+    );
 
     // A command for the old connection must not reach the new run (R6).
     let page = Invocation::list("", 0);
-    let deadline = rig.context.clock.now().plus(PATIENCE);
+    let deadline = rig.context.clock.now().plus(TIMEOUT);
     let stale = rig.node.call(before.epoch, page, deadline).await;
     assert_eq!(stale, Err(NodeError::Broken));
 }
@@ -121,6 +123,6 @@ async fn s5_an_answer_from_another_run_does_not_count_and_ends_the_session() {
     let answer = rig.lock("r").await;
     assert!(!is_unaware || answer == Err(NodeError::Broken), "{answer:?}");
     rig.back_after(before.epoch).await;
-    assert_ne!(rig.link().expect("up").run.id, before.run.id);
+    assert_ne!(rig.link().expect("up").incarnation.id, before.incarnation.id);
     rig.lock("s").await.expect("answered");
 }

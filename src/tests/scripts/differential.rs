@@ -50,9 +50,9 @@ const STEPS: [&str; 10] = [
 ];
 
 /// splitmix64.
-struct Chance(u64);
+struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -70,7 +70,7 @@ impl Chance {
             "ID" => ids,
             "KEY" => "a|b|c",
             "VALUE" => "id||7|1798000000123456|9223372036854775807",
-            "SPAN" => "0|-1|3600000|7200000|36000000",
+            "PERIOD" => "0|-1|3600000|7200000|36000000",
             "SCORE" => "-1798000000123|-7|0|0|5|1798000000123456",
             "MEMBER" => "|x|X|xy|y|é",
             "RANK" => "0|0|1|63|-1|-2|-9",
@@ -87,14 +87,14 @@ fn seeds() -> Range<u64> {
 
 /// Whether two replies are equal but for a few seconds in their durations. Counts are smaller, and times are larger.
 fn is_alike(one: &Value, other: &Value) -> bool {
-    let stamp = |text: &[u8]| {
+    let expiry = |text: &[u8]| {
         let number = str::from_utf8(text).ok()?.parse::<u64>().ok();
         number.filter(|number| number.checked_ilog10() == Some(12))
     };
     match (one, other) {
         // The end of a mark derives from a duration.
         (Value::BulkString(one), Value::BulkString(other)) if one != other => {
-            stamp(one).zip(stamp(other)).is_some_and(|(one, other)| one.abs_diff(other) < 20_000)
+            expiry(one).zip(expiry(other)).is_some_and(|(one, other)| one.abs_diff(other) < 20_000)
         }
         (Value::Int(one @ 1000..10_000_000_000), Value::Int(other)) => {
             one.abs_diff(*other) < 20_000
@@ -120,11 +120,11 @@ impl Pair {
         Self { real: Subject::new(), fake: Store::default(), now: 0, past: Vec::new() }
     }
 
-    fn begin(&mut self, seed: u64) -> Chance {
+    fn begin(&mut self, seed: u64) -> SeededRng {
         self.real.server.command(&["FLUSHALL"]);
         (self.fake, self.past) = (Store::default(), vec![format!("seed {seed}")]);
         self.now = self.real.micros() / 1000;
-        Chance(seed)
+        SeededRng(seed)
     }
 
     fn fake(&mut self, words: &[&str]) -> Result<Value, String> {
@@ -168,9 +168,9 @@ impl Pair {
 fn a_store_answers_commands_as_a_server_does() {
     let mut pair = Pair::new();
     for seed in seeds() {
-        let mut chance = pair.begin(seed);
+        let mut rng = pair.begin(seed);
         for _ in 0..200 {
-            let words = chance.words(&COMMANDS, "");
+            let words = rng.words(&COMMANDS, "");
             pair.past.push(words.join(" "));
             pair.command(&words);
             pair.compare(words[1]);
@@ -187,13 +187,13 @@ fn a_store_runs_the_scripts_as_a_server_does() {
             1 => ("a|B|c:shared|d:shared|E:shared", &keys[..4]),
             _ => ("a:1/3|b:2/3|c:1/3|d:1/2|E:1/3", &keys[4..]),
         };
-        let mut chance = pair.begin(seed);
+        let mut rng = pair.begin(seed);
         // With a hint of a month ahead, the microseconds of the clock never reach the counter.
         let hint = (pair.now + 50_000 * MINUTE) * 1000;
         for _ in 0..100 {
-            let words = chance.words(&STEPS, ids);
+            let words = rng.words(&STEPS, ids);
             pair.past.push(words.join(" "));
-            let (id, mut minutes) = (id(words[1]), || (2 + chance.below(1000)) * MINUTE);
+            let (id, mut minutes) = (id(words[1]), || (2 + rng.below(1000)) * MINUTE);
             let resource = resource_of(&id, "r");
             match words[0] {
                 "later" => {
@@ -211,10 +211,10 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                 }
                 _ => {
                     let command = pair.real.command(&words.join(" "));
-                    let (ttl, stamp) =
-                        (Duration::from_millis(minutes()), command.stamp + minutes());
-                    let floor = hint + chance.below(100);
-                    let command = Command { ttl, stamp, floor, hint, ..command };
+                    let (ttl, expiry) =
+                        (Duration::from_millis(minutes()), command.expiry + minutes());
+                    let floor = hint + rng.below(100);
+                    let command = Command { ttl, expiry, floor, hint, ..command };
                     pair.script(&Invocation::batch(&[command], 1 << 50));
                 }
             }

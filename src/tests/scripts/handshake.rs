@@ -56,11 +56,11 @@ async fn a_connection_names_its_run_its_start_and_its_clock() {
     let before = Clock::Boot.now();
     let rig = Rig::open(&server.url()).up().await;
     let link = rig.link().expect("up");
-    assert!(link.pushes && link.run.id != 0);
+    assert!(link.pushes && link.incarnation.id != 0);
     // It started a moment ago, and never seems older than it is by more than that.
-    assert!(link.run.latest_start.since(before) < Duration::from_secs(20));
-    assert!(before.since(link.run.latest_start) < Duration::from_secs(3));
-    assert!(link.run.earliest_start <= before);
+    assert!(link.incarnation.latest_start.since(before) < Duration::from_secs(20));
+    assert!(before.since(link.incarnation.latest_start) < Duration::from_secs(3));
+    assert!(link.incarnation.earliest_start <= before);
     let theirs = link.clock.at(Clock::Boot.now(), 0.01) / 1000;
     assert!((0..5000).contains(&(Clock::Boot.unix_millis() - theirs)), "a lower bound");
     let channels = server.command(&["PUBSUB", "CHANNELS", "*"]);
@@ -170,7 +170,7 @@ async fn a_cluster_without_slots_is_down() {
 }
 
 #[tokio::test]
-async fn a_lone_server_gets_no_marker_and_no_script_for_one() {
+async fn a_lone_server_gets_no_term_record_and_no_script_for_one() {
     let server = Server::start();
     let _rig = Rig::open(&server.url()).up().await;
     let known = server.command(&["SCRIPT", "EXISTS", Script::List.hash(), Script::Term.hash()]);

@@ -23,7 +23,7 @@ fn s4_a_confirmation_never_shortens_a_vote_and_never_creates_one() {
 }
 
 #[test]
-fn l5_a_repair_takes_a_free_vote_before_the_line() {
+fn l5_a_repair_takes_a_free_vote_before_the_queue() {
     play(
         "
         enqueue a       => voted
@@ -35,7 +35,7 @@ fn l5_a_repair_takes_a_free_vote_before_the_line() {
 }
 
 #[test]
-fn l5_a_repair_waits_first_in_line_and_prompts_the_owners() {
+fn l5_a_repair_waits_first_in_queue_and_prompts_the_owners() {
     play(
         "
         enqueue b #5   => voted

@@ -53,7 +53,7 @@ fn f5_a_reader_waits_behind_a_writer_but_a_repair_joins() {
         enqueue w        => 0 ahead for 10
         -- What is in this reader's way is the writer's place (F3).
         enqueue b:shared => 1 ahead for 5
-        try c:shared     => refused for 10 [a line]
+        try c:shared     => refused for 10 [a queue]
         repair d:shared ttl=9 => voted
         release w        => released, push b
         state            => a:10 d:9 b:8 |",

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// How long a test waits for what must come.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Settings under which a node is given up soon.
 pub(super) fn impatient() -> Settings {
@@ -100,16 +100,16 @@ impl Rig {
     pub(super) fn call(&self, op: Op, request: &str, name: &str, timeout: Duration) -> PendingCall {
         let (id, now, link) = (id(request), self.context.clock.now(), self.link().ok());
         let millis = link.map_or(0, |link| link.clock.at(now, 0.0) / 1000);
-        let (resource, ttl, stamp) = (resource_of(&id, name), id.span(), (millis + 600_000) | 1);
+        let (resource, ttl, expiry) = (resource_of(&id, name), id.period(), (millis + 600_000) | 1);
         let (number, since) = (None, None);
         let command =
-            Command { op, resource, id, number, floor: 0, hint: 0, ttl, stamp, since, timeout };
+            Command { op, resource, id, number, floor: 0, hint: 0, ttl, expiry, since, timeout };
         let batch = Invocation::batch(&[command], millis + as_millis(timeout));
         self.node.call(link.map_or(0, |link| link.epoch), batch, now.plus(timeout))
     }
 
     pub(super) async fn run(&self, op: Op, request: &str, name: &str) -> Result<Reply, NodeError> {
-        codec::replies(&self.call(op, request, name, PATIENCE).await?).remove(0)
+        codec::replies(&self.call(op, request, name, TIMEOUT).await?).remove(0)
     }
 
     /// Asks for a lock that must be free.
@@ -131,5 +131,5 @@ pub(super) async fn until(condition: impl Fn() -> bool) {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(PATIENCE, wait).await.expect("in time");
+    timeout(TIMEOUT, wait).await.expect("in time");
 }

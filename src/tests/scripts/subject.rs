@@ -35,7 +35,7 @@ pub(super) const MINUTE: u64 = 60_000;
 
 /// The minutes of a vote that a command asks for, of one that is handed over, and of a place.
 const TTL: u64 = 10;
-const SPAN: u64 = 8;
+const PERIOD: u64 = 8;
 const PLACE: u64 = 5;
 
 /// Plays a transcript on a new server.
@@ -132,7 +132,7 @@ impl Subject {
             floor: 0,
             hint: 0,
             ttl: Duration::from_millis(option("ttl=").map_or(TTL * MINUTE, millis)),
-            stamp: (now + place).next_multiple_of(4)
+            expiry: (now + place).next_multiple_of(4)
                 + u64::from(!words.contains(&"polls"))
                 + 2 * u64::from(words.contains(&"far")),
             since: option("since=").map(|ago| now - millis(ago)),
@@ -171,7 +171,8 @@ impl Subject {
             _ => self.commands(step),
         };
         let mut result = show_answer(&answer.expect("an answer"));
-        let (prompts, votes): (Vec<_>, _) = self.pushes().into_iter().partition(|it| it.stamp == 0);
+        let (prompts, votes): (Vec<_>, _) =
+            self.pushes().into_iter().partition(|it| it.expiry == 0);
         for (word, pushes) in [("push", votes), ("prompt", prompts)] {
             if !pushes.is_empty() {
                 let names = pushes.iter().map(|push| name_of(push.request));
@@ -209,7 +210,7 @@ impl Subject {
             format!("{}:{}", show_id(id), minutes(left.as_millis() as i64))
         };
         let votes = show_names(report.owner.iter().chain(&report.shared).map(vote).collect());
-        let line = show_names(report.line.iter().map(|(id, ..)| show_id(id)).collect());
+        let line = show_names(report.queue.iter().map(|(id, ..)| show_id(id)).collect());
         format!("{votes} | {line}").trim().to_owned()
     }
 }
@@ -219,8 +220,8 @@ pub(super) fn id(name: &str) -> HolderId {
     let (kind, name) = Kind::split(name);
     let mut bytes = [0; 16];
     bytes[..name.len()].copy_from_slice(name.as_bytes());
-    let span = Duration::from_millis(SPAN * MINUTE);
-    HolderId::new(Uuid::from_bytes(bytes), &client_of(name), None, kind, span, 1_700_000_000_000)
+    let period = Duration::from_millis(PERIOD * MINUTE);
+    HolderId::new(Uuid::from_bytes(bytes), &client_of(name), None, kind, period, 1_700_000_000_000)
 }
 
 pub(super) fn client_of(name: &str) -> ClientId {

@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{
-    chance::Chance,
     faults::{
         BACK, COLD, CRASH, DEATH, DELAY, EMPTY, FLUSH, FOREIGN, FORWARD, HUNG, ISLAND, LONG_PAUSE,
         LOSS, MEDDLED, OLD, ONE_WAY, PARTITION, PAUSE, PUSHES, RESET, STALE, STARVED,
     },
     history::{Ms, What},
     life::Part,
+    rng::SeededRng,
     run::CLOCKS_APART,
     world::{Sim, World},
 };
@@ -22,19 +22,19 @@ const SNAPSHOTS: usize = 24;
 
 /// Has one node lose keys, or its clock moved, until `end`, while all else is well: but only when every lease
 /// should stand on all nodes, since that is when one node can do no harm.
-pub(super) async fn meddle(sim: Sim, mut chance: Chance, end: Ms) {
-    let node = chance.below(sim.with(|world| world.servers.len()) as u64) as usize;
-    let kind = chance.below(5);
+pub(super) async fn meddle(sim: Sim, mut rng: SeededRng, end: Ms) {
+    let node = rng.below(sim.with(|world| world.servers.len()) as u64) as usize;
+    let kind = rng.below(5);
     while sim.now() < end {
-        sleep(chance.millis(1500)).await;
+        sleep(rng.millis(1500)).await;
         sim.look_at_guards();
         sim.with(|world| {
             if world.is_whole() {
-                let resource = chance.below(2) as usize;
+                let resource = rng.below(2) as usize;
                 match kind {
                     0 | 1 => delete(world, node, resource),
                     2 => flush(world, node),
-                    3 => step(world, node, chance.between(10_000, 3_600_000)),
+                    3 => step(world, node, rng.between(10_000, 3_600_000)),
                     _ => {}
                 }
             }
@@ -84,47 +84,47 @@ pub(super) fn starve(world: &mut World, client: usize, part: Part, lasts: Ms, on
 }
 
 /// Lets faults befall the world until `end`. `beyond` is the one fault of this run that voids promises.
-pub(super) async fn run(sim: Sim, mut chance: Chance, end: Ms, beyond: Option<&'static str>) {
-    let fierce = chance.pick(&[1, 1, 2, 4]);
+pub(super) async fn run(sim: Sim, mut rng: SeededRng, end: Ms, beyond: Option<&'static str>) {
+    let fierce = rng.pick(&[1, 1, 2, 4]);
     // When each node's memory can be relied on again: a majority remembers at any time.
     let mut sound_from = vec![0; sim.with(|world| world.servers.len())];
     while sim.now() < end {
-        sleep(chance.millis(900 / fierce)).await;
-        let lasts = chance.between(20, chance.clone().pick(&[200, 1500, 3000]));
+        sleep(rng.millis(900 / fierce)).await;
+        let lasts = rng.between(20, rng.clone().pick(&[200, 1500, 3000]));
         sim.with(|world| {
-            if beyond.is_some() && chance.is(25) {
-                exceed(world, &mut chance, beyond.unwrap_or_default());
+            if beyond.is_some() && rng.is(25) {
+                exceed(world, &mut rng, beyond.unwrap_or_default());
             } else {
-                befall(world, &mut chance, lasts, &mut sound_from);
+                befall(world, &mut rng, lasts, &mut sound_from);
             }
         });
     }
 }
 
-fn befall(world: &mut World, chance: &mut Chance, lasts: Ms, sound_from: &mut [Ms]) {
-    let node = chance.below(world.servers.len() as u64) as usize;
-    let client = chance.below(world.routes.len() as u64) as usize;
+fn befall(world: &mut World, rng: &mut SeededRng, lasts: Ms, sound_from: &mut [Ms]) {
+    let node = rng.below(world.servers.len() as u64) as usize;
+    let client = rng.below(world.routes.len() as u64) as usize;
     let on = format!("client {client}, node {node}, {lasts} ms");
     let mut now = world.routes[client][node].link.clone();
-    match chance.below(23) {
+    match rng.below(23) {
         0 => {
-            now.delay = Duration::ZERO..=Duration::from_millis(chance.pick(&[20, 100, 400, 1500]));
+            now.delay = Duration::ZERO..=Duration::from_millis(rng.pick(&[20, 100, 400, 1500]));
             impair(world, DELAY, (client, node), now, lasts);
         }
         1 => {
-            now.loss = chance.pick(&[10, 30, 80]);
+            now.loss = rng.pick(&[10, 30, 80]);
             impair(world, LOSS, (client, node), now, lasts);
         }
         2 => impair(world, PARTITION, (client, node), cut(now), lasts),
         3 => {
-            now.blocks_commands = chance.is(50);
+            now.blocks_commands = rng.is(50);
             now.blocks_replies = !now.blocks_commands;
             impair(world, ONE_WAY, (client, node), now, lasts);
         }
         4 | 5 => {
-            now.push_loss = chance.pick(&[0, 0, 50, 100]);
-            now.push_repeats = chance.pick(&[0, 50]);
-            now.most_push_delay = Duration::from_millis(chance.pick(&[0, 50, 500, 3000]));
+            now.push_loss = rng.pick(&[0, 0, 50, 100]);
+            now.push_repeats = rng.pick(&[0, 50]);
+            now.most_push_delay = Duration::from_millis(rng.pick(&[0, 50, 500, 3000]));
             impair(world, PUSHES, (client, node), now, lasts);
         }
         6 => {
@@ -142,26 +142,25 @@ fn befall(world: &mut World, chance: &mut Chance, lasts: Ms, sound_from: &mut [M
             world.fault(RESET, on);
             world.reset(client, node);
             // Again and again, while requests are under way.
-            for _ in 0..chance.pick(&[0, 0, 20]) {
-                let wait = chance.below(lasts);
+            for _ in 0..rng.pick(&[0, 0, 20]) {
+                let wait = rng.below(lasts);
                 world.after(wait, move |world| world.reset(client, node));
             }
         }
         9..=11 => hang(world, node, lasts, on),
         12..=14 if may_forget(world, node, sound_from) => {
-            let memory =
-                chance.pick(&[Memory::Empty, Memory::Empty, Memory::LastSecond, Memory::Old]);
-            let down = if chance.is(50) { 0 } else { lasts };
+            let memory = rng.pick(&[Memory::Empty, Memory::Empty, Memory::LastSecond, Memory::Old]);
+            let down = if rng.is(50) { 0 } else { lasts };
             let sound = world.now() + down + world.history.settings.grace + 1500;
             sound_from[node] = sound;
             crash(world, node, down, memory, on);
         }
         15..=17 if !world.lives[client].is_paused() => pause(world, client, lasts, on),
         20..=22 => {
-            let part = chance.pick(&[Part::Own, Part::Own, Part::Callers]);
+            let part = rng.pick(&[Part::Own, Part::Own, Part::Callers]);
             starve(world, client, part, lasts, on);
         }
-        18 if chance.is(30) && living(world) > 2 => die(world, client, on),
+        18 if rng.is(30) && living(world) > 2 => die(world, client, on),
         _ => {}
     }
 }
@@ -240,7 +239,7 @@ pub(super) fn crash(world: &mut World, node: usize, down: Ms, memory: Memory, on
     let snapshot = match memory {
         Memory::Empty => None,
         Memory::LastSecond => kept.checked_sub(2),
-        Memory::Old => Some(world.chance.below(kept as u64) as usize),
+        Memory::Old => Some(world.rng.below(kept as u64) as usize),
     };
     let server = &mut world.servers[node];
     let store = snapshot.and_then(|place| server.snapshots.get(place));
@@ -310,23 +309,23 @@ pub(super) fn die(world: &mut World, client: usize, on: String) {
 }
 
 /// The faults that void promises.
-fn exceed(world: &mut World, chance: &mut Chance, fault: &'static str) {
+fn exceed(world: &mut World, rng: &mut SeededRng, fault: &'static str) {
     let nodes = world.servers.len() as u64;
-    let node = chance.below(nodes) as usize;
+    let node = rng.below(nodes) as usize;
     let on = format!("node {node}");
     match fault {
         FORWARD => {
             world.fault(fault, on);
-            world.servers[node].change(|it| it.step += chance.between(100_000, 5_000_000) as i64);
+            world.servers[node].change(|it| it.step += rng.between(100_000, 5_000_000) as i64);
         }
         BACK
             // No more than that in all, or S2 goes, too.
             if world.servers[node].read(|it| it.step) > -400_000 => {
                 world.fault(fault, on);
-                world.servers[node].change(|it| it.step -= chance.between(10_000, 300_000) as i64);
+                world.servers[node].change(|it| it.step -= rng.between(10_000, 300_000) as i64);
             }
         FLUSH => {
-            let all = chance.is(30);
+            let all = rng.is(30);
             for node in (0..nodes as usize).filter(|other| all || *other == node) {
                 world.fault(fault, format!("node {node}"));
                 world.servers[node].change(|server| server.store = Store::default());

@@ -16,14 +16,14 @@ pub(super) const EXPECTED: &[&str] = &[
     "batch of several",
     "vote given back",
     "vote repaired",
-    "holder in line with number 0",
+    "holder in the queue with number 0",
     "lease gone",
     "outranked",
     "scan answered",
     "try refused without a place",
     "waiter removed for not listening",
     "shared votes side by side",
-    "line full",
+    "queue full",
     "shutdown amid the work",
 ];
 
@@ -41,7 +41,7 @@ pub(super) fn count_reply(name: &str, reply: &Reply) {
     count(match (name, reply) {
         ("give back", _) => "vote given back",
         ("repair", Reply::Voted { .. }) => "vote repaired",
-        ("repair", Reply::Waiting { .. }) => "holder in line with number 0",
+        ("repair", Reply::Waiting { .. }) => "holder in the queue with number 0",
         (_, Reply::Gone) => "lease gone",
         (_, Reply::Voted { outranked: true, .. }) => "outranked",
         (_, Reply::Voted { owners: Some(_), .. }) => "scan answered",

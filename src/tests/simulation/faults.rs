@@ -72,7 +72,7 @@ pub(super) const VOIDING: &[Fault] = &[
     Fault {
         name: FOREIGN,
         voids: &["F1", "F4", "verdicts", "whole lease"],
-        why: "That client ignores the line.",
+        why: "That client ignores the queue.",
     },
     Fault {
         name: OTHER_LISTS,

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::chance::call_of;
+use super::rng::call_of;
 
 /// Milliseconds of virtual time.
 pub(super) type Ms = u64;
@@ -74,17 +74,17 @@ impl Settings {
     }
 
     /// For how long a vote of `ttl` is trusted at a time, and how long the place of such a request lasts.
-    pub(super) fn span(&self, ttl: Ms) -> Ms {
+    pub(super) fn period(&self, ttl: Ms) -> Ms {
         ttl.min(self.grace)
     }
 
-    pub(super) fn place(&self, ttl: Ms) -> Ms {
-        self.ephemeral.min(self.span(ttl))
+    pub(super) fn waiter_ttl(&self, ttl: Ms) -> Ms {
+        self.ephemeral.min(self.period(ttl))
     }
 
     /// What can be trusted of a lease of `ttl`.
-    pub(super) fn trusted(&self, ttl: Ms) -> Ms {
-        self.span(ttl).saturating_sub(self.span(ttl) * self.drift / 1000 + 2)
+    pub(super) fn valid(&self, ttl: Ms) -> Ms {
+        self.period(ttl).saturating_sub(self.period(ttl) * self.drift / 1000 + 2)
     }
 
     /// When the client surely counts a node that started at `started`. Servers report their uptime in whole seconds.
@@ -96,12 +96,12 @@ impl Settings {
     /// within `node_timeout`.
     pub(super) fn answers_in_time(&self, ttl: Ms) -> bool {
         // With what timers, and times in whole milliseconds, are coarser than that.
-        self.round_trip() + 8 < self.node_timeout.min(self.trusted(ttl) / 3)
+        self.round_trip() + 8 < self.node_timeout.min(self.valid(ttl) / 3)
     }
 
     /// Whether the place of a request for `ttl` is kept for three round trips, less what cannot be trusted of that.
     pub(super) fn waits_in_time(&self, ttl: Ms) -> bool {
-        self.answers_in_time(self.place(ttl))
+        self.answers_in_time(self.waiter_ttl(ttl))
     }
 
     /// Of each setting the larger.
@@ -131,7 +131,7 @@ pub(super) struct Call {
     pub(super) client: usize,
     pub(super) resource: usize,
     pub(super) kind: Kind,
-    /// What it asked for first: no place in line is kept for longer.
+    /// What it asked for first: no place in the queue is kept for longer.
     pub(super) first: Ms,
     /// What its renewals ask for.
     pub(super) ttl: Ms,
@@ -249,7 +249,7 @@ pub(super) enum What {
         node: usize,
         up_since: Ms,
     },
-    /// It stands in line on `node` with this number.
+    /// It stands in the queue on `node` with this number.
     Lines {
         call: u16,
         node: usize,

@@ -16,7 +16,6 @@
 // A test may fail by panicking.
 #![allow(clippy::unwrap_used)]
 
-mod chance;
 mod chaos;
 mod count;
 mod failovers;
@@ -25,6 +24,7 @@ mod history;
 mod life;
 mod processes;
 mod promises;
+mod rng;
 mod routes;
 mod run;
 mod scenarios;
@@ -34,7 +34,7 @@ mod whole;
 mod work;
 mod world;
 
-pub(super) use self::chance::seed_uuids;
+pub(super) use self::rng::seed_uuids;
 use self::sweep::sweep;
 
 #[test]

@@ -23,11 +23,11 @@ use test_support::{
 use tokio::time::sleep;
 
 use super::{
-    chance::Chance,
     failovers::hold,
     history::{Call, History, Kind, Ms, Note, Settings, What},
     life::Life,
     promises,
+    rng::SeededRng,
     work::Worker,
     world::Sim,
 };
@@ -55,14 +55,14 @@ async fn client_process() {
     thread::spawn(|| std::process::exit(std::io::stdin().lines().count() as i32));
     let builder = FifoRedlock::builder().nodes([urls]).restart_grace(GRACE).address_lag(GRACE / 2);
     let redlock = builder.cold_start_grace(true).connect_lazy().unwrap();
-    let (mut network, mut chance) = (Network::new(), Chance::new(std::process::id().into()));
+    let (mut network, mut rng) = (Network::new(), SeededRng::new(std::process::id().into()));
     network.clock = Clock::Boot;
-    let sim = Sim::new(&network, chance.fork(), Settings::default(), Vec::new());
+    let sim = Sim::new(&network, rng.fork(), Settings::default(), Vec::new());
     sim.with(|world| {
         (world.lives, world.history.own) = (vec![Life::default()], vec![Settings::default()])
     });
     for _ in 0..12 {
-        let worker = Worker::of_every_kind(&sim, 0, &redlock, chance.fork(), &[300, 1000], Ms::MAX);
+        let worker = Worker::of_every_kind(&sim, 0, &redlock, rng.fork(), &[300, 1000], Ms::MAX);
         tokio::spawn(Worker { longest_hold: 5, ..worker }.run());
     }
     tokio::spawn(hold_through_faults(sim.clone(), redlock));
@@ -255,11 +255,11 @@ async fn a_cluster_hands_over_moves_the_slot_and_crashes() {
     for _ in rounds() {
         let cluster = Cluster::start(3).await;
         let clients = Clients::start(cluster.shards[0].primary.url()).await;
-        let marker = cluster.marker();
-        let (shard, other) = cluster.shard_of(&marker);
+        let record = cluster.record();
+        let (shard, other) = cluster.shard_of(&record);
         shard.fail_over().await;
         clients.check().await;
-        move_slot(&marker, &shard.replica, &other.primary, Duration::from_millis(50)).await;
+        move_slot(&record, &shard.replica, &other.primary, Duration::from_millis(50)).await;
         clients.check().await;
         cluster.crash(other).await;
         clients.check().await;

@@ -65,7 +65,7 @@ impl Sim {
                 if route.connection == connection && !(route.is_new && is_down) {
                     continue;
                 }
-                if status.link == Err(NodeError::Down("no answer in time".to_owned())) {
+                if status.link == Err(NodeError::Down("no reply in time".to_owned())) {
                     count("connection replaced after timeouts");
                 }
                 (route.connection, route.connected, route.healthy) = (connection, now, None);
@@ -137,8 +137,8 @@ impl World {
         network.change(|state| {
             for connection in connections(state, client, node) {
                 connection.replies = [(now, None)].into();
-                let most = self.chance.pick(&[0, 10, 100, 4000]);
-                let (is_lost, later) = (self.chance.is(33), self.chance.millis(most));
+                let most = self.rng.pick(&[0, 10, 100, 4000]);
+                let (is_lost, later) = (self.rng.is(33), self.rng.millis(most));
                 if !connection.commands.is_empty() {
                     count(if is_lost {
                         "reset, command lost"
@@ -149,8 +149,8 @@ impl World {
                 connection.commands.retain(|(_, command)| !is_lost && command.is_some());
                 connection.commands.iter_mut().for_each(|(at, _)| *at = at.saturating_add(later));
                 // The server may notice much later, and meanwhile sends pushes that nobody reads.
-                let most = self.chance.pick(&[0, NOTICED]);
-                connection.commands.push_back((now + self.chance.millis(most), None));
+                let most = self.rng.pick(&[0, NOTICED]);
+                connection.commands.push_back((now + self.rng.millis(most), None));
                 if !is_lost && !later.is_zero() {
                     connection.channel = None;
                 }

@@ -5,17 +5,17 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    chance::{self, Chance},
     chaos,
     count::{self, Counts},
     faults::{self, ONE_MORE, OTHER_LISTS, RATE},
     history::{History, Ms, Note, Settings, Violation, What},
     life::{self, Life, Part},
     promises,
+    rng::{self, SeededRng},
     routes::{self, Route},
     scenarios,
     server::Server,
-    work::{Attic, Cut, Worker},
+    work::{Cut, LeakedFutures, Worker},
     world::Sim,
 };
 use crate::{
@@ -48,26 +48,26 @@ pub(super) struct Outcome {
 
 /// Runs `seed` from beginning to end.
 pub(super) fn run(seed: u64) -> Outcome {
-    let mut chance = Chance::new(seed);
+    let mut rng = SeededRng::new(seed);
     let voiding = faults::VOIDING.iter().map(|fault| fault.name);
     let voiding: Vec<_> = voiding.filter(|fault| *fault != OTHER_LISTS).collect();
-    let beyond = chance.is(25).then(|| chance.pick(&voiding));
+    let beyond = rng.is(25).then(|| rng.pick(&voiding));
     // Drawn apart, so that all other runs are what they would be without.
-    let lists = match Chance::new(!seed).below(100) {
+    let lists = match SeededRng::new(!seed).below(100) {
         0..6 if beyond.is_none() => Some(ONE_MORE),
         6..9 => Some(OTHER_LISTS),
         _ => None,
     };
     let beyond = lists.filter(|lists| *lists == OTHER_LISTS).or(beyond);
-    let readers = Chance::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
-    let history = in_virtual_time(seed, play(chance, beyond, lists, readers));
+    let readers = SeededRng::new(!seed).fork().pick(&[0, 0, 0, 30, 70]);
+    let history = in_virtual_time(seed, play(rng, beyond, lists, readers));
     let violations = promises::violations(&history).filter(|it| is_checked(it.promise, beyond));
     Outcome { violations: violations.collect(), history, counts: count::take(), beyond }
 }
 
 /// Plays a run on a runtime of its own, with the uuids of `seed`.
 pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) -> History {
-    chance::seed_uuids(seed);
+    rng::seed_uuids(seed);
     life::follow_spawns();
     count::take();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -81,7 +81,7 @@ pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) ->
 }
 
 /// A client as the run sees it.
-pub(super) struct Party {
+pub(super) struct Process {
     pub(super) redlock: FifoRedlock,
     pub(super) life: Life,
 }
@@ -96,22 +96,22 @@ pub(super) struct Stage {
 }
 
 async fn play(
-    mut chance: Chance,
+    mut rng: SeededRng,
     beyond: Option<&'static str>,
     lists: Option<&'static str>,
     readers: u64,
 ) -> History {
-    let nodes = if chance.is(6) { 1 } else { chance.pick(&[3, 3, 3, 5]) };
+    let nodes = if rng.is(6) { 1 } else { rng.pick(&[3, 3, 3, 5]) };
     let nodes = match lists {
-        Some(ONE_MORE) => chance.pick(&[3, 4, 5]),
+        Some(ONE_MORE) => rng.pick(&[3, 4, 5]),
         Some(_) => 4,
         None => nodes,
     };
-    let ephemeral = chance.pick(&[600, 900, 1500]);
+    let ephemeral = rng.pick(&[600, 900, 1500]);
     // The clocks are equal in some runs, so that a factor of zero is right.
     let rates = match beyond {
         Some(RATE) => 80_000,
-        _ => chance.pick(&[0, 4_500, 4_500]),
+        _ => rng.pick(&[0, 4_500, 4_500]),
     };
     let settings = Settings {
         nodes,
@@ -119,32 +119,31 @@ async fn play(
         // The least that any client has.
         quorum: (nodes - usize::from(lists.is_some())) / 2 + 1,
         ephemeral,
-        node_timeout: chance.pick(&[60, 120, 250]),
-        poll: chance.pick(&[40, 100, 200]),
-        grace: chance.pick(&[1100, 1500, 3000, 6000, 12_000, 12_000]),
+        node_timeout: rng.pick(&[60, 120, 250]),
+        poll: rng.pick(&[40, 100, 200]),
+        grace: rng.pick(&[1100, 1500, 3000, 6000, 12_000, 12_000]),
         drift: 10,
-        delay: chance.pick(&[1, 2, 2, 5, 5, 10]),
-        room: chance.pick(&[1, 2, 64, 64, 64]),
+        delay: rng.pick(&[1, 2, 2, 5, 5, 10]),
+        room: rng.pick(&[1, 2, 64, 64, 64]),
         polled: 0,
         retry: 50,
         attempts: 1,
     };
     // Nothing befalls nodes and network then: what is promised of healthy nodes is seen all the time.
-    let quiet = beyond.is_none() && chance.is(30);
-    let apart =
-        if chance.is(80) { settings.clocks_apart().max(CLOCKS_APART) } else { CLOCKS_APART };
+    let quiet = beyond.is_none() && rng.is(30);
+    let apart = if rng.is(80) { settings.clocks_apart().max(CLOCKS_APART) } else { CLOCKS_APART };
     let network = Network::new();
     let servers = (0..nodes)
         .map(|_| {
-            let rate = chance.below(2 * rates + 1) as i64 - rates as i64;
+            let rate = rng.below(2 * rates + 1) as i64 - rates as i64;
             let apart = 1000 * apart;
-            Server::new(&network, rate, chance.below(apart + 1) as i64 - apart as i64 / 2)
+            Server::new(&network, rate, rng.below(apart + 1) as i64 - apart as i64 / 2)
         })
         .collect();
     let stage = Stage {
-        sim: Sim::new(&network, chance.fork(), settings.clone(), servers),
+        sim: Sim::new(&network, rng.fork(), settings.clone(), servers),
         sound: routes::link((
-            chance.pick(&[0, 1, settings.delay]).min(settings.delay),
+            rng.pick(&[0, 1, settings.delay]).min(settings.delay),
             settings.delay,
         )),
         settings,
@@ -159,9 +158,9 @@ async fn play(
     let memory = tokio::spawn(chaos::remember(sim.clone()));
     sleep(Duration::from_millis(START)).await;
 
-    let patience = Some(chance.pick(&[10, 60]));
-    let parties = (0..chance.between(2, 4)).map(|client| {
-        let mut settings = stage.draw(&mut chance, rates == 0);
+    let patience = Some(rng.pick(&[10, 60]));
+    let processes = (0..rng.between(2, 4)).map(|client| {
+        let mut settings = stage.draw(&mut rng, rates == 0);
         settings.lacks = match lists {
             Some(ONE_MORE) => (client % 2 == 1).then_some(nodes / 2),
             Some(_) => Some(client as usize % (nodes - 1)),
@@ -170,52 +169,52 @@ async fn play(
         settings.quorum = settings.listed() / 2 + 1;
         stage.enter(settings, patience)
     });
-    let mut parties: Vec<Party> = parties.collect();
-    let attic = Attic::default();
-    let end = sim.now() + chance.between(3000, 9000);
-    let resources = chance.between(1, 2);
+    let mut processes: Vec<Process> = processes.collect();
+    let leaked = LeakedFutures::default();
+    let end = sim.now() + rng.between(3000, 9000);
+    let resources = rng.between(1, 2);
     // Some are above the grace.
     let ttls = [100, 150, 400, 1000, 2500, 5000, 10_000];
     let ttls: Vec<Ms> = ttls.into_iter().filter(|ttl| *ttl <= 4 * stage.settings.grace).collect();
     // A quiet run flushes a node while all locks are whole, and does not know that of permits.
-    let permits = if quiet { 0 } else { chance.pick(&[0, 0, 0, 20, 100]) };
-    let limits = chance.pick::<&[u32]>(&[&[1], &[2], &[2], &[3], &[5], &[1, 2], &[2, 3, 4]]);
+    let permits = if quiet { 0 } else { rng.pick(&[0, 0, 0, 20, 100]) };
+    let limits = rng.pick::<&[u32]>(&[&[1], &[2], &[2], &[3], &[5], &[1, 2], &[2, 3, 4]]);
     if lists == Some(ONE_MORE) {
         sim.with(|world| world.fault(ONE_MORE, "in this run".into()));
     }
     let mut workers = Vec::new();
-    for (client, party) in parties.iter().enumerate() {
-        for _ in 0..chance.between(1, 3) {
+    for (client, party) in processes.iter().enumerate() {
+        for _ in 0..rng.between(1, 3) {
             let worker = Worker {
                 sim: sim.clone(),
                 client,
                 redlock: party.redlock.clone(),
                 life: party.life.clone(),
-                chance: chance.fork(),
+                rng: rng.fork(),
                 resources,
                 readers,
                 permits,
                 limits,
                 ttls: ttls.clone(),
                 longest_hold: 4000,
-                attic: attic.clone(),
+                leaked: leaked.clone(),
                 end,
             };
             workers.push(tokio::spawn(party.life.gate(Part::Callers, Box::pin(worker.run()))));
         }
     }
-    if chance.is(6) {
-        let party = &parties[chance.below(parties.len() as u64) as usize];
-        let shuts = shuts_down(party.redlock.clone(), chance.fork(), end - sim.now());
+    if rng.is(6) {
+        let party = &processes[rng.below(processes.len() as u64) as usize];
+        let shuts = shuts_down(party.redlock.clone(), rng.fork(), end - sim.now());
         workers.push(tokio::spawn(party.life.gate(Part::Callers, Box::pin(shuts))));
     }
     let beyond = beyond.inspect(|fault| sim.with(|world| world.fault(fault, "in this run".into())));
     // A list of one or two nodes can spare none.
     let spares = nodes - usize::from(lists.is_some()) > 2;
     if quiet && spares {
-        chaos::meddle(sim.clone(), chance.fork(), end).await;
+        chaos::meddle(sim.clone(), rng.fork(), end).await;
     } else {
-        chaos::run(sim.clone(), chance.fork(), end, beyond).await;
+        chaos::run(sim.clone(), rng.fork(), end, beyond).await;
     }
     sim.with(chaos::heal);
 
@@ -233,22 +232,22 @@ async fn play(
     let moved = |note: &Note| matches!(note.what, What::ClockMoved(_));
     let has_far_clock = sim.with(|world| world.history.notes.iter().any(moved));
     if beyond.is_none() && lists.is_none() && spares && !has_far_clock {
-        scenarios::run(&stage, &mut chance, &mut parties).await;
+        scenarios::run(&stage, &mut rng, &mut processes).await;
     }
 
-    stage.shut_down(&parties).await;
-    attic.lock().expect("no panic").clear();
-    for party in parties.iter().filter(|party| !party.life.is_dead()) {
+    stage.shut_down(&processes).await;
+    leaked.lock().expect("no panic").clear();
+    for party in processes.iter().filter(|party| !party.life.is_dead()) {
         // That it comes back was looked at before.
         let _ = timeout(Duration::from_secs(60), party.redlock.shutdown(Duration::MAX)).await;
     }
     life::WATCHER.take();
-    drop((parties, sim.with(|world| std::mem::take(&mut world.clients))));
+    drop((processes, sim.with(|world| std::mem::take(&mut world.clients))));
     let longest = sim.with(|world| {
         let calls = world.history.calls.iter();
         let longest = calls.map(|call| call.longest).max().unwrap_or(0);
         let Settings { ephemeral, node_timeout, .. } = world.history.settings;
-        // A line is kept for twice as long as the last place in it, which may be a holder's: with it goes whom a node
+        // A queue is kept for twice as long as the last place in it, which may be a holder's: with it goes whom a node
         // that lost its last second remembers wrongly.
         2 * longest.max(ephemeral) + ephemeral + 2 * node_timeout + 2000
     });
@@ -262,52 +261,52 @@ async fn play(
 }
 
 /// Starts a client on the host that has its index.
-pub(super) fn start_client(sim: &Sim, client: usize, mut builder: Builder) -> Party {
+pub(super) fn start_client(sim: &Sim, client: usize, mut builder: Builder) -> Process {
     let (network, life) = sim.with(|world| (world.network.clone(), world.lives[client].clone()));
     builder.transport = Some(network.transport(client));
     let connect = || builder.client_name(format!("client {client}")).connect_lazy().unwrap();
-    Party { redlock: life::within(&life, connect), life }
+    Process { redlock: life::within(&life, connect), life }
 }
 
 impl Stage {
     /// Settings of a client, as the builder accepts them: whatever need not be the same for all.
-    fn draw(&self, chance: &mut Chance, equal_clocks: bool) -> Settings {
+    fn draw(&self, rng: &mut SeededRng, equal_clocks: bool) -> Settings {
         let base = &self.settings;
         let trip = base.round_trip();
         let mut settings = Settings {
-            ephemeral: chance.pick(&[base.ephemeral, base.ephemeral, 300, 3000, 8000]),
-            node_timeout: chance.pick(&[base.node_timeout, 60, 120, 250, 500]).max(2 * trip),
-            poll: chance.pick(&[base.poll, base.poll, base.poll, base.poll, 10, 300, 5000]),
-            drift: chance.pick(&[10, 10, 10, 50, 300, 500]),
-            room: chance.pick(&[base.room, base.room, 64]),
-            retry: chance.pick(&[base.retry, base.retry, 0, 200]),
-            attempts: chance.pick(&[1, 1, 1, 3]),
+            ephemeral: rng.pick(&[base.ephemeral, base.ephemeral, 300, 3000, 8000]),
+            node_timeout: rng.pick(&[base.node_timeout, 60, 120, 250, 500]).max(2 * trip),
+            poll: rng.pick(&[base.poll, base.poll, base.poll, base.poll, 10, 300, 5000]),
+            drift: rng.pick(&[10, 10, 10, 50, 300, 500]),
+            room: rng.pick(&[base.room, base.room, 64]),
+            retry: rng.pick(&[base.retry, base.retry, 0, 200]),
+            attempts: rng.pick(&[1, 1, 1, 3]),
             ..base.clone()
         };
-        if chance.is(4) {
-            settings.ephemeral = chance.between(100, 5 * trip + 100);
+        if rng.is(4) {
+            settings.ephemeral = rng.between(100, 5 * trip + 100);
         }
-        if chance.is(2) {
-            settings.node_timeout = chance.between(10, 2 * trip.max(6));
+        if rng.is(2) {
+            settings.node_timeout = rng.between(10, 2 * trip.max(6));
         }
-        if chance.is(5) {
+        if rng.is(5) {
             settings.polled = 60;
         }
-        if equal_clocks && chance.is(30) {
+        if equal_clocks && rng.is(30) {
             settings.drift = 0;
         }
         settings
     }
 
     /// Another client comes.
-    pub(super) fn enter(&self, settings: Settings, patience: Option<u32>) -> Party {
+    pub(super) fn enter(&self, settings: Settings, patience: Option<u32>) -> Process {
         let client = self.sim.with(|world| {
             let now = world.now();
             world.history.settings = world.history.settings.max(&settings);
             world.history.own.push(settings.clone());
             world.lives.push(Life::default());
             world.entered.push(now);
-            let route = |_| Route::new(self.sound.clone(), !world.chance.is(settings.polled));
+            let route = |_| Route::new(self.sound.clone(), !world.rng.is(settings.polled));
             let routes = (0..settings.nodes).map(route).collect();
             world.routes.push(routes);
             world.network.state().hosts.resize_with(world.routes.len(), Host::default);
@@ -376,8 +375,8 @@ impl Stage {
     }
 
     /// Has all clients shut down, and notes what they have left on the nodes then (C3).
-    async fn shut_down(&self, parties: &[Party]) {
-        for (client, party) in parties.iter().enumerate() {
+    async fn shut_down(&self, processes: &[Process]) {
+        for (client, party) in processes.iter().enumerate() {
             if party.life.is_dead() {
                 continue;
             }
@@ -444,13 +443,13 @@ impl Stage {
 }
 
 /// Shuts a client down while it works, sometimes twice, and does not always wait for it.
-async fn shuts_down(redlock: FifoRedlock, mut chance: Chance, within: Ms) {
-    let pause = chance.millis(within);
+async fn shuts_down(redlock: FifoRedlock, mut rng: SeededRng, within: Ms) {
+    let pause = rng.millis(within);
     sleep(pause).await;
     count::count("shutdown amid the work");
-    let first = chance.pick(&[0, 1, 2, u64::MAX]);
+    let first = rng.pick(&[0, 1, 2, u64::MAX]);
     let _ = Cut::new(redlock.shutdown(Duration::MAX), first, 0).await;
-    if chance.is(50) {
+    if rng.is(50) {
         redlock.shutdown(Duration::MAX).await.expect("no limit");
     }
 }

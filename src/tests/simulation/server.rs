@@ -80,7 +80,7 @@ struct Seen {
     /// Who has a vote, until when by the node's clock, and since when.
     votes: BTreeMap<u16, (u64, Ms)>,
     /// Number and end of the waiter ttl.
-    line: BTreeMap<u16, (u64, u64)>,
+    queued: BTreeMap<u16, (u64, u64)>,
 }
 
 impl Server {
@@ -166,7 +166,7 @@ impl Server {
         let mut calls = BTreeSet::new();
         for (resource, seen) in &self.seen {
             calls.extend(self.holders(*resource, now));
-            let live = seen.line.iter().filter(|(_, (_, end))| *end > millis);
+            let live = seen.queued.iter().filter(|(_, (_, end))| *end > millis);
             calls.extend(live.map(|(call, _)| *call));
         }
         calls.into_iter().collect()
@@ -174,8 +174,8 @@ impl Server {
 
     /// The calls that wait here and whose place has not ended.
     fn live_waiters(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
-        let line = self.seen.get(&resource).into_iter().flat_map(|seen| &seen.line);
-        line.filter(move |(_, (_, end))| *end > self.millis(now)).map(|(call, _)| *call)
+        let queued = self.seen.get(&resource).into_iter().flat_map(|seen| &seen.queued);
+        queued.filter(move |(_, (_, end))| *end > self.millis(now)).map(|(call, _)| *call)
     }
 
     /// Runs a command that the node's own scripts do not send.
@@ -184,7 +184,7 @@ impl Server {
         self.change(|server| server.store.command(millis, words)).unwrap()
     }
 
-    /// Whether it has a lock key or a line. Counters and the totals of semaphores block nobody.
+    /// Whether it has a lock key or a queue. Counters and the totals of semaphores block nobody.
     pub(super) fn is_used(&self, now: Ms) -> bool {
         let millis = self.millis(now) as i64;
         self.read(|it| {
@@ -219,7 +219,7 @@ impl Server {
         let ends: BTreeMap<&str, i64> = waiters.iter().map(|(end, id)| (&**id, *end)).collect();
         for (number, id) in store.members(millis, queue).unwrap() {
             let end = ends.get(&**id).map_or(0, |end| (*end).max(0));
-            seen.line.extend(
+            seen.queued.extend(
                 history.owner(id, resource).map(|call| (call, (*number as u64, end as u64))),
             );
         }
@@ -241,7 +241,7 @@ impl World {
         let (&Exchange { host: client, server: node, sent, .. }, now) = (exchange, self.now());
         if exchange.words[0] == "HELLO" {
             let route = &mut self.routes[client][node];
-            route.has_pushes ^= route.connected > 0 && self.chance.is(5);
+            route.has_pushes ^= route.connected > 0 && self.rng.is(5);
             if !route.has_pushes {
                 *reply = Err("ERR unknown command".to_owned());
             }
@@ -327,7 +327,7 @@ impl World {
         let old = server.seen.insert(resource, new.clone()).unwrap_or_default();
         let up_since = server.started;
         let mut notes = Vec::new();
-        let stands = |call: u16| new.votes.contains_key(&call) || new.line.contains_key(&call);
+        let stands = |call: u16| new.votes.contains_key(&call) || new.queued.contains_key(&call);
         let harmed = |by, whom, how: &str| {
             What::Broken(
                 "S4",
@@ -347,7 +347,7 @@ impl World {
                 _ if until <= millis => {
                     Some(Out::Expired { vote, ago: millis - until, healthy: 0 })
                 }
-                // An odd stamp says that the client listens.
+                // An odd expiry says that the client listens.
                 _ if !vote
                     && until % 2 == 1
                     && connections(
@@ -361,7 +361,7 @@ impl World {
                     Some(Out::Unheard)
                 }
                 Some(by) => {
-                    let how = if vote { "took its vote" } else { "threw it out of the line" };
+                    let how = if vote { "took its vote" } else { "threw it out of the queue" };
                     notes.push(harmed(by, call, how));
                     None
                 }
@@ -375,7 +375,7 @@ impl World {
                 server.loses(resource, call, until);
             }
         }
-        for (call, (_, end)) in &old.line {
+        for (call, (_, end)) in &old.queued {
             if !stands(*call) && !old.votes.contains_key(call) {
                 gone(server, *call, *end, false);
             }
@@ -407,8 +407,8 @@ impl World {
                 }
             }
         }
-        for (call, (number, _)) in &new.line {
-            if old.line.get(call).is_none_or(|(before, _)| before != number) {
+        for (call, (number, _)) in &new.queued {
+            if old.queued.get(call).is_none_or(|(before, _)| before != number) {
                 notes.push(What::Lines { call: *call, node, number: *number });
             }
         }
@@ -419,10 +419,10 @@ impl World {
             notes.insert(0, What::Out { call, node, why });
         }
         // So did a place, whose owner has come back. The waiters behind it may have passed in between.
-        let expired = old.line.iter().filter(|(_, (_, until))| *until <= millis);
+        let expired = old.queued.iter().filter(|(_, (_, until))| *until <= millis);
         for (&call, &(_, until)) in expired {
             if let Some(&(number, _)) =
-                new.line.get(&call).filter(|(_, now_until)| *now_until > until)
+                new.queued.get(&call).filter(|(_, now_until)| *now_until > until)
             {
                 let why = Out::Expired { vote: false, ago: millis - until, healthy: 0 };
                 notes.insert(0, What::Out { call, node, why });

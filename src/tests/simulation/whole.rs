@@ -19,13 +19,13 @@ impl World {
         }
         // What was wrong before that may have cost the lease, and what was wrong in between as well.
         let longest = call.longest + settings.ephemeral + 2 * settings.node_timeout;
-        let span = (now - call.asked).min(longest);
+        let duration = (now - call.asked).min(longest);
         let since = had.max(now.saturating_sub(call.longest));
         let well = |node: &usize| {
             let voted = self.servers[*node].voted_since(call.resource, number);
             // A vote that began in a node's grace does not count (R6).
             settings.counts_from(self.servers[*node].started) <= since
-                && self.healthy_for(call.client, *node) >= span
+                && self.healthy_for(call.client, *node) >= duration
                 && voted.is_some_and(|voted| voted <= since)
         };
         let healthy = (0..self.servers.len()).filter(well).count();
@@ -33,7 +33,9 @@ impl World {
             self.broken(
                 "L6",
                 &[number],
-                format!("the lease was lost, but {healthy} of its nodes were well for {span} ms"),
+                format!(
+                    "the lease was lost, but {healthy} of its nodes were well for {duration} ms"
+                ),
             );
         }
     }
@@ -66,7 +68,7 @@ impl World {
             let server = &self.servers[node];
             let meddled = server.meddled.is_some_and(|meddled| {
                 // It can know when it renews the next time.
-                let known = call.knows_after().map(|span| meddled + span + 2 * few);
+                let known = call.knows_after().map(|duration| meddled + duration + 2 * few);
                 meddled >= call.asked && known.is_none_or(|known| now < known)
             });
             // Who has the vote meanwhile gives it back when it asks the next time.
@@ -135,7 +137,7 @@ impl World {
             let known = match meddled.filter(|meddled| *meddled >= it.asked) {
                 None => true,
                 Some(meddled) => {
-                    it.knows_after().is_some_and(|span| meddled + span + 2 * few < now)
+                    it.knows_after().is_some_and(|duration| meddled + duration + 2 * few < now)
                 }
             };
             known && it.had.is_some_and(|had| had + few < now)

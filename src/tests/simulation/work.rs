@@ -13,25 +13,25 @@ use futures::{FutureExt, StreamExt};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{
-    chance::{CALL, Chance},
     count::count,
     faults::{DROP, FORGET},
     history::{Call, Kind, Ms, What},
     life::{Life, Part},
+    rng::{CALL, SeededRng},
     server::SEMAPHORES,
     world::Sim,
 };
 use crate::{Error, ErrorKind, FifoRedlock, LockGuard, LockRequest, Ticket};
 
 /// What was forgotten: it stays until the run is over, and nobody polls or drops it.
-pub(super) type Attic = Arc<Mutex<Vec<Box<dyn Any + Send>>>>;
+pub(super) type LeakedFutures = Arc<Mutex<Vec<Box<dyn Any + Send>>>>;
 
 /// One task of a client.
 pub(super) struct Worker {
     pub(super) sim: Sim,
     pub(super) client: usize,
     pub(super) redlock: FifoRedlock,
-    pub(super) chance: Chance,
+    pub(super) rng: SeededRng,
     pub(super) resources: u64,
     /// How many of a hundred requests are shared.
     pub(super) readers: u64,
@@ -41,7 +41,7 @@ pub(super) struct Worker {
     pub(super) life: Life,
     pub(super) ttls: Vec<Ms>,
     pub(super) longest_hold: Ms,
-    pub(super) attic: Attic,
+    pub(super) leaked: LeakedFutures,
     /// It starts nothing new after that.
     pub(super) end: Ms,
 }
@@ -52,7 +52,7 @@ impl Worker {
         sim: &Sim,
         client: usize,
         redlock: &FifoRedlock,
-        chance: Chance,
+        rng: SeededRng,
         ttls: &[Ms],
         end: Ms,
     ) -> Self {
@@ -61,31 +61,31 @@ impl Worker {
             client,
             redlock: redlock.clone(),
             life: sim.with(|world| world.lives[client].clone()),
-            chance,
+            rng,
             resources: 2,
             readers: 30,
             permits: 25,
             limits: &[2],
             ttls: ttls.to_vec(),
             longest_hold: 4000,
-            attic: Attic::default(),
+            leaked: LeakedFutures::default(),
             end,
         }
     }
 
     pub(super) async fn run(mut self) {
-        let busy = self.chance.pick(&[20, 100, 600]);
+        let busy = self.rng.pick(&[20, 100, 600]);
         while self.sim.now() < self.end {
-            let gap = self.chance.millis(busy);
+            let gap = self.rng.millis(busy);
             sleep(gap).await;
             self.turn().await;
         }
     }
 
     async fn turn(&mut self) {
-        let ttl = self.chance.pick(&self.ttls);
-        match self.chance.below(20) {
-            _ if self.chance.is(self.permits) => self.permit(ttl).await,
+        let ttl = self.rng.pick(&self.ttls);
+        match self.rng.below(20) {
+            _ if self.rng.is(self.permits) => self.permit(ttl).await,
             0..=2 => self.try_lock(ttl).await,
             3 => self.lock_all(ttl).await,
             4..=11 => self.lock(ttl).await,
@@ -96,7 +96,7 @@ impl Worker {
     }
 
     fn call(&mut self, kind: Kind, ttl: Ms) -> (u16, LockRequest) {
-        let resource = self.chance.below(self.resources) as usize;
+        let resource = self.rng.below(self.resources) as usize;
         let shared = self.reads();
         let call = Call { shared, ..Call::new(self.client, resource, kind, ttl) };
         let lock = self.redlock.lock(format!("r{resource}"), Duration::from_millis(ttl));
@@ -104,23 +104,22 @@ impl Worker {
     }
 
     fn reads(&mut self) -> bool {
-        self.readers > 0 && self.chance.is(self.readers)
+        self.readers > 0 && self.rng.is(self.readers)
     }
 
     /// Asks for some permits in one of three ways, and holds them like a lock.
     async fn permit(&mut self, ttl: Ms) {
-        let limit = self.chance.pick(self.limits);
-        let weight =
-            if self.chance.is(70) { 1 } else { self.chance.between(1, limit.into()) as u32 };
-        let kind = self.chance.pick(&[Kind::TryLock, Kind::Enqueue, Kind::Lock, Kind::Lock]);
+        let limit = self.rng.pick(self.limits);
+        let weight = if self.rng.is(70) { 1 } else { self.rng.between(1, limit.into()) as u32 };
+        let kind = self.rng.pick(&[Kind::TryLock, Kind::Enqueue, Kind::Lock, Kind::Lock]);
         let call = Call::new(self.client, SEMAPHORES, kind, ttl);
         let call = self.sim.with(|world| {
             world.call(Call { shared: true, permits: Some((weight, limit)), ..call })
         });
         let semaphore = self.redlock.semaphore(format!("r{SEMAPHORES}"), limit);
         let mut request = semaphore.acquire_many(weight, Duration::from_millis(ttl));
-        request = if self.chance.is(50) {
-            request.wait_timeout(self.chance.millis(3000))
+        request = if self.rng.is(50) {
+            request.wait_timeout(self.rng.millis(3000))
         } else {
             request.wait_forever()
         };
@@ -157,16 +156,16 @@ impl Worker {
 
     async fn lock(&mut self, ttl: Ms) {
         let (call, mut lock) = self.call(Kind::Lock, ttl);
-        lock = match self.chance.below(4) {
-            0 => lock.wait_timeout(self.chance.millis(3000)),
+        lock = match self.rng.below(4) {
+            0 => lock.wait_timeout(self.rng.millis(3000)),
             1 => lock.wait_forever(),
             _ => lock,
         };
-        if self.chance.is(25) {
+        if self.rng.is(25) {
             lock = lock.auto_extend(false);
             self.sim.changes(call, |it| it.renews = None);
         }
-        let longest = if self.chance.is(20) { Some(self.chance.between(50, 3000)) } else { None };
+        let longest = if self.rng.is(20) { Some(self.rng.between(50, 3000)) } else { None };
         if let Some(longest) = longest {
             lock = lock.max_hold(Duration::from_millis(longest));
             self.sim.changes(call, |it| it.limited = true);
@@ -191,13 +190,13 @@ impl Worker {
         if shared {
             lock = lock.shared();
         }
-        if self.chance.is(25) {
-            lock = lock.wait_timeout(self.chance.millis(3000));
+        if self.rng.is(25) {
+            lock = lock.wait_timeout(self.rng.millis(3000));
         }
         match self.asks_for(&calls, lock).await {
             Some(Ok(guard)) => {
                 let _guards = self.sim.follow_all(&calls, guard);
-                let pause = self.chance.millis(500);
+                let pause = self.rng.millis(500);
                 sleep(pause).await;
                 self.sim.look_at_guards();
                 calls.iter().for_each(|call| self.sim.note(What::Releases(*call)));
@@ -215,15 +214,15 @@ impl Worker {
             None => return,
         };
         self.sim.note(What::Recorded(call));
-        if self.chance.is(30) {
+        if self.rng.is(30) {
             // Its turn may come long before anybody takes it.
             self.sim.note(What::Unpolled(call));
-            let most = self.chance.pick(&[ttl, 300, 3000]);
-            let pause = self.chance.millis(most);
+            let most = self.rng.pick(&[ttl, 300, 3000]);
+            let pause = self.rng.millis(most);
             sleep(pause).await;
         }
         loop {
-            match self.chance.below(20) {
+            match self.rng.below(20) {
                 0 => return self.leave(call, ticket).await,
                 1 => {
                     self.sim.note(What::Given(call));
@@ -235,9 +234,9 @@ impl Worker {
                 }
                 3..=8 => {
                     // Waits for a while, and comes back.
-                    let patience = self.chance.between(0, 1500);
+                    let patience = self.rng.between(0, 1500);
                     self.sim.note(What::Polled(call));
-                    let polls = self.chance.below(6);
+                    let polls = self.rng.below(6);
                     let cut = Cut::new(ticket.acquire(), polls, call);
                     let outcome = tokio::time::timeout(Duration::from_millis(patience), cut).await;
                     if let Ok(Some(outcome)) = outcome {
@@ -245,22 +244,22 @@ impl Worker {
                     }
                     count(DROP);
                     self.sim.note(What::Unpolled(call));
-                    let most = self.chance.pick(&[0, 50, 3000]);
-                    let pause = self.chance.millis(most);
+                    let most = self.rng.pick(&[0, 50, 3000]);
+                    let pause = self.rng.millis(most);
                     sleep(pause).await;
                 }
                 9 => {
                     // Kept, and not polled.
                     self.sim.note(What::Polled(call));
                     let mut acquire = Box::pin(ticket.acquire());
-                    let polls = self.chance.between(1, 3);
+                    let polls = self.rng.between(1, 3);
                     let outcome = Cut::new(&mut acquire, polls, call).await;
                     if let Some(outcome) = outcome {
                         drop(acquire);
                         return self.acquired(call, outcome).await;
                     }
                     self.sim.note(What::Unpolled(call));
-                    let pause = self.chance.millis(3000);
+                    let pause = self.rng.millis(3000);
                     sleep(pause).await;
                 }
                 10 => {
@@ -289,7 +288,7 @@ impl Worker {
     /// Works under a lock, or loses it.
     async fn run_work(&mut self, ttl: Ms) {
         let (call, lock) = self.call(Kind::Lock, ttl);
-        let (works, sim) = (self.chance.millis(300), self.sim.clone());
+        let (works, sim) = (self.rng.millis(300), self.sim.clone());
         let asked = async move {
             let work = |_| async {
                 sim.note(What::Works(call));
@@ -298,7 +297,7 @@ impl Worker {
             lock.run(work).await
         };
         self.sim.note(What::Asks(call));
-        let polls = self.chance.pick(&[1, 2, 3, u64::MAX, u64::MAX]);
+        let polls = self.rng.pick(&[1, 2, 3, u64::MAX, u64::MAX]);
         let outcome = Cut::new(asked, polls, call).await;
         match outcome {
             // The guard is over by now, whatever came of it.
@@ -308,15 +307,15 @@ impl Worker {
     }
 
     async fn inspect(&mut self) {
-        let resource = format!("r{}", self.chance.below(self.resources));
-        let polls = self.chance.pick(&[1, u64::MAX]);
+        let resource = format!("r{}", self.rng.below(self.resources));
+        let polls = self.rng.pick(&[1, u64::MAX]);
         let redlock = self.redlock.clone();
         let _ = Cut::new(redlock.admin().inspect(&resource), polls, 0).await;
     }
 
     async fn leave(&mut self, call: u16, ticket: Ticket) {
         self.sim.note(What::Given(call));
-        let polls = self.chance.pick(&[0, 1, 2, u64::MAX]);
+        let polls = self.rng.pick(&[0, 1, 2, u64::MAX]);
         match Cut::new(ticket.leave(), polls, call).await {
             Some(Ok(())) => self.sim.note(What::Confirmed(call)),
             Some(Err(_)) => {}
@@ -331,7 +330,7 @@ impl Worker {
     fn forget_all(&mut self, calls: &[u16], thing: impl Any + Send) {
         count(FORGET);
         self.note_all(calls, What::Forgotten);
-        self.attic.lock().expect("no panic").push(Box::new(thing));
+        self.leaked.lock().expect("no panic").push(Box::new(thing));
     }
 
     /// Polls a request, perhaps only for a while, and perhaps never again, or later, or elsewhere.
@@ -354,8 +353,8 @@ impl Worker {
         asked: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
         let call = calls[0];
-        let polls = if self.chance.is(20) { self.chance.between(1, 8) } else { u64::MAX };
-        let patience = if self.chance.is(15) { self.chance.below(4000) } else { 1_000_000 };
+        let polls = if self.rng.is(20) { self.rng.between(1, 8) } else { u64::MAX };
+        let patience = if self.rng.is(15) { self.rng.below(4000) } else { 1_000_000 };
         let mut asked = asked.boxed();
         self.note_all(calls, What::Asks);
         let outcome = {
@@ -365,7 +364,7 @@ impl Worker {
         if let Ok(Some(outcome)) = outcome {
             return Some(outcome);
         }
-        match self.chance.below(8) {
+        match self.rng.below(8) {
             0 => {
                 self.forget_all(calls, asked);
                 None
@@ -373,8 +372,8 @@ impl Worker {
             1 | 2 => {
                 // Kept for a while, and polled again.
                 self.note_all(calls, What::Unpolled);
-                let most = self.chance.pick(&[50, 1000, 5000]);
-                let pause = self.chance.millis(most);
+                let most = self.rng.pick(&[50, 1000, 5000]);
+                let pause = self.rng.millis(most);
                 sleep(pause).await;
                 self.note_all(calls, What::Polled);
                 Cut::new(asked, u64::MAX, call).await
@@ -408,8 +407,8 @@ impl Worker {
                 "no quorum".to_owned()
             }
             ErrorKind::QueueFull { .. } => {
-                count("line full");
-                "line full".to_owned()
+                count("queue full");
+                "queue full".to_owned()
             }
             other => other.to_string(),
         };
@@ -419,15 +418,15 @@ impl Worker {
     async fn hold(&mut self, call: u16, guard: LockGuard, longest: Option<Ms>) {
         let guard = Arc::new(guard);
         self.sim.follow(call, &guard);
-        if self.chance.is(50) {
+        if self.rng.is(50) {
             self.watch(call, &guard);
         }
         let mut kept: Kept = Vec::new();
-        let holds = self.chance.clone().pick(&[0, 0, 5, 50, 50, 300, 4000]).min(self.longest_hold);
-        let until = self.sim.now() + self.chance.below(holds + 1);
+        let holds = self.rng.clone().pick(&[0, 0, 5, 50, 50, 300, 4000]).min(self.longest_hold);
+        let until = self.sim.now() + self.rng.below(holds + 1);
         while self.sim.now() < until && guard.is_held() {
-            let most = self.chance.pick(&[5, 50, 4000]);
-            let rest = self.chance.millis(most.min(until - self.sim.now()));
+            let most = self.rng.pick(&[5, 50, 4000]);
+            let rest = self.rng.millis(most.min(until - self.sim.now()));
             tokio::select! {
                 biased;
                 _ = guard.lost() => break,
@@ -436,7 +435,7 @@ impl Worker {
             self.tend(call, &guard, &mut kept, until).await;
         }
         drop(kept);
-        if longest.is_some() && self.chance.is(10) {
+        if longest.is_some() && self.rng.is(10) {
             return self.forget(call, guard);
         }
         self.sim.look_at_guards();
@@ -444,10 +443,10 @@ impl Worker {
         let Some(guard) = Arc::into_inner(guard) else {
             return;
         };
-        match self.chance.below(4) {
+        match self.rng.below(4) {
             0 => drop(guard),
             1 => {
-                let polls = self.chance.below(3);
+                let polls = self.rng.below(3);
                 let released = Cut::new(guard.release(), polls, call).await;
                 if released.is_none() {
                     count(DROP);
@@ -474,13 +473,13 @@ impl Worker {
 
     /// What one can do with a guard.
     async fn tend(&mut self, call: u16, guard: &Arc<LockGuard>, kept: &mut Kept, until: Ms) {
-        let ttl = self.chance.pick(&self.ttls);
-        let span = Duration::from_millis(ttl);
-        match self.chance.below(20) {
+        let ttl = self.rng.pick(&self.ttls);
+        let duration = Duration::from_millis(ttl);
+        match self.rng.below(20) {
             0 | 1 => {
-                let polls = self.chance.pick(&[1, 2, u64::MAX]);
+                let polls = self.rng.pick(&[1, 2, u64::MAX]);
                 self.extends(call, ttl);
-                let extended = Cut::new(guard.extend(span), polls, call).await;
+                let extended = Cut::new(guard.extend(duration), polls, call).await;
                 match extended {
                     Some(Ok(())) => self.sim.changes(call, |it| it.extended(ttl)),
                     Some(Err(_)) => {}
@@ -488,7 +487,7 @@ impl Worker {
                 }
             }
             2 => {
-                let polls = self.chance.pick(&[1, 2, u64::MAX, u64::MAX]);
+                let polls = self.rng.pick(&[1, 2, u64::MAX, u64::MAX]);
                 let _ = Cut::new(guard.verify(), polls, call).await;
             }
             3 => {
@@ -509,27 +508,27 @@ impl Worker {
             6 => self.inspect().await,
             7 => {
                 // Asks all the time.
-                let most = self.chance.pick(&[0, 2, 10, 50]);
+                let most = self.rng.pick(&[0, 2, 10, 50]);
                 while self.sim.now() < until && guard.is_held() {
                     let _ = Cut::new(guard.verify(), u64::MAX, call).await;
-                    let step = self.chance.millis(most);
+                    let step = self.rng.millis(most);
                     sleep(step.max(Duration::from_millis(1))).await;
                 }
             }
             8 | 9 => {
                 // Polled once or twice, and kept; or one of those is polled again.
-                let polls = self.chance.between(1, 2);
+                let polls = self.rng.between(1, 2);
                 if kept.len() > 2 {
-                    let place = self.chance.below(kept.len() as u64) as usize;
+                    let place = self.rng.below(kept.len() as u64) as usize;
                     if Cut::new(&mut kept[place], polls, call).await.is_some() {
                         drop(kept.remove(place));
                     }
                     return;
                 }
                 let guard = guard.clone();
-                let mut future: Pin<Box<dyn Future<Output = ()> + Send>> = if self.chance.is(50) {
+                let mut future: Pin<Box<dyn Future<Output = ()> + Send>> = if self.rng.is(50) {
                     self.extends(call, ttl);
-                    Box::pin(async move { drop(guard.extend(span).await) })
+                    Box::pin(async move { drop(guard.extend(duration).await) })
                 } else {
                     Box::pin(async move { drop(guard.verify().await) })
                 };

@@ -10,10 +10,10 @@ use std::{
 use tokio::sync::Notify;
 
 use super::{
-    chance::Chance,
     count::count,
     history::{Call, History, Kind, Ms, Note, Settings, What},
     life::Life,
+    rng::SeededRng,
     routes::Route,
     server::{Server, place_of},
 };
@@ -45,7 +45,7 @@ pub(super) struct Out {
 
 pub(super) struct World {
     pub(super) clock: Clock,
-    pub(super) chance: Chance,
+    pub(super) rng: SeededRng,
     pub(super) history: History,
     pub(super) network: Network,
     /// The independent servers. A run of `failovers` has none, and judges only what the callers see.
@@ -69,7 +69,7 @@ pub(super) struct World {
 impl Sim {
     pub(super) fn new(
         network: &Network,
-        chance: Chance,
+        rng: SeededRng,
         settings: Settings,
         servers: Vec<Server>,
     ) -> Self {
@@ -79,7 +79,7 @@ impl Sim {
             world: Mutex::new(World {
                 clock: network.clock,
                 network: network.clone(),
-                chance,
+                rng,
                 history,
                 servers,
                 routes: Vec::new(),
@@ -335,8 +335,8 @@ impl World {
     }
 
     /// Puts an action on the agenda.
-    pub(super) fn after(&mut self, span: Ms, act: impl FnOnce(&mut Self) + Send + 'static) {
-        let at = self.now() + span;
+    pub(super) fn after(&mut self, duration: Ms, act: impl FnOnce(&mut Self) + Send + 'static) {
+        let at = self.now() + duration;
         self.at(at, act);
     }
 

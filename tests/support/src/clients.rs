@@ -7,11 +7,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::{
     Server,
-    events::{Listener, Told},
+    events::{Listener, Logged},
 };
 
 /// How long a test waits for what must come, on however busy a machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The present moment. All processes of a machine share this clock.
 pub fn now() -> Duration {
@@ -22,7 +22,7 @@ pub fn now() -> Duration {
 
 /// Waits until `what` holds.
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = now() + PATIENCE;
+    let deadline = now() + TIMEOUT;
     while !holds() {
         assert!(now() < deadline, "still not: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -85,14 +85,14 @@ pub fn causes<T: Debug>(outcome: &Result<T, Error>) -> Vec<NodeError> {
 }
 
 /// All that was told under `name`.
-pub fn told(listener: &Listener, name: &str) -> Vec<Told> {
+pub fn told(listener: &Listener, name: &str) -> Vec<Logged> {
     let mut told = listener.told();
     told.retain(|told| told.name() == name);
     told
 }
 
 /// The first event of that name, once there is one.
-pub async fn awaited(listener: &Listener, name: &str) -> Told {
+pub async fn awaited(listener: &Listener, name: &str) -> Logged {
     until(name, || !told(listener, name).is_empty()).await;
     told(listener, name).remove(0)
 }
@@ -129,18 +129,18 @@ pub fn left(servers: &[Server]) -> Vec<String> {
 }
 
 /// Waits until the line of `r` has this length on all servers.
-pub async fn until_in_line(servers: &[Server], length: i64) {
-    until_in_line_for(servers, "r", length).await;
+pub async fn until_in_queue(servers: &[Server], length: i64) {
+    until_in_queue_for(servers, "r", length).await;
 }
 
 /// The same for any name.
-pub async fn until_in_line_for(servers: &[Server], name: &str, length: i64) {
+pub async fn until_in_queue_for(servers: &[Server], name: &str, length: i64) {
     until("all stand in line", || servers.iter().all(|it| waiting_for(it, name) == length)).await;
 }
 
 /// Awaits something that must happen.
 pub async fn soon<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
-    let outcome = tokio::time::timeout(PATIENCE, future).await;
+    let outcome = tokio::time::timeout(TIMEOUT, future).await;
     outcome.unwrap_or_else(|_| panic!("timed out: {what}"))
 }
 

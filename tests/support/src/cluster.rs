@@ -85,8 +85,8 @@ impl Cluster {
         (&self.shards[index], &self.shards[(index + 1) % count])
     }
 
-    /// The key of the term's marker, once a client with one partition has connected.
-    pub fn marker(&self) -> String {
+    /// The key of the term record, once a client with one partition has connected.
+    pub fn record(&self) -> String {
         let mut keys = self.shards.iter().flat_map(|shard| shard.primary.keys());
         keys.find(|key| key.ends_with(":redlock-fifo:term")).unwrap()
     }

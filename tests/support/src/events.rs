@@ -18,12 +18,12 @@ pub const PAGE: &str = include_str!("../../../src/docs/monitoring.md");
 
 /// One event as it was told.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
+pub struct Logged {
     pub level: String,
     pub fields: BTreeMap<&'static str, String>,
 }
 
-impl Told {
+impl Logged {
     pub fn name(&self) -> &str {
         self.get("message")
     }
@@ -38,7 +38,7 @@ impl Told {
     }
 }
 
-impl Visit for Told {
+impl Visit for Logged {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.fields.insert(field.name(), format!("{value:?}"));
     }
@@ -60,7 +60,7 @@ pub fn set_default(subscriber: impl Subscriber + Send + Sync + 'static) -> Defau
 
 /// Hears the events of this thread. Spans are kept as events named by their place.
 #[derive(Clone, Default)]
-pub struct Listener(Arc<Mutex<Vec<Told>>>);
+pub struct Listener(Arc<Mutex<Vec<Logged>>>);
 
 impl Listener {
     pub fn listen() -> (Self, DefaultGuard) {
@@ -70,7 +70,7 @@ impl Listener {
     }
 
     /// All events and spans. The events above DEBUG are checked against the page.
-    pub fn told(&self) -> Vec<Told> {
+    pub fn told(&self) -> Vec<Logged> {
         let told = self.0.lock().unwrap().clone();
         let events = told.iter().filter(|told| told.level != "DEBUG");
         events.for_each(assert_listed);
@@ -82,7 +82,7 @@ impl Listener {
         names.filter(|name| !name.is_empty()).collect()
     }
 
-    pub fn only(&self, name: &str) -> Told {
+    pub fn only(&self, name: &str) -> Logged {
         let told = self.told();
         let mut found = told.iter().filter(|told| told.name() == name);
         let first = found.next().unwrap_or_else(|| panic!("{name}: {told:#?}"));
@@ -90,7 +90,7 @@ impl Listener {
         first.clone()
     }
 
-    pub fn spans(&self) -> Vec<Told> {
+    pub fn spans(&self) -> Vec<Logged> {
         let told = self.told();
         let spans = told.into_iter().filter(|told| told.name().is_empty());
         spans.collect()
@@ -103,7 +103,7 @@ impl Subscriber for Listener {
     }
 
     fn new_span(&self, attributes: &span::Attributes<'_>) -> span::Id {
-        let mut told = Told::default();
+        let mut told = Logged::default();
         attributes.record(&mut told);
         let mut all = self.0.lock().unwrap();
         told.level = attributes.metadata().level().to_string();
@@ -119,7 +119,7 @@ impl Subscriber for Listener {
     fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut told = Told { level: event.metadata().level().to_string(), ..Told::default() };
+        let mut told = Logged { level: event.metadata().level().to_string(), ..Logged::default() };
         event.record(&mut told);
         self.0.lock().unwrap().push(told);
     }
@@ -179,7 +179,7 @@ pub fn listed() -> BTreeMap<&'static str, (&'static str, BTreeSet<&'static str>)
     rows.collect()
 }
 
-fn assert_listed(told: &Told) {
+fn assert_listed(told: &Logged) {
     let listed = listed();
     let (level, fields) = listed.get(told.name()).unwrap_or_else(|| panic!("not listed: {told:?}"));
     assert_eq!(told.level, *level, "{told:?}");

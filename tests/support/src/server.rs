@@ -271,7 +271,7 @@ impl Server {
         let gone = || !PathBuf::from(format!("/proc/{pid}")).exists();
         let mut came_up = false;
         for _ in 0..LOOKS {
-            came_up = self.answers();
+            came_up = self.replies();
             // Without /proc this only waits longer for a server that failed to start.
             if came_up || cfg!(target_os = "linux") && gone() {
                 break;
@@ -288,7 +288,7 @@ impl Server {
     }
 
     /// Whether it is there. Its file tells it from a stranger on the same port.
-    fn answers(&self) -> bool {
+    fn replies(&self) -> bool {
         fn ping(mut stream: impl Read + Write) -> io::Result<bool> {
             stream.write_all(b"PING\r\n")?;
             let mut sign = [0];

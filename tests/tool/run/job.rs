@@ -17,7 +17,7 @@ use rustix::{
     process::{Pid, Signal, getsid, kill_process, kill_process_group},
     pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt},
 };
-use test_support::{PATIENCE, Server, now, urls, waiting};
+use test_support::{Server, TIMEOUT, now, urls, waiting};
 
 /// A shell in a session of its own. It is killed on drop.
 pub(super) struct Job {
@@ -73,7 +73,7 @@ impl Job {
     /// The next line of stdout.
     #[track_caller]
     pub(super) fn line(&self) -> String {
-        match self.output.recv_timeout(PATIENCE) {
+        match self.output.recv_timeout(TIMEOUT) {
             Ok(line) => line,
             Err(why) => panic!("{why}: {:?}", self.errors.try_iter().collect::<Vec<_>>()),
         }
@@ -82,7 +82,7 @@ impl Job {
     /// The next line of stderr.
     #[track_caller]
     pub(super) fn notice(&self) -> String {
-        self.errors.recv_timeout(PATIENCE).expect("a notice")
+        self.errors.recv_timeout(TIMEOUT).expect("a notice")
     }
 
     /// The process whose id is the next line of stdout.
@@ -153,7 +153,7 @@ pub(super) fn assert_busy(servers: &[Server], options: &str) {
 
 #[track_caller]
 pub(super) fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = now() + PATIENCE;
+    let deadline = now() + TIMEOUT;
     while !holds() {
         assert!(now() < deadline, "still not: {what}");
         thread::sleep(Duration::from_millis(10));
@@ -195,7 +195,7 @@ fn lines(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
 fn rest(lines: &Receiver<String>) -> String {
     let mut rest = Vec::new();
     loop {
-        match lines.recv_timeout(PATIENCE) {
+        match lines.recv_timeout(TIMEOUT) {
             Ok(line) => rest.push(line),
             Err(RecvTimeoutError::Disconnected) => return rest.join("\n"),
             Err(RecvTimeoutError::Timeout) => panic!("a process has outlived the job: {rest:?}"),

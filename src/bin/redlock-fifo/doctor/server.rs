@@ -89,7 +89,7 @@ async fn pushes(server: &Server, connection: &mut MultiplexedConnection, report:
         let advice = "Allow HELLO 3, SUBSCRIBE, and the channels &redlock-fifo:*.";
         report.warning("rights", "waiters cannot be notified, so handoffs are slow", advice);
     } else if cmd("PUBSUB").arg("NUMSUB").exec_async(connection).await.is_err() {
-        let problem = "the server cannot tell that a waiter has died, which delays the line";
+        let problem = "the server cannot tell that a waiter has died, which delays the queue";
         report.warning("rights", problem, "Allow PUBSUB NUMSUB.");
     }
 }

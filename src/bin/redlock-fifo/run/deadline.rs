@@ -1,6 +1,6 @@
 //! Deciding when the command must end, and ending it before anyone else can get the lock.
 //!
-//! All times are parts of the *span*, which is how long the lease lasts after a renewal. While renewals succeed, at least
+//! All times are parts of the *lease period*, which is how long the lease lasts after a renewal. While renewals succeed, at least
 //! half of it is left. TERM goes out when a third is left, and KILL a quarter later, which leaves a twelfth for it to work.
 
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ pub(super) struct Deadline<'a> {
     guard: &'a LockGuard,
     admin: Admin,
     args: &'a Run,
-    span: Duration,
+    period: Duration,
     started: Instant,
     /// Until when the lock is known to be closed to others.
     closed_until: Instant,
@@ -32,12 +32,12 @@ pub(super) struct Deadline<'a> {
 }
 
 impl<'a> Deadline<'a> {
-    pub(super) fn new(guard: &'a LockGuard, admin: Admin, args: &'a Run, span: Duration) -> Self {
+    pub(super) fn new(guard: &'a LockGuard, admin: Admin, args: &'a Run, period: Duration) -> Self {
         let now = Instant::now();
-        Self { guard, admin, args, span, started: now, closed_until: now, ending: None }
+        Self { guard, admin, args, period, started: now, closed_until: now, ending: None }
     }
 
-    /// Sends TERM or KILL if it is time. Call this every few hundredths of the span.
+    /// Sends TERM or KILL if it is time. Call this every few hundredths of the lease period.
     pub(super) async fn enforce(&mut self, family: &Family, is_orphaned: bool) {
         let (now, loss) = (Instant::now(), self.guard.lost().now_or_never());
         if self.ending.is_none()
@@ -54,7 +54,7 @@ impl<'a> Deadline<'a> {
             self.closed_until = now;
         }
         if let Some((_, since)) = self.ending
-            && (since.elapsed() >= self.span / 4 || self.spare().is_zero())
+            && (since.elapsed() >= self.period / 4 || self.spare().is_zero())
         {
             family::signal(getpid(), Signal::KILL, |_| true);
             // /proc may hide the command.
@@ -73,7 +73,7 @@ impl<'a> Deadline<'a> {
 
     /// How long KILL can still wait.
     fn spare(&self) -> Duration {
-        self.closed_until.saturating_duration_since(Instant::now() + self.span / 12)
+        self.closed_until.saturating_duration_since(Instant::now() + self.period / 12)
     }
 
     /// The exit code and the cause, if the command must end.
@@ -81,7 +81,7 @@ impl<'a> Deadline<'a> {
         let is_overdue = self.args.max_hold.is_some_and(|most| most <= self.started.elapsed());
         match loss {
             Some(why) => Some((LOST, format!("the lease was lost: {why}"))),
-            None if self.guard.remaining() <= self.span / 3 => {
+            None if self.guard.remaining() <= self.period / 3 => {
                 Some((LOST, "the lease could not be renewed in time".into()))
             }
             None if is_orphaned => Some((LOST, "redlock-fifo was killed".into())),

@@ -47,11 +47,11 @@ pub(crate) async fn hold(wrapper: i32, nodes: &Nodes, args: &Run) -> Result<u8, 
     }));
     args.validate()?;
     let (signals, redlock) = (prepare()?, nodes.builder()?.connect_lazy()?);
-    let span = match nodes.restart_grace {
+    let period = match nodes.restart_grace {
         Duration::ZERO => args.ttl,
         grace => args.ttl.min(grace),
     };
-    let mut holder = Holder { wrapper: Pid::from_raw(wrapper), signals, redlock, args, span };
+    let mut holder = Holder { wrapper: Pid::from_raw(wrapper), signals, redlock, args, period };
     let outcome = holder.run().await;
     // What cannot be released now expires.
     let _ = holder.redlock.shutdown(CONNECT_TIMEOUT).await;
@@ -64,7 +64,7 @@ struct Holder<'a> {
     redlock: FifoRedlock,
     args: &'a Run,
     /// How long the lease lasts after a renewal.
-    span: Duration,
+    period: Duration,
 }
 
 impl Holder<'_> {
@@ -146,7 +146,7 @@ impl Holder<'_> {
 
     /// Waits for a signal, but only for one tick.
     async fn next_signal(&mut self) -> Option<Signal> {
-        let caught = timeout(TICK.min(self.span / 50), self.signals.recv()).await;
+        let caught = timeout(TICK.min(self.period / 50), self.signals.recv()).await;
         caught.ok().flatten()
     }
 
@@ -176,7 +176,7 @@ impl Holder<'_> {
         mut family: Family,
         guard: &LockGuard,
     ) -> Result<(u8, bool), Failure> {
-        let mut deadline = Deadline::new(guard, self.redlock.admin(), self.args, self.span);
+        let mut deadline = Deadline::new(guard, self.redlock.admin(), self.args, self.period);
         let (mut was_signalled, mut interrupted, mut notice_at) =
             (false, None::<Instant>, Some(Instant::now() + NOTICE_AFTER));
         while family.reap(|_, _| {}) {

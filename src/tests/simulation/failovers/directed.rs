@@ -33,7 +33,7 @@ fn broken(
 ) -> Vec<&'static str> {
     let play = |seed| {
         run::in_virtual_time(seed, async {
-            let mut stage = Stage::new(setup, Chance::new(seed)).await;
+            let mut stage = Stage::new(setup, SeededRng::new(seed)).await;
             let tasks = script(&mut stage).await;
             stage.settle(tasks).await
         })
@@ -66,11 +66,11 @@ impl Stage {
     }
 
     fn health(&self, client: usize) -> String {
-        self.parties[client].redlock.health().to_string()
+        self.processes[client].redlock.health().to_string()
     }
 
     async fn assert_locks(&self, client: usize) {
-        let lock = self.parties[client].redlock.try_lock("free", Duration::from_secs(3));
+        let lock = self.processes[client].redlock.try_lock("free", Duration::from_secs(3));
         drop(lock.await.unwrap().unwrap());
     }
 }
@@ -104,7 +104,7 @@ fn s9_does_not_hold_if_an_address_moves_far_too_late() {
     assert!(broken.contains(&"S1"), "{broken:?}");
 }
 
-/// The restarted primary has neither a replica nor a marker, so it looks like a lone server.
+/// The restarted primary has neither a replica nor a term record, so it looks like a lone server.
 #[test]
 fn s9_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replaced() {
     assert_kept(USUAL, async |stage| {
@@ -119,7 +119,7 @@ fn s9_a_holder_leaves_a_primary_that_restarted_empty_and_was_then_replaced() {
             deployment.promote(state, 0, 1);
             deployment.announce(state);
         });
-        stage.parties[1] = stage.start(1);
+        stage.processes[1] = stage.start(1);
         vec![holder, stage.contend(1, 0, TTL, 300)]
     });
 }
@@ -137,7 +137,7 @@ fn s5_a_primary_that_restarts_from_a_snapshot_begins_a_term() {
                 state.fleet.start_from(0, snapshot);
                 [1, 2].into_iter().for_each(|replica| state.fleet.follow(replica, 0));
             });
-            stage.parties[2] = stage.start(2);
+            stage.processes[2] = stage.start(2);
             vec![holder, stage.contend(1, 0, TTL, 300), stage.contend(2, 0, TTL, 300)]
         });
     }
@@ -178,7 +178,7 @@ fn s9_does_not_hold_if_sentinels_return_to_a_primary_that_was_frozen() {
         stage.network().change(|state| state.stop(1));
         stage.set(0, Condition::Running);
         announce(0);
-        stage.parties[1] = stage.start(1);
+        stage.processes[1] = stage.start(1);
         vec![holder, stage.contend(1, 0, TTL, 300)]
     });
     assert!(broken.contains(&"S1"), "{broken:?}");
@@ -196,7 +196,7 @@ fn s1_one_sentinel_that_is_wrong_hung_or_dead_changes_nothing() {
         });
         for condition in [Condition::Running, Condition::Paused, Condition::Stopped] {
             stage.set(3, condition);
-            stage.parties[1] = stage.start(1);
+            stage.processes[1] = stage.start(1);
             pass(10_000).await;
             stage.assert_locks(0).await;
             stage.assert_locks(1).await;
@@ -211,12 +211,12 @@ fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
     assert_kept(SENTINEL, async |stage| {
         stage.network().change(|state| state.stop(3));
         stage.set(4, Condition::Paused);
-        stage.parties[1] = stage.start(1);
+        stage.processes[1] = stage.start(1);
         pass(10_000).await;
         let cause = "no majority of the sentinels names the same primary; sentinel memory-";
         for client in 0..2 {
             assert!(stage.health(client).contains(cause), "{}", stage.health(client));
-            let lock = stage.parties[client].redlock.try_lock("free", Duration::from_secs(3));
+            let lock = stage.processes[client].redlock.try_lock("free", Duration::from_secs(3));
             assert!(lock.await.unwrap_err().is_retryable());
         }
         stage.set(4, Condition::Running);
@@ -249,7 +249,7 @@ fn connections_to_sentinels_are_kept_even_to_one_that_answers_last() {
     assert_kept(SENTINEL, async |stage| {
         let network = stage.network();
         (0..CLIENTS).for_each(|host| *network.state().link(host, 3) = routes::link((100, 100)));
-        stage.parties[0] = stage.start(0);
+        stage.processes[0] = stage.start(0);
         let holder = stage.holder().await;
         let to_sentinels = || {
             let state = network.state();
@@ -268,11 +268,11 @@ fn connections_to_sentinels_are_kept_even_to_one_that_answers_last() {
 #[test]
 fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
     assert_kept(Setup { lag: 15_000, ..USUAL }, async |stage| {
-        stage.parties.truncate(1);
+        stage.processes.truncate(1);
         stage.sim.with(|world| world.lives[1..].iter().for_each(Life::end));
         let (listener, _listening) = Listener::listen();
         stage.fail_over(CRASH, &[0]);
-        drop(stage.parties[0].redlock.lock("free", Duration::from_secs(3)).await.unwrap());
+        drop(stage.processes[0].redlock.lock("free", Duration::from_secs(3)).await.unwrap());
         assert!(listener.only("failover").number("resumes_in_ms") > 0);
         Vec::new()
     });
@@ -285,7 +285,7 @@ fn l6_a_lone_server_keeps_its_leases_when_it_gets_a_replica_and_loses_it() {
         let has_marker = |server: usize| {
             network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"))
         };
-        let guard = stage.parties[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
+        let guard = stage.processes[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
         assert!(!has_marker(0));
         let replica = network.change(|state| state.fleet.add(Mode::Standalone));
         network.change(|state| state.fleet.follow(replica, 0));
@@ -303,7 +303,7 @@ fn partitions_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_
     assert_kept(
         Setup { topology: Some(Topology::Cluster), partitions: 6, ..USUAL },
         async |stage| {
-            let (client, ttl) = (stage.parties[0].redlock.clone(), Duration::from_secs(3));
+            let (client, ttl) = (stage.processes[0].redlock.clone(), Duration::from_secs(3));
             let try_all = async || {
                 let tries =
                     join_all((0..300).map(|name| client.try_lock(format!("invoice:{name}"), ttl)));

@@ -62,7 +62,7 @@ impl Group {
         };
         let with = |kind| Vec::from_iter((0..shards.len()).filter(|shard| keys(*shard, kind)));
         let busy = [":seq", ":term"].map(with).into_iter().find(|it| !it.is_empty());
-        busy.map_or(0, |busy| world.chance.pick(&busy))
+        busy.map_or(0, |busy| world.rng.pick(&busy))
     }
 
     /// Replaces the primary of a shard, if a replica is fit. Each host learns of that after its entry in `lags`.
@@ -81,7 +81,7 @@ impl Group {
             _ if candidates.is_empty() => return,
             _ => {}
         }
-        let (new, is_silent) = (world.chance.pick(&candidates), world.chance.is(40));
+        let (new, is_silent) = (world.rng.pick(&candidates), world.rng.is(40));
         world.fault(kind, format!("server {old} to {new}, silent: {is_silent}, lags {lags:?}"));
         if new < old {
             count("failback");
@@ -102,11 +102,10 @@ impl Group {
             cut(world, (client, old), [true; 2], 10_000);
         }
         self.announce(world, shard, lags, (kind == SPLIT).then_some(old));
-        let usual = world.chance.pick(&[0, 40_000]);
+        let usual = world.rng.pick(&[0, 40_000]);
         let members = self.truth.lock().unwrap().deployment.members[shard].clone();
         for member in members {
-            let (late, group) =
-                (world.chance.pick(&[usual, usual, usual, 300, 4000]), self.clone());
+            let (late, group) = (world.rng.pick(&[usual, usual, usual, 300, 4000]), self.clone());
             match kind {
                 PLANNED => self.follow_primary(world, member),
                 _ => world.after(late, move |world| group.follow_primary(world, member)),
@@ -132,7 +131,7 @@ impl Group {
         for (host, &lag) in
             lags.iter().enumerate().filter(|_| self.topology == Some(Topology::Address))
         {
-            let (early, flaps) = (world.chance.below(lag), world.chance.is(30));
+            let (early, flaps) = (world.rng.below(lag), world.rng.is(30));
             for (wait, is_final) in flaps.then_some((early, false)).into_iter().chain([(lag, true)])
             {
                 let (group, news) = (self.clone(), news.clone());
@@ -140,13 +139,13 @@ impl Group {
             }
         }
         let servers = world.network.state().fleet.servers.len();
-        let stale = servers - 1 - world.chance.below(3).min(servers as u64 - 1) as usize;
+        let stale = servers - 1 - world.rng.below(3).min(servers as u64 - 1) as usize;
         for server in (0..servers).filter(|server| Some(*server) != cut_off) {
             let is_sentinel = self.topology == Some(Topology::Sentinel);
             let wait = match () {
                 () if server == news.primary => 0,
                 () if is_sentinel && cut_off.is_some() && server == stale => 60_000,
-                () => world.chance.pick(lags),
+                () => world.rng.pick(lags),
             };
             let news = news.clone();
             world.after(wait, move |world| tell(world, server, shard, &news));
@@ -241,7 +240,7 @@ impl Group {
     fn restart(&self, world: &mut World, server: ServerId) {
         world.fault(RESTART, String::new());
         world.network.change(|state| state.stop(server));
-        let down = world.chance.pick(&[0, 300, 2000]);
+        let down = world.rng.pick(&[0, 300, 2000]);
         world.after(down, move |world| world.network.change(|state| state.fleet.start(server)));
     }
 }
@@ -256,15 +255,15 @@ fn tell(world: &World, server: ServerId, shard: usize, news: &Shard) {
 
 /// One fault that is no failover.
 pub(super) fn disturb(world: &mut World) {
-    let client = world.chance.below(world.lives.len() as u64) as usize;
+    let client = world.rng.below(world.lives.len() as u64) as usize;
     let servers = world.network.state().fleet.servers.len();
-    let server = world.chance.below(servers as u64) as usize;
-    let most = world.chance.pick(&[500, 4000, 20_000]);
-    let lasts = world.chance.below(most);
-    match world.chance.below(10) {
+    let server = world.rng.below(servers as u64) as usize;
+    let most = world.rng.pick(&[500, 4000, 20_000]);
+    let lasts = world.rng.below(most);
+    match world.rng.below(10) {
         0..3 => stall(world, server, lasts),
         3..5 => {
-            let directions = world.chance.pick(&[[true, false], [false, true], [true, true]]);
+            let directions = world.rng.pick(&[[true, false], [false, true], [true, true]]);
             cut(world, (client, server), directions, lasts);
         }
         5..7 => blind(world, client, lasts),

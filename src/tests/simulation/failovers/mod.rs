@@ -1,6 +1,6 @@
 //! Failovers: the real client on one replicated deployment of each topology, or on a lone server that restarts.
 //!
-//! A run is a `storm` of failovers and other faults under the usual workload, takes one `line` of waiters through one
+//! A run is a `storm` of failovers and other faults under the usual workload, takes one `waiters` of waiters through one
 //! failover, or has others attempt a `takeover` from a holder that stays behind. `SCENARIO` chooses one of the three.
 //! Only what the callers see is judged. All faults stay within the assumptions.
 
@@ -23,12 +23,13 @@ use self::events::{
     Truth, blind, cut, disturb, stall,
 };
 use super::{
-    chance::Chance,
     count::{self, count},
     history::{Call, History, Kind, Ms, Settings, What},
     life::{Life, Part},
-    promises, routes,
-    run::{self, Outcome, Party},
+    promises,
+    rng::SeededRng,
+    routes,
+    run::{self, Outcome, Process},
     server::SEMAPHORES,
     work::Worker,
     world::{Sim, World},
@@ -56,7 +57,7 @@ pub(super) const EXPECTED: &[&str] = &[
     "pause checked",
 ];
 
-/// The promises that are judged. `order` is F1, F5 and F7 for a line; `planned` is that a planned failover costs no lease
+/// The promises that are judged. `order` is F1, F5 and F7 for a queue; `planned` is that a planned failover costs no lease
 /// and no grace.
 const PROMISES: &[&str] =
     &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "planned"];
@@ -68,7 +69,7 @@ const SETTLED: Duration = Duration::from_secs(180);
 
 /// Runs `seed` from beginning to end.
 pub(super) fn run(seed: u64) -> Outcome {
-    let history = run::in_virtual_time(seed, play(Chance::new(seed)));
+    let history = run::in_virtual_time(seed, play(SeededRng::new(seed)));
     let violations = promises::violations(&history).filter(|it| PROMISES.contains(&it.promise));
     Outcome { violations: violations.collect(), history, counts: count::take(), beyond: None }
 }
@@ -100,40 +101,40 @@ enum Proxy {
 
 struct Stage {
     sim: Sim,
-    chance: Chance,
+    rng: SeededRng,
     setup: Setup,
     group: Group,
-    parties: Vec<Party>,
+    processes: Vec<Process>,
     agenda: JoinHandle<()>,
 }
 
-async fn play(mut chance: Chance) -> History {
-    let drawn = chance.pick(&["storm", "line", "line", "takeover"]);
+async fn play(mut rng: SeededRng) -> History {
+    let drawn = rng.pick(&["storm", "waiters", "waiters", "takeover"]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
     let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
     let is_takeover = scenario == "takeover";
-    let topology = Some(chance.pick(&topologies)).filter(|_| !is_takeover || chance.is(85));
+    let topology = Some(rng.pick(&topologies)).filter(|_| !is_takeover || rng.is(85));
     let proxies = match topology {
         Some(Topology::Address) => [Some(Proxy::Mesh), Some(Proxy::Switch), None, None],
         Some(Topology::Sentinel) if is_takeover => [Some(Proxy::Mesh), None, None, None],
         _ => [None; 4],
     };
-    let grace = chance.pick(&[3000, 6000, 6000, 12_000]);
+    let grace = rng.pick(&[3000, 6000, 6000, 12_000]);
     let setup = Setup {
         topology,
-        replicas: chance.pick(&[1, 2, 2]),
-        partitions: if scenario == "line" { 1 } else { chance.pick(&[1, 1, 4]) },
+        replicas: rng.pick(&[1, 2, 2]),
+        partitions: if scenario == "waiters" { 1 } else { rng.pick(&[1, 1, 4]) },
         grace,
-        lag: chance.pick(&[500, 5000, 5000]),
-        apart: chance.pick(&[0, 0, 40, 500, grace / 2]),
-        delay: chance.pick(&[1, 2, 5]),
-        proxy: chance.pick(&proxies),
+        lag: rng.pick(&[500, 5000, 5000]),
+        apart: rng.pick(&[0, 0, 40, 500, grace / 2]),
+        delay: rng.pick(&[1, 2, 5]),
+        proxy: rng.pick(&proxies),
     };
-    let mut stage = Stage::new(setup, chance).await;
+    let mut stage = Stage::new(setup, rng).await;
     stage.sim.note(What::Plays(format!("{scenario}, {setup:?}")));
     let tasks = match &*scenario {
         "storm" => stage.storm().await,
-        "line" => stage.line().await,
+        "waiters" => stage.waiters().await,
         _ => stage.takeover().await,
     };
     stage.settle(tasks).await
@@ -141,11 +142,11 @@ async fn play(mut chance: Chance) -> History {
 
 impl Stage {
     /// Starts the servers and the clients, and waits until the replicas may be promoted.
-    async fn new(setup: Setup, mut chance: Chance) -> Self {
+    async fn new(setup: Setup, mut rng: SeededRng) -> Self {
         let Setup { topology, grace, delay, .. } = setup;
         let (network, settings) =
             (Network::new(), Settings { grace, delay, ..Settings::default() });
-        let sim = Sim::new(&network, chance.fork(), settings.clone(), Vec::new());
+        let sim = Sim::new(&network, rng.fork(), settings.clone(), Vec::new());
         let replicas = topology.map_or(0, |_| setup.replicas);
         let deployment = Deployment::start(
             &mut network.state(),
@@ -162,34 +163,34 @@ impl Stage {
         sim.with(|world| {
             world.lives.resize_with(CLIENTS, Life::default);
             world.history.own = vec![settings; CLIENTS];
-            let drifts = chance.is(50);
+            let drifts = rng.is(50);
             network.change(|state| {
                 for server in 0..state.fleet.servers.len() {
                     // At this rate, the clocks take longer than any run to drift that far apart.
                     let (it, apart) =
-                        (&mut state.fleet.servers[server], chance.below(setup.apart + 1) as i64);
+                        (&mut state.fleet.servers[server], rng.below(setup.apart + 1) as i64);
                     (it.step, it.drift) =
                         if drifts { (0, apart * 3 / 2) } else { (1000 * apart, 0) };
-                    state.fleet.servers[server].replication.lag = chance.millis(100);
+                    state.fleet.servers[server].replication.lag = rng.millis(100);
                     *state.link(0, server) = routes::link((1, delay));
                 }
                 state.hosts = vec![state.hosts[0].clone(); CLIENTS];
             });
-            // A lone replica may even lack the marker.
-            if replicas == 1 && shards == 1 && chance.is(20) {
+            // A lone replica may even lack the term record.
+            if replicas == 1 && shards == 1 && rng.is(20) {
                 stall(world, 1, 10_000);
             }
         });
         let (group, agenda) =
             (Group { topology, keeps_connections, truth }, tokio::spawn(sim.clone().run()));
-        let mut stage = Self { sim, chance, setup, group, parties: Vec::new(), agenda };
-        stage.parties = (0..CLIENTS).map(|client| stage.start(client)).collect();
+        let mut stage = Self { sim, rng, setup, group, processes: Vec::new(), agenda };
+        stage.processes = (0..CLIENTS).map(|client| stage.start(client)).collect();
         sleep(Duration::from_millis(ATTACHED)).await;
         stage
     }
 
     /// Starts a process on the host of `client`.
-    fn start(&self, client: usize) -> Party {
+    fn start(&self, client: usize) -> Process {
         let url = self.group.truth.lock().unwrap().deployment.url.clone();
         let builder = FifoRedlock::builder()
             .nodes([url])
@@ -203,8 +204,8 @@ impl Stage {
     fn kind(&mut self) -> &'static str {
         match self.setup.topology {
             None => RESTART,
-            Some(Topology::Cluster) if self.chance.is(20) => SLOT_MOVE,
-            Some(_) => self.chance.pick(&[CRASH, SPLIT, SPLIT, PLANNED, PLANNED]),
+            Some(Topology::Cluster) if self.rng.is(20) => SLOT_MOVE,
+            Some(_) => self.rng.pick(&[CRASH, SPLIT, SPLIT, PLANNED, PLANNED]),
         }
     }
 
@@ -223,15 +224,15 @@ impl Stage {
 
     /// Has a holder stay with the old primary, or be cut off from all servers, while the other clients want its lock.
     async fn takeover(&mut self) -> Vec<JoinHandle<()>> {
-        let (resource, ttl) = (self.chance.below(8) as usize, self.chance.pick(&[3000, 12_000]));
-        if self.chance.is(50) {
+        let (resource, ttl) = (self.rng.below(8) as usize, self.rng.pick(&[3000, 12_000]));
+        if self.rng.is(50) {
             self.stall_replicas(5000);
         }
         let holder = self.contend(0, resource, ttl, 90_000);
-        sleep(Duration::from_millis(self.chance.between(1500, 4000))).await;
+        sleep(Duration::from_millis(self.rng.between(1500, 4000))).await;
         self.assert_held();
         let mut tasks = vec![holder];
-        let (kind, mut lags, stays) = (self.kind(), self.lags(), self.chance.below(3));
+        let (kind, mut lags, stays) = (self.kind(), self.lags(), self.rng.below(3));
         lags[0] = self.setup.lag;
         self.fail_over(kind, &lags);
         self.sim.with(|world| match stays {
@@ -243,10 +244,10 @@ impl Stage {
             _ => {}
         });
         for client in 1..CLIENTS {
-            sleep(self.chance.millis(2500)).await;
+            sleep(self.rng.millis(2500)).await;
             // A new client takes a lone server that has restarted for a new deployment (assumption 1).
-            if kind != RESTART && self.chance.is(50) {
-                self.parties[client] = self.start(client);
+            if kind != RESTART && self.rng.is(50) {
+                self.processes[client] = self.start(client);
             }
             tasks.push(self.contend(client, resource, ttl, 300));
         }
@@ -255,7 +256,7 @@ impl Stage {
 
     /// Starts a task that waits for a lock, and holds it for `holds` or until it is lost.
     fn contend(&self, client: usize, resource: usize, ttl: Ms, holds: Ms) -> JoinHandle<()> {
-        let (Party { redlock, life }, sim) = (&self.parties[client], self.sim.clone());
+        let (Process { redlock, life }, sim) = (&self.processes[client], self.sim.clone());
         let call = sim.with(|world| world.call(Call::new(client, resource, Kind::Lock, ttl)));
         let lock = redlock.lock(format!("r{resource}"), Duration::from_millis(ttl)).wait_forever();
         let task = async move {
@@ -277,16 +278,16 @@ impl Stage {
     async fn storm(&mut self) -> Vec<JoinHandle<()>> {
         let end = self.sim.now() + 60_000;
         let mut tasks = Vec::new();
-        for (client, Party { redlock, life }) in self.parties.iter().enumerate() {
+        for (client, Process { redlock, life }) in self.processes.iter().enumerate() {
             let ttls = [400, 2500, 5000, 10_000];
             let worker =
-                Worker::of_every_kind(&self.sim, client, redlock, self.chance.fork(), &ttls, end);
+                Worker::of_every_kind(&self.sim, client, redlock, self.rng.fork(), &ttls, end);
             tasks.push(tokio::spawn(life.gate(Part::Callers, Box::pin(worker.run()))));
         }
-        let rate = self.chance.pick(&[10, 20, 50]);
+        let rate = self.rng.pick(&[10, 20, 50]);
         while self.sim.now() < end {
-            sleep(self.chance.millis(3000)).await;
-            if self.chance.is(rate) {
+            sleep(self.rng.millis(3000)).await;
+            if self.rng.is(rate) {
                 let (kind, lags) = (self.kind(), self.lags());
                 self.fail_over(kind, &lags);
             } else {
@@ -296,31 +297,31 @@ impl Stage {
         tasks
     }
 
-    /// Takes a holder and its waiters through one failover, during which a new process joins the line.
-    async fn line(&mut self) -> Vec<JoinHandle<()>> {
+    /// Takes a holder and its waiters through one failover, during which a new process joins the queue.
+    async fn waiters(&mut self) -> Vec<JoinHandle<()>> {
         // The holder moves on with a short lease, whose key then expires among the waiters on the old primary.
-        let is_parted = self.chance.is(15);
+        let is_parted = self.rng.is(15);
         let (kind, lags, ttl) = if is_parted {
             (SPLIT, vec![0, self.setup.lag, self.setup.lag], 3000)
         } else {
-            let lags = if self.chance.is(60) { vec![0; CLIENTS] } else { self.lags() };
-            (self.kind(), lags, self.chance.pick(&[3000, 4000, 12_000]))
+            let lags = if self.rng.is(60) { vec![0; CLIENTS] } else { self.lags() };
+            (self.kind(), lags, self.rng.pick(&[3000, 4000, 12_000]))
         };
         let is_prompt = lags == [0; CLIENTS];
-        let resource = self.chance.pick(&[0, 0, 0, SEMAPHORES]);
-        let holds = self.chance.pick(&[1200, 8000, 30_000, 30_000]);
-        if !is_parted && self.chance.is(50) {
-            // The successor will know nothing of the line.
+        let resource = self.rng.pick(&[0, 0, 0, SEMAPHORES]);
+        let holds = self.rng.pick(&[1200, 8000, 30_000, 30_000]);
+        if !is_parted && self.rng.is(50) {
+            // The successor will know nothing of the queue.
             self.stall_replicas(1000);
         }
-        let mut line = vec![self.queue(0, resource, ttl, holds).await];
+        let mut waiters = vec![self.queue(0, resource, ttl, holds).await];
         for client in [1, 2, 1] {
-            let holds = self.chance.pick(&[300, 15_000]);
-            line.push(self.queue(client, resource, ttl, holds).await);
+            let holds = self.rng.pick(&[300, 15_000]);
+            waiters.push(self.queue(client, resource, ttl, holds).await);
         }
-        sleep(Duration::from_millis(self.chance.between(200, 800))).await;
+        sleep(Duration::from_millis(self.rng.between(200, 800))).await;
         self.fail_over(kind, &lags);
-        let is_left_behind = !is_parted && self.chance.is(50);
+        let is_left_behind = !is_parted && self.rng.is(50);
         if is_left_behind {
             self.sim.with(|world| blind(world, 0, 30_000));
         }
@@ -334,9 +335,9 @@ impl Stage {
             count("pause checked");
             self.expect_lock("planned", 0, Duration::from_secs(3)).await;
         }
-        self.parties[2] = self.start(2);
-        line.push(self.queue(2, resource, ttl, 300).await);
-        let (calls, tasks): (Vec<u16>, Vec<_>) = line.into_iter().unzip();
+        self.processes[2] = self.start(2);
+        waiters.push(self.queue(2, resource, ttl, 300).await);
+        let (calls, tasks): (Vec<u16>, Vec<_>) = waiters.into_iter().unzip();
         // A waiter lets others pass if it has left a primary that still grants, or has not reached one that does (F2).
         let is_orderly = kind == CRASH || is_prompt && (kind == PLANNED || holds >= 8000);
         let sim = self.sim.clone();
@@ -361,10 +362,10 @@ impl Stage {
         ttl: Ms,
         holds: Ms,
     ) -> (u16, JoinHandle<()>) {
-        let (Party { redlock, life }, sim) = (&self.parties[client], self.sim.clone());
-        let (name, span) = (format!("r{resource}"), Duration::from_millis(ttl));
+        let (Process { redlock, life }, sim) = (&self.processes[client], self.sim.clone());
+        let (name, duration) = (format!("r{resource}"), Duration::from_millis(ttl));
         let permits = (resource == SEMAPHORES).then_some((2, 3));
-        let shared = permits.is_some() || self.chance.is(15);
+        let shared = permits.is_some() || self.rng.is(15);
         let call = Call { shared, permits, ..Call::new(client, resource, Kind::Enqueue, ttl) };
         let call = sim.with(|world| world.call(call));
         sim.note(What::Asks(call));
@@ -372,13 +373,13 @@ impl Stage {
             Some((weight, limit)) => {
                 redlock
                     .semaphore(name, limit)
-                    .acquire_many(weight, span)
+                    .acquire_many(weight, duration)
                     .wait_forever()
                     .enqueue()
                     .await
             }
-            None if shared => redlock.lock(name, span).shared().wait_forever().enqueue().await,
-            None => redlock.lock(name, span).wait_forever().enqueue().await,
+            None if shared => redlock.lock(name, duration).shared().wait_forever().enqueue().await,
+            None => redlock.lock(name, duration).wait_forever().enqueue().await,
         };
         let mut ticket = ticket.expect("a request that waits through the failover");
         sim.note(What::Recorded(call));
@@ -392,8 +393,8 @@ impl Stage {
     /// How late each client's address moves. The extremes are the hardest cases.
     fn lags(&mut self) -> Vec<Ms> {
         let lag = |_| {
-            let any = self.chance.below(self.setup.lag);
-            self.chance.pick(&[0, 0, any, self.setup.lag, self.setup.lag])
+            let any = self.rng.below(self.setup.lag);
+            self.rng.pick(&[0, 0, any, self.setup.lag, self.setup.lag])
         };
         (0..CLIENTS).map(lag).collect()
     }
@@ -406,7 +407,7 @@ impl Stage {
                 self.sim.with(|world| world.broken("L1", &[], "a request still waits".into()))
             }
         }
-        for client in 0..self.parties.len() {
+        for client in 0..self.processes.len() {
             self.expect_lock("L1", client, SETTLED).await;
         }
         self.agenda.abort();
@@ -416,7 +417,7 @@ impl Stage {
 
     /// Notes `promise` as broken unless the client gets a free lock `within` that time.
     async fn expect_lock(&self, promise: &'static str, client: usize, within: Duration) {
-        let lock = self.parties[client].redlock.lock("free", Duration::from_secs(3));
+        let lock = self.processes[client].redlock.lock("free", Duration::from_secs(3));
         if let Err(error) = lock.wait_forever().wait_timeout(within).await {
             self.sim.with(|world| world.broken(promise, &[], format!("client {client}: {error}")));
         }
@@ -432,11 +433,11 @@ pub(super) async fn hold(sim: &Sim, call: u16, guard: LockGuard, holds: Ms) {
     sim.note(What::Releases(call));
 }
 
-/// Notes any two calls of a line that exclude each other and were served out of order.
-fn check_order(world: &mut World, line: &[u16]) {
+/// Notes any two calls of a queue that exclude each other and were served out of order.
+fn check_order(world: &mut World, waiters: &[u16]) {
     count("order checked");
-    for (place, first) in line.iter().enumerate() {
-        for later in &line[place + 1..] {
+    for (place, first) in waiters.iter().enumerate() {
+        for later in &waiters[place + 1..] {
             let [one, other] = [first, later].map(|call| world.history.call(*call));
             let are_readers = one.shared && other.shared && one.permits.is_none();
             if !are_readers && other.had < one.had {

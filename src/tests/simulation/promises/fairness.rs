@@ -184,7 +184,7 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
         let settings = history.settings_of(call);
         // Keep-alives that are answered too late keep nothing alive, or hardly.
         let first = history.call(call).first;
-        let lease = settings.place(first);
+        let lease = settings.waiter_ttl(first);
         let bound = lease + settings.node_timeout + 4 * settings.delay;
         if !settings.waits_in_time(first) || lease < 10 * settings.round_trip() {
             continue;
@@ -193,7 +193,7 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
         let mut recorded = false;
         // What it has, and what it may have been granted since it was last polled.
         let (mut has, mut votes) = (BTreeSet::new(), BTreeSet::new());
-        let in_line = in_line_since(history, call, settings.quorum);
+        let in_queue = in_queue_since(history, call, settings.quorum);
         for Note { at, what } in history.of(call) {
             match what {
                 What::Votes { node, .. } => drop(has.insert(*node)),
@@ -215,16 +215,16 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
                         && votes.len() < settings.quorum
                         // It was granted, and may have to be extended before it is had.
                         && has.len() < settings.quorum
-                        && in_line.is_some_and(|since| since < *at) =>
+                        && in_queue.is_some_and(|since| since < *at) =>
                 {
-                    let since = in_line.unwrap_or(*at);
+                    let since = in_queue.unwrap_or(*at);
                     votes.remove(node);
                     if let Out::Expired {
                         vote: false,
                         healthy,
                         ..
                     } = why
-                        // Before, its client may not know yet that it is in line.
+                        // Before, its client may not know yet that it is in the queue.
                         && (*healthy).min(at - since).saturating_sub(settings.node_timeout) > bound
                     {
                         let what = format!(
@@ -240,8 +240,8 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
     found
 }
 
-/// When a quorum of the nodes first had the call at the same time, in line or with their vote.
-fn in_line_since(history: &History, call: u16, quorum: usize) -> Option<Ms> {
+/// When a quorum of the nodes first had the call at the same time, in the queue or with their vote.
+fn in_queue_since(history: &History, call: u16, quorum: usize) -> Option<Ms> {
     let change = |note: &Note| match note.what {
         What::Lines { node, .. } | What::Votes { node, .. } => Some((note.at, true, node)),
         What::Out { node, why: Out::Expired { ago, .. }, .. } => {

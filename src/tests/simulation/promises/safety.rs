@@ -56,7 +56,7 @@ const TOO_HIGH: u64 = 1 << 53;
 /// S2: fencing tokens rise strictly, in order of acquisition. S7: so they do from a reader to a writer, and back.
 ///
 /// Where S1 is void, two requests may have votes at the same time, and then the order in which they take them is
-/// chance. What holds even so is looked at apart: whoever asks when a lease is over gets a higher token.
+/// rng. What holds even so is looked at apart: whoever asks when a lease is over gets a higher token.
 pub(super) fn s2(history: &History) -> Vec<Violation> {
     falls(history, "S2", 0)
 }

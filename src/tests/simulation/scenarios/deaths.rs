@@ -10,9 +10,9 @@ impl Scenario<'_> {
         // The waiter's keep-alives are far apart, so that they do not stand in for its polls.
         let lasting = Settings { ephemeral: 4000, ..self.stage.settings().clone() };
         let (ttl, dead, next) =
-            (self.chance.between(200, 4000), self.enter(), self.enter_with(lasting));
+            (self.rng.between(200, 4000), self.enter(), self.enter_with(lasting));
         self.one_may_read(&[dead, next]);
-        let handed = self.chance.is(60);
+        let handed = self.rng.is(60);
         let before = self.enter();
         // It may have been handed over: then it is a lease like any other.
         let (first, guard) = if handed {
@@ -26,7 +26,7 @@ impl Scenario<'_> {
             self.lock(dead, ttl).await
         };
         let (second, waits) = self.waits(next, 4000);
-        let lives = self.chance.below(2 * ttl);
+        let lives = self.rng.below(2 * ttl);
         sleep(Duration::from_millis(lives)).await;
         self.dies(dead);
         // Whatever that asks for does not get out any more.
@@ -38,13 +38,13 @@ impl Scenario<'_> {
         self.tell("L2", vec![first, second], died, served, bound, "the holder died");
     }
 
-    /// F3: all dead waiters together delay the next live one by one span, even if no node has noticed.
+    /// F3: all dead waiters together delay the next live one by one lease period, even if no node has noticed.
     pub(super) async fn dead_waiters(&mut self) {
         let (holder, live) = (self.enter(), self.enter());
         let (first, guard) = self.lock(holder, 3000).await;
         let mut calls = vec![first];
         let mut dying = Vec::new();
-        for _ in 0..self.chance.between(1, 5) {
+        for _ in 0..self.rng.between(1, 5) {
             let dead = self.enter();
             self.one_may_read(&[dead]);
             let (call, ticket) = self.ticket(dead, 3000).await;
@@ -53,15 +53,15 @@ impl Scenario<'_> {
         }
         let (last, waits) = self.waits(live, 3000);
         calls.push(last);
-        let lives = self.chance.millis(self.stage.settings().ephemeral * 2);
+        let lives = self.rng.millis(self.stage.settings().ephemeral * 2);
         sleep(lives).await;
-        let at_once = self.chance.is(50);
+        let at_once = self.rng.is(50);
         if at_once {
             self.releases(first, guard).await;
         } else {
             for (dead, _) in &dying {
                 self.dies(*dead);
-                let pause = self.chance.millis(100);
+                let pause = self.rng.millis(100);
                 sleep(pause).await;
             }
             self.releases(first, guard).await;
@@ -74,7 +74,7 @@ impl Scenario<'_> {
         let served = self.served(waits).await;
         let settings = self.stage.settings();
         // A keep-alive that was under way when they died may be carried out until its deadline.
-        let lease = self.span(3000) * 101 / 100 + settings.node_timeout;
+        let lease = self.period(3000) * 101 / 100 + settings.node_timeout;
         // A dead reader may still join another one when the places between them end.
         let readers = self
             .stage
@@ -90,12 +90,12 @@ impl Scenario<'_> {
         // The places of the dead last for longer than it takes the nodes to notice, and than the bound.
         let long = Settings { ephemeral: 8000, ..self.stage.settings().clone() };
         let (holder, live) = (self.enter(), self.enter());
-        let processes = if self.chance.is(60) { 1 } else { self.chance.between(2, 30) };
+        let processes = if self.rng.is(60) { 1 } else { self.rng.between(2, 30) };
         let dead: Vec<usize> = (0..processes).map(|_| self.enter_with(long.clone())).collect();
         let (first, guard) = self.lock(holder, 3000).await;
         let mut calls = vec![first];
         let mut dying = Vec::new();
-        for place in 0..processes.max(self.chance.between(1, 6)) {
+        for place in 0..processes.max(self.rng.between(1, 6)) {
             let (call, ticket) = self.ticket(dead[(place % processes) as usize], 8000).await;
             calls.push(call);
             dying.push(ticket);
@@ -129,12 +129,12 @@ impl Scenario<'_> {
         self.releases(first, guard).await;
         let served = self.served(waits).await;
         let bound =
-            self.span(30_000) * 101 / 100 + 2 * node_timeout + self.poll() + self.round_trips(6);
+            self.period(30_000) * 101 / 100 + 2 * node_timeout + self.poll() + self.round_trips(6);
         let what = "a waiter died with a vote of its first round";
         self.tell("F3", vec![second, third], died, served, bound, what);
     }
 
-    /// F3, S3: a waiter that sleeps costs one span, and what it is told of a vote that has expired
+    /// F3, S3: a waiter that sleeps costs one lease period, and what it is told of a vote that has expired
     /// makes no lease.
     pub(super) async fn push_after_expiry(&mut self) {
         let (holder, sleeper, next) = (self.enter(), self.enter(), self.enter());
@@ -148,9 +148,9 @@ impl Scenario<'_> {
             link.most_push_delay = Duration::from_millis(2 * ephemeral);
             link.push_repeats = 50;
         });
-        let bound = self.span(TTL) * 101 / 100 + self.poll() + self.round_trips(4);
+        let bound = self.period(TTL) * 101 / 100 + self.poll() + self.round_trips(4);
         // Not less, or it may wake just in time to be first again.
-        let sleeps = bound + self.chance.below(ephemeral / 2);
+        let sleeps = bound + self.rng.below(ephemeral / 2);
         let on = format!("client {sleeper}, for a scenario");
         self.stage.sim.with(|world| chaos::pause(world, sleeper, sleeps, on));
         self.releases(first, guard).await;
@@ -173,17 +173,24 @@ impl Scenario<'_> {
         let (reader, dead) = (self.reader(), self.enter());
         let (first, guard) = self.lock(reader, TTL).await;
         let (second, ticket) = self.ticket(dead, TTL).await;
-        self.in_line().await;
+        self.in_queue().await;
         self.dies(dead);
         drop(ticket);
         let (died, ephemeral) = (self.now(), self.stage.settings().ephemeral);
-        let pause = self.chance.millis(ephemeral / 2);
+        let pause = self.rng.millis(ephemeral / 2);
         sleep(pause).await;
         let (third, waits) = self.waits(reader, TTL);
         let served = self.served(waits).await;
         let keep_alive = self.stage.settings().node_timeout;
         let bound = ephemeral + ephemeral / 100 + keep_alive + self.round_trips(4);
-        self.tell("F3", vec![first, second, third], died, served, bound, "a writer died in line");
+        self.tell(
+            "F3",
+            vec![first, second, third],
+            died,
+            served,
+            bound,
+            "a writer died in the queue",
+        );
         self.releases(first, guard).await;
     }
 
@@ -191,7 +198,7 @@ impl Scenario<'_> {
     pub(super) async fn deleted_under_a_dead_reader(&mut self) {
         let (dead, reader, writer) = (self.reader(), self.reader(), self.enter());
         let (first, guard) = self.lock(dead, TTL).await;
-        self.in_line().await;
+        self.in_queue().await;
         self.dies(dead);
         drop(guard);
         for node in 0..self.stage.settings().nodes {
@@ -205,19 +212,19 @@ impl Scenario<'_> {
         self.tell("L1", vec![first, second, last], free, served, bound, "the last reader had left");
     }
 
-    /// L8: the first in line for permits dies, and the next one waits for a span at most.
+    /// L8: the first in the queue for permits dies, and the next one waits for a lease period at most.
     pub(super) async fn dead_waiter_for_permits(&mut self) {
         let (holder, dead, next) = (self.enter(), self.enter(), self.enter());
         let (first, held) = self.waits_for_permits(holder, 2, 2);
         let held = held.await.expect("the permits");
         let (second, _dying) = self.waits_for_permits(dead, 2, 2);
-        self.in_line().await;
+        self.in_queue().await;
         let (third, waits) = self.waits_for_permits(next, 1, 2);
         self.dies(dead);
         let died = self.now();
         self.let_go(first, held);
         let served = self.served(waits).await;
-        let bound = self.span(TTL) * 101 / 100 + self.poll() + self.round_trips(8);
-        self.tell("L8", vec![second, third], died, served, bound, "the first in line died");
+        let bound = self.period(TTL) * 101 / 100 + self.poll() + self.round_trips(8);
+        self.tell("L8", vec![second, third], died, served, bound, "the first in the queue died");
     }
 }

@@ -13,17 +13,17 @@ impl Scenario<'_> {
                 self.cut(party, node..node + 1, true);
             }
             waiting.push(self.waits_for_permits(party, 1, quorum as u32));
-            sleep(self.chance.millis(self.round_trips(3))).await;
+            sleep(self.rng.millis(self.round_trips(3))).await;
         }
-        self.in_line().await;
+        self.in_queue().await;
     }
 
     /// L6: a grant that is taken late is a lease for as long as it is held, also if it is extended at once.
     pub(super) async fn late_taker(&mut self) {
-        let delay = self.chance.pick(&[1, 1, 5, 25]);
+        let delay = self.rng.pick(&[1, 1, 5, 25]);
         let settings = Settings {
-            ephemeral: self.chance.pick(&[500, 1500, 5000]),
-            drift: self.chance.pick(&[10, 10, 10, 500]),
+            ephemeral: self.rng.pick(&[500, 1500, 5000]),
+            drift: self.rng.pick(&[10, 10, 10, 500]),
             ..self.patient(delay)
         };
         let (ephemeral, trip) = (settings.ephemeral, settings.round_trip());
@@ -31,20 +31,20 @@ impl Scenario<'_> {
         let holder = self.enter();
         let party = self.enter_with(settings);
         self.slow(party, |_| (delay, delay));
-        let ttl = self.chance.between(12 * trip + 100, 5000);
-        let before = if self.chance.is(60) { Some(self.lock(holder, 3000).await) } else { None };
+        let ttl = self.rng.between(12 * trip + 100, 5000);
+        let before = if self.rng.is(60) { Some(self.lock(holder, 3000).await) } else { None };
         let (call, mut ticket) = self.ticket(party, ttl).await;
         self.note(What::Unpolled(call));
         if let Some((first, guard)) = before {
             self.releases(first, guard).await;
         }
         let turn = ephemeral.min(ttl);
-        let wait = match self.chance.below(4) {
+        let wait = match self.rng.below(4) {
             0 => 0,
-            1 => self.chance.below(turn),
+            1 => self.rng.below(turn),
             // The next renewal would be due by then, and there is still time for it.
-            2 => turn - self.chance.between(late.min(turn / 3), turn / 3),
-            _ => turn.saturating_sub(self.chance.below(4 * trip + 20)),
+            2 => turn - self.rng.between(late.min(turn / 3), turn / 3),
+            _ => turn.saturating_sub(self.rng.below(4 * trip + 20)),
         };
         sleep(Duration::from_millis(wait)).await;
         self.note(What::Polled(call));
@@ -56,8 +56,8 @@ impl Scenario<'_> {
         self.stage.sim.follow(call, &guard);
         let mut longest = ttl;
         let mut what = "its grant was taken late";
-        if self.chance.is(40) {
-            let other = self.chance.between(12 * trip + 100, 6000);
+        if self.rng.is(40) {
+            let other = self.rng.between(12 * trip + 100, 6000);
             self.stage.sim.changes(call, |it| it.longest = it.longest.max(other));
             let extends = guard.extend(Duration::from_millis(other));
             if let Some(Ok(())) = Cut::new(extends, u64::MAX, call).await {
@@ -75,16 +75,16 @@ impl Scenario<'_> {
     /// a few round trips after each guard one node loses the key.
     pub(super) async fn one_node_meddles(&mut self) {
         const FAR: Ms = 20;
-        let at_once = self.chance.is(60);
+        let at_once = self.rng.is(60);
         let mut waiting = Vec::new();
         for _ in 0..3 {
             let party = self.enter_with(self.patient(FAR));
-            let mut chance = self.chance.fork();
+            let mut rng = self.rng.fork();
             self.slow(party, |_| {
-                let delay = chance.pick(&[1, 1, 3, FAR]);
+                let delay = rng.pick(&[1, 1, 3, FAR]);
                 (delay, delay)
             });
-            let ttl = self.chance.pick(&[2000, 4000, 8000]);
+            let ttl = self.rng.pick(&[2000, 4000, 8000]);
             waiting.push((ttl, self.waits(party, ttl)));
             if !at_once {
                 sleep(Duration::from_millis(10 * FAR)).await;
@@ -100,7 +100,7 @@ impl Scenario<'_> {
             };
             let (ttl, (call, _)) = waiting.remove(place);
             sleep(Duration::from_millis(2 * few.few())).await;
-            let node = self.chance.below(self.stage.settings().nodes as u64) as usize;
+            let node = self.rng.below(self.stage.settings().nodes as u64) as usize;
             let resource = self.resource;
             self.stage.sim.with(|world| chaos::delete(world, node, resource));
             // As long as it takes until it is renewed.
@@ -110,9 +110,9 @@ impl Scenario<'_> {
         }
     }
 
-    /// L5: a held lease survives a restart of every node, one at a time, also with waiters in line.
+    /// L5: a held lease survives a restart of every node, one at a time, also with waiters in the queue.
     pub(super) async fn rolling_restart(&mut self) {
-        let ttl = self.chance.pick(&[1500, 3000, 5000]);
+        let ttl = self.rng.pick(&[1500, 3000, 5000]);
         let (holder, waiter) = (self.enter(), self.enter());
         self.one_may_read(&[holder, waiter]);
         let (call, guard) = self.lock(holder, ttl).await;
@@ -121,7 +121,7 @@ impl Scenario<'_> {
         // have been repaired, too.
         sleep(Duration::from_millis(ttl / 3 + self.stage.settings().slack())).await;
         for node in 0..self.stage.settings().nodes {
-            let down = self.chance.below(ttl / 4);
+            let down = self.rng.below(ttl / 4);
             let on = format!("node {node}, one after the other");
             self.stage.sim.with(|world| chaos::crash(world, node, down, Memory::Empty, on));
             let repaired = down + 1000.max(ttl / 3) + self.stage.settings().slack();
@@ -140,7 +140,7 @@ impl Scenario<'_> {
     pub(super) async fn restart_beside_a_minority_that_is_away(&mut self) {
         let settings = self.stage.settings();
         let (nodes, quorum, grace) = (settings.nodes, settings.quorum, settings.grace);
-        let ttl = self.chance.pick(&[3000, 5000, 10_000, grace]);
+        let ttl = self.rng.pick(&[3000, 5000, 10_000, grace]);
         // A server tells its uptime in whole seconds: of a grace that is shorter nothing may be left.
         if nodes == quorum || grace < ttl.max(4000) {
             return;
@@ -148,9 +148,9 @@ impl Scenario<'_> {
         let party = self.enter();
         (quorum..nodes).for_each(|node| self.hangs(node, 8 * ttl));
         let (call, guard) = self.lock(party, ttl).await;
-        let held = self.chance.below(2 * ttl);
+        let held = self.rng.below(2 * ttl);
         sleep(Duration::from_millis(held)).await;
-        let node = self.chance.below(quorum as u64) as usize;
+        let node = self.rng.below(quorum as u64) as usize;
         self.restarts(node);
         sleep(Duration::from_millis(2 * ttl)).await;
         let now = self.now();
@@ -169,7 +169,7 @@ impl Scenario<'_> {
         let (holder, waiter) =
             (self.enter(), self.enter_with(Settings { ephemeral: long, ..settings }));
         self.one_may_read(&[holder, waiter]);
-        let short = self.chance.between(300, 600);
+        let short = self.rng.between(300, 600);
         let (first, guard) = self.lock(holder, short).await;
         let (second, waits) = self.waits(waiter, long);
         sleep(Duration::from_millis(self.round_trips(4))).await;
@@ -181,7 +181,7 @@ impl Scenario<'_> {
             let on = format!("node {node}, unseen by the waiter");
             self.stage.sim.with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
         }
-        sleep(self.chance.millis(3500)).await;
+        sleep(self.rng.millis(3500)).await;
         self.cut(holder, minority..2 * minority, true);
         sleep(Duration::from_millis(long)).await;
         self.stage.sim.with(chaos::heal);
@@ -195,29 +195,28 @@ impl Scenario<'_> {
     pub(super) async fn shifting_views(&mut self) {
         let settings = self.stage.settings().clone();
         let (nodes, long) = (settings.nodes, settings.grace);
-        let parties = [self.enter(), self.enter_with(Settings { ephemeral: long, ..settings })];
-        self.one_may_read(&parties);
-        let ttl = self.chance.between(300, long);
-        let (first, guard) = self.lock(parties[0], ttl).await;
-        let (second, waits) = self.waits(parties[1], long);
-        for _ in 0..self.chance.between(3, 10) {
-            let (node, sees) =
-                (self.chance.below(nodes as u64) as usize, self.chance.pick(&parties));
-            for party in parties {
+        let processes = [self.enter(), self.enter_with(Settings { ephemeral: long, ..settings })];
+        self.one_may_read(&processes);
+        let ttl = self.rng.between(300, long);
+        let (first, guard) = self.lock(processes[0], ttl).await;
+        let (second, waits) = self.waits(processes[1], long);
+        for _ in 0..self.rng.between(3, 10) {
+            let (node, sees) = (self.rng.below(nodes as u64) as usize, self.rng.pick(&processes));
+            for party in processes {
                 self.cut(party, node..node + 1, party != sees);
             }
             // One server keeps running, so that the others are never taken for a new deployment.
-            if node > 0 && self.chance.is(50) {
+            if node > 0 && self.rng.is(50) {
                 let on = format!("node {node}, seen by client {sees} only");
                 self.stage.sim.with(|world| chaos::crash(world, node, 0, Memory::Empty, on));
             }
-            if self.chance.is(15) {
-                let lasts = self.chance.below(long);
-                self.stage
-                    .sim
-                    .with(|world| chaos::pause(world, parties[1], lasts, "the waiter".to_owned()));
+            if self.rng.is(15) {
+                let lasts = self.rng.below(long);
+                self.stage.sim.with(|world| {
+                    chaos::pause(world, processes[1], lasts, "the waiter".to_owned())
+                });
             }
-            sleep(self.chance.millis(2 * ttl)).await;
+            sleep(self.rng.millis(2 * ttl)).await;
         }
         self.stage.sim.with(chaos::heal);
         self.let_go(first, guard);

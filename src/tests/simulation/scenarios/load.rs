@@ -1,6 +1,6 @@
 //! Very many requests at once, on nodes that carry them out one after the other.
 //!
-//! Each scenario needs a long grace. A short one limits the span, and the nodes could not keep up with the renewals.
+//! Each scenario needs a long grace. A short one limits the lease period, and the nodes could not keep up with the renewals.
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 
@@ -11,12 +11,12 @@ const LONG: Ms = 12_000;
 impl Scenario<'_> {
     /// L1, C3: a burst is slow, and never refused; and what is dropped at once is cleared as fast.
     pub(super) async fn burst(&mut self) {
-        if self.span(LONG) < LONG {
+        if self.period(LONG) < LONG {
             return;
         }
-        let many = self.chance.between(300, 1500) as usize;
+        let many = self.rng.between(300, 1500) as usize;
         // In microseconds for each request.
-        let cost = self.chance.pick(&[100, 300, 1000]);
+        let cost = self.rng.pick(&[100, 300, 1000]);
         let settings = self.stage.settings().clone();
         // L1 assumes that a node carries out in time what is in flight, which includes the fencing rounds and renewals
         // of the guards so far. The time is still too short for the larger bursts, if they were sent all at once.
@@ -33,7 +33,7 @@ impl Scenario<'_> {
         let start = self.now();
         // All of it is asked of each node once, extended at most twice, and taken back.
         let once = many as Ms * cost / 1000;
-        let redlock = self.parties[party].redlock.clone();
+        let redlock = self.processes[party].redlock.clone();
         let ask = |(place, call): (usize, &u16)| {
             let lock = redlock.lock(format!("r{}", base + place), Duration::from_millis(LONG));
             let lock = Cut::new(lock.wait_forever(), u64::MAX, *call);
@@ -54,7 +54,7 @@ impl Scenario<'_> {
                 }
             }
         };
-        let served = timeout(patience, within_life(&self.parties[party].life, all)).await;
+        let served = timeout(patience, within_life(&self.processes[party].life, all)).await;
         drop(locks);
         let what = format!("{many} locks of free names at once, {cost} us each; refused");
         self.tell("L1", Vec::new(), start, Some(start + refused), 0, &what);
@@ -62,7 +62,7 @@ impl Scenario<'_> {
         let bound = 3 * once + self.round_trips(20) + 500;
         let what = format!("{many} locks of free names at once, {cost} us each");
         self.tell("L1", Vec::new(), start, took, bound, &what);
-        if self.chance.is(50) {
+        if self.rng.is(50) {
             // Some renewals go out in between.
             sleep(Duration::from_secs(8)).await;
         }
@@ -78,16 +78,16 @@ impl Scenario<'_> {
 
     /// C1, F2: very many waiters come back to a node that has forgotten them, and are dropped at once.
     pub(super) async fn crowd(&mut self) {
-        if self.span(LONG) < LONG {
+        if self.period(LONG) < LONG {
             return;
         }
-        let many = self.chance.between(100, 400) as usize;
+        let many = self.rng.between(100, 400) as usize;
         let settings = self.stage.settings().clone();
         let settings = Settings { ephemeral: 4000, ..settings };
         // A node must be able to carry out what keeps so many places: three questions in each waiter ttl.
-        let lease = settings.trusted(settings.ephemeral);
+        let lease = settings.valid(settings.ephemeral);
         let most = lease * 1000 / (8 * many as Ms);
-        let cost = self.chance.pick(&[100, 300, 1000]).min(most);
+        let cost = self.rng.pick(&[100, 300, 1000]).min(most);
         // L1 assumes that a node carries out in time what is in flight.
         let node_timeout =
             settings.node_timeout.max(settings.round_trip() + 2 * many as Ms * cost / 1000);
@@ -98,19 +98,19 @@ impl Scenario<'_> {
         self.cost(cost);
         let start = self.now();
         let once = many as Ms * cost / 1000;
-        let (redlock, name) = (self.parties[party].redlock.clone(), self.name());
+        let (redlock, name) = (self.processes[party].redlock.clone(), self.name());
         let ask = |call: &u16| {
             let asked = redlock.lock(name.clone(), Duration::from_secs(4)).enqueue();
             Cut::new(asked, u64::MAX, *call)
         };
         let asked = join_all(calls.iter().map(ask));
-        let asked = within_life(&self.parties[party].life, asked).await;
+        let asked = within_life(&self.processes[party].life, asked).await;
         let refused = asked.iter().filter(|it| !matches!(it, Some(Ok(_)))).count() as Ms;
         let what = format!("{many} asked for a place at once, {cost} us each; refused");
         self.tell("L1", Vec::new(), start, Some(start + refused), 0, &what);
         let nodes = self.stage.settings().nodes;
-        if nodes > 1 && self.chance.is(70) {
-            let node = self.chance.below(nodes as Ms) as usize;
+        if nodes > 1 && self.rng.is(70) {
+            let node = self.rng.below(nodes as Ms) as usize;
             let crash = |world: &mut World| {
                 chaos::crash(world, node, 0, Memory::Empty, format!("node {node}"));
             };

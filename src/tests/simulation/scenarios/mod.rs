@@ -5,8 +5,8 @@
 
 mod deaths;
 mod lease;
-mod line;
 mod load;
+mod queue;
 mod tokens;
 
 use std::{future::Future, ops::Range, sync::Arc, time::Duration};
@@ -18,12 +18,12 @@ use tokio::{
 };
 
 use super::{
-    chance::Chance,
     chaos::{self, Memory},
     history::{Call, Kind, Ms, Note, Settings, What},
     life::{self, Life, Part},
+    rng::SeededRng,
     routes::{self, NOTICED},
-    run::{Party, Stage},
+    run::{Process, Stage},
     server::{SEMAPHORES, Server},
     work::Cut,
     world::World,
@@ -43,7 +43,7 @@ type Waiting = (u16, oneshot::Receiver<Arc<LockGuard>>);
 macro_rules! one_of {
     ($scenario:ident, $($name:ident: $weight:literal),* $(,)?) => {{
         let names = [$(vec![stringify!($name); $weight]),*].concat();
-        let drawn = $scenario.chance.pick(&names);
+        let drawn = $scenario.rng.pick(&names);
         let name = std::env::var("SCENARIO").unwrap_or_else(|_| drawn.to_owned());
         $scenario.note(What::Plays(name.clone()));
         match &*name {
@@ -55,8 +55,8 @@ macro_rules! one_of {
 
 struct Scenario<'a> {
     stage: &'a Stage,
-    chance: &'a mut Chance,
-    parties: &'a mut Vec<Party>,
+    rng: &'a mut SeededRng,
+    processes: &'a mut Vec<Process>,
     resource: usize,
     /// What the minority costs at most.
     sick: Ms,
@@ -71,11 +71,11 @@ async fn within_life<F: Future>(life: &Life, future: F) -> F::Output {
 }
 
 /// Plays three scenarios, one after the other.
-pub(super) async fn run(stage: &Stage, chance: &mut Chance, parties: &mut Vec<Party>) {
+pub(super) async fn run(stage: &Stage, rng: &mut SeededRng, processes: &mut Vec<Process>) {
     sleep(stage.past_grace()).await;
     for turn in 0..3 {
         let mut scenario =
-            Scenario { stage, chance, parties, resource: 10 + turn, sick: 0, readers: Vec::new() };
+            Scenario { stage, rng, processes, resource: 10 + turn, sick: 0, readers: Vec::new() };
         scenario.go().await;
         stage.sim.with(chaos::heal);
         sleep(stage.past_grace()).await;
@@ -102,9 +102,9 @@ impl Scenario<'_> {
     /// A minority is hung or down, or nothing is wrong.
     fn minority_falls_sick(&mut self) {
         let nodes = self.stage.settings().nodes;
-        let first = self.chance.below(nodes as u64) as usize;
+        let first = self.rng.below(nodes as u64) as usize;
         let minority = nodes - self.stage.settings().quorum;
-        let kind = self.chance.below(3);
+        let kind = self.rng.below(3);
         self.stage.sim.with(|world| {
             for node in (0..minority).map(|place| (first + place) % nodes) {
                 let on = format!("node {node}, for a scenario");
@@ -127,8 +127,8 @@ impl Scenario<'_> {
     }
 
     fn enter_with(&mut self, settings: Settings) -> usize {
-        self.parties.push(self.stage.enter(Settings { room: 10_000, ..settings }, None));
-        self.parties.len() - 1
+        self.processes.push(self.stage.enter(Settings { room: 10_000, ..settings }, None));
+        self.processes.len() - 1
     }
 
     fn dies(&self, party: usize) {
@@ -143,7 +143,7 @@ impl Scenario<'_> {
     }
 
     fn request(&self, party: usize, ttl: Ms) -> LockRequest {
-        let lock = self.parties[party].redlock.lock(self.name(), Duration::from_millis(ttl));
+        let lock = self.processes[party].redlock.lock(self.name(), Duration::from_millis(ttl));
         if self.readers.contains(&party) { lock.shared() } else { lock }
     }
 
@@ -152,7 +152,7 @@ impl Scenario<'_> {
     }
 
     fn spawn(&self, party: usize, task: impl Future<Output = ()> + Send + 'static) {
-        let life = &self.parties[party].life;
+        let life = &self.processes[party].life;
         tokio::spawn(life.gate(Part::Callers, Box::pin(task)));
     }
 
@@ -166,7 +166,7 @@ impl Scenario<'_> {
         let resource = SEMAPHORES + self.resource;
         let call = Call::new(party, resource, Kind::Lock, TTL);
         let call = Call { shared: true, permits: Some((weight, limit)), ..call };
-        let semaphore = self.parties[party].redlock.semaphore(format!("r{resource}"), limit);
+        let semaphore = self.processes[party].redlock.semaphore(format!("r{resource}"), limit);
         let request = semaphore.acquire_many(weight, Duration::from_millis(TTL)).wait_forever();
         let call = self.stage.sim.with(|world| world.call(call));
         self.asks(party, call, request)
@@ -217,11 +217,11 @@ impl Scenario<'_> {
     /// Asks without waiting, and releases what it gets at once. Returns the call if it got nothing.
     async fn tries(&self, party: usize) -> Option<u16> {
         let call = self.call(party, Kind::TryLock, 1000);
-        let (redlock, name) = (self.parties[party].redlock.clone(), self.name());
+        let (redlock, name) = (self.processes[party].redlock.clone(), self.name());
         self.note(What::Asks(call));
         let tries = redlock.try_lock(&name, Duration::from_secs(1));
         let tries = Cut::new(tries, u64::MAX, call);
-        let had = match within_life(&self.parties[party].life, tries).await {
+        let had = match within_life(&self.processes[party].life, tries).await {
             Some(Ok(Some(guard))) => {
                 let guard = Arc::new(guard);
                 self.stage.sim.follow(call, &guard);
@@ -263,8 +263,8 @@ impl Scenario<'_> {
         self.stage.sim.note(what);
     }
 
-    fn span(&self, ttl: Ms) -> Ms {
-        self.stage.settings().span(ttl)
+    fn period(&self, ttl: Ms) -> Ms {
+        self.stage.settings().period(ttl)
     }
 
     fn poll(&self) -> Ms {
@@ -296,9 +296,9 @@ impl Scenario<'_> {
     }
 
     /// In a run with readers, one of these clients may be one.
-    fn one_may_read(&mut self, parties: &[usize]) {
-        if self.stage.readers > 0 && self.chance.is(self.stage.readers) {
-            self.readers.push(self.chance.pick(parties));
+    fn one_may_read(&mut self, processes: &[usize]) {
+        if self.stage.readers > 0 && self.rng.is(self.stage.readers) {
+            self.readers.push(self.rng.pick(processes));
         }
     }
 
@@ -308,8 +308,8 @@ impl Scenario<'_> {
         reader
     }
 
-    /// Waits until the requests so far are in line on all nodes that answer.
-    async fn in_line(&self) {
+    /// Waits until the requests so far are in the queue on all nodes that answer.
+    async fn in_queue(&self) {
         sleep(Duration::from_millis(self.round_trips(10) + self.sick)).await;
     }
 
@@ -335,12 +335,10 @@ impl Scenario<'_> {
     }
 
     /// Changes the link between a client and each node.
-    fn change_links(&mut self, client: usize, mut change: impl FnMut(&mut Link, &mut Chance)) {
+    fn change_links(&mut self, client: usize, mut change: impl FnMut(&mut Link, &mut SeededRng)) {
         for node in 0..self.stage.settings().nodes {
-            let chance = &mut *self.chance;
-            self.stage
-                .sim
-                .with(|world| world.change_link(client, node, |link| change(link, chance)));
+            let rng = &mut *self.rng;
+            self.stage.sim.with(|world| world.change_link(client, node, |link| change(link, rng)));
         }
     }
 
@@ -363,7 +361,7 @@ impl Scenario<'_> {
         self.stage.sim.with(crash);
     }
 
-    fn hangs(&self, node: usize, span: Ms) {
-        self.stage.sim.with(|world| chaos::hang(world, node, span, format!("node {node}")));
+    fn hangs(&self, node: usize, duration: Ms) {
+        self.stage.sim.with(|world| chaos::hang(world, node, duration, format!("node {node}")));
     }
 }

@@ -26,7 +26,7 @@ impl Scenario<'_> {
         // Between the one that is behind and those that are ahead.
         let (behind, others) = (nodes[0], nodes[1..=settings.nodes - settings.quorum].to_vec());
         let ahead = nodes[1 + others.len()..].to_vec();
-        let pauses = [self.chance.below(600), self.chance.below(200)];
+        let pauses = [self.rng.below(600), self.rng.below(200)];
         // Whatever has restarted before has not started together with what restarts now.
         sleep(Duration::from_secs(6)).await;
         self.restarts(others[0]);
@@ -69,8 +69,8 @@ impl Scenario<'_> {
         }
         let party = self.enter();
         let nodes = self.stage.settings().nodes as u64;
-        let (forgets, steps) = (self.chance.below(nodes) as usize, self.chance.between(4, 8));
-        let (saved_at, back_at) = (self.chance.below(steps / 2), steps / 2);
+        let (forgets, steps) = (self.rng.below(nodes) as usize, self.rng.between(4, 8));
+        let (saved_at, back_at) = (self.rng.below(steps / 2), steps / 2);
         let mut saved = None;
         for step in 0..steps {
             if step == saved_at {
@@ -84,20 +84,20 @@ impl Scenario<'_> {
                 sleep(self.stage.past_grace()).await;
             }
             // Some minority is away, and not always the same.
-            let first = self.chance.below(nodes);
+            let first = self.rng.below(nodes);
             let minority = nodes - self.stage.settings().quorum as u64;
             let away = (first..first + minority).map(|node| (node % nodes) as usize);
-            for node in away.clone().filter(|_| self.chance.is(90)) {
+            for node in away.clone().filter(|_| self.rng.is(90)) {
                 let on = format!("node {node}, for a step");
                 self.stage.sim.with(|world| chaos::hang(world, node, 60_000, on));
             }
-            for _ in 0..self.chance.between(1, 5) {
+            for _ in 0..self.rng.between(1, 5) {
                 let (call, guard) = self.lock(party, 500).await;
                 self.releases(call, guard).await;
             }
             self.stage.sim.with(|world| away.for_each(|node| chaos::wake(world, node)));
             // Until it is connected again.
-            let pause = 600 + self.chance.below(300);
+            let pause = 600 + self.rng.below(300);
             sleep(Duration::from_millis(pause)).await;
         }
     }
@@ -106,17 +106,17 @@ impl Scenario<'_> {
     pub(super) async fn seldom_used_beside_a_far_clock(&mut self) {
         let nodes = self.stage.settings().nodes;
         let minority = nodes - self.stage.settings().quorum;
-        let far = self.chance.below(nodes as u64) as usize;
-        let ahead = self.chance.between(100, 2000) * 1000;
+        let far = self.rng.below(nodes as u64) as usize;
+        let ahead = self.rng.between(100, 2000) * 1000;
         self.stage.sim.with(|world| chaos::step(world, far, ahead));
         let party = self.enter();
         let others: Vec<usize> = (0..nodes).filter(|node| *node != far).collect();
-        for _ in 0..self.chance.between(5, 9) {
+        for _ in 0..self.rng.between(5, 9) {
             // A client that is cut off from all others starts counters from the clock that is ahead. One that others
             // only do not answer knows better.
-            let alone = self.chance.is(30);
+            let alone = self.rng.is(30);
             let away = if alone { others.len() } else { minority };
-            let first = self.chance.below(others.len() as u64) as usize;
+            let first = self.rng.below(others.len() as u64) as usize;
             let away: Vec<usize> =
                 (first..first + away).map(|place| others[place % others.len()]).collect();
             self.stage.sim.with(|world| {
@@ -131,7 +131,7 @@ impl Scenario<'_> {
             });
             self.tries(party).await;
             self.stage.sim.with(chaos::heal);
-            let idle = self.chance.pick(&[1_000, 65_000, 130_000]);
+            let idle = self.rng.pick(&[1_000, 65_000, 130_000]);
             sleep(Duration::from_millis(idle)).await;
         }
         self.set_right(far, ahead);
@@ -186,7 +186,7 @@ impl Scenario<'_> {
     pub(super) async fn one_token_for_two_names(&mut self) {
         let (both, next) = (self.enter(), self.enter());
         let resources = [self.resource, self.resource + 10];
-        let ahead = self.chance.below(2) as usize;
+        let ahead = self.rng.below(2) as usize;
         self.resource = resources[ahead];
         self.counters_run_ahead(0..self.stage.settings().nodes);
         self.resource = resources[1 - ahead];
@@ -195,14 +195,14 @@ impl Scenario<'_> {
             let call = Call { several: true, ..Call::new(both, resource, Kind::Lock, 1000) };
             sim.with(|world| world.call(call))
         });
-        let Party { redlock, life } = &self.parties[both];
+        let Process { redlock, life } = &self.processes[both];
         let lock = redlock.lock_all(resources.map(|it| format!("r{it}")), Duration::from_secs(1));
         calls.iter().for_each(|call| sim.note(What::Asks(*call)));
         let lock = within_life(life, Cut::new(lock, u64::MAX, calls[0]));
         let guard = timeout(NEVER, lock).await.expect("in time").unwrap().unwrap();
         let guards = sim.follow_all(&calls, guard);
         // A release would carry the token, too.
-        if self.chance.is(50) {
+        if self.rng.is(50) {
             self.dies(both);
         }
         calls.into_iter().zip(guards).for_each(|(call, guard)| self.let_go(call, guard));
@@ -217,12 +217,12 @@ impl Scenario<'_> {
         self.counters_run_ahead(0..self.stage.settings().quorum);
         let (second, _ticket) = self.ticket(early, TTL).await;
         self.note(What::Unpolled(second));
-        self.in_line().await;
+        self.in_queue().await;
         let (_, waits) = self.waits(other, TTL);
-        self.in_line().await;
+        self.in_queue().await;
         self.releases(first, guard).await;
         self.served(waits).await;
-        self.in_line().await;
+        self.in_queue().await;
         self.note(What::Given(second));
     }
 
@@ -247,9 +247,9 @@ impl Scenario<'_> {
         self.note(What::Unpolled(call));
         self.releases(first, guard).await;
         let between = self.waits(other, TTL);
-        self.in_line().await;
+        self.in_queue().await;
         self.detain(late, true).await;
-        sleep(Duration::from_millis(self.chance.between(500, WAITER_TTL))).await;
+        sleep(Duration::from_millis(self.rng.between(500, WAITER_TTL))).await;
         self.detain(late, true).await;
         self.note(What::Polled(call));
         let takes = async {

@@ -1,4 +1,4 @@
-//! The line moves, and in order: after split votes, and past waiters that cannot take their turn.
+//! The queue moves, and in order: after split votes, and past waiters that cannot take their turn.
 
 use std::cell::RefCell;
 
@@ -9,18 +9,18 @@ impl Scenario<'_> {
     /// within one of each other. Workers that hold permits side by side may ask again in any order, so for them it is
     /// enough that nobody waits for two whole rounds.
     pub(super) async fn looping(&mut self) {
-        let most = self.chance.pick(&[4, 4, 12, 12, 12, 100]);
-        let workers = self.chance.between(most * 2 / 3, most) as usize;
-        let limit = self.chance.pick(&[None, None, Some(1), Some(if workers < 8 { 1 } else { 3 })]);
-        let settings =
-            Settings { room: self.chance.pick(&[2, 64]), ..self.stage.settings().clone() };
-        let parties = self.parties.len()..self.parties.len() + self.chance.between(1, 3) as usize;
-        self.parties.extend(parties.clone().map(|_| self.stage.enter(settings.clone(), None)));
-        let (turns, works) = (RefCell::new(Vec::new()), self.chance.millis(self.round_trips(3)));
+        let most = self.rng.pick(&[4, 4, 12, 12, 12, 100]);
+        let workers = self.rng.between(most * 2 / 3, most) as usize;
+        let limit = self.rng.pick(&[None, None, Some(1), Some(if workers < 8 { 1 } else { 3 })]);
+        let settings = Settings { room: self.rng.pick(&[2, 64]), ..self.stage.settings().clone() };
+        let processes =
+            self.processes.len()..self.processes.len() + self.rng.between(1, 3) as usize;
+        self.processes.extend(processes.clone().map(|_| self.stage.enter(settings.clone(), None)));
+        let (turns, works) = (RefCell::new(Vec::new()), self.rng.millis(self.round_trips(3)));
         let (this, all) = (&*self, 4 * workers);
         let work = async |worker: usize| {
             while turns.borrow().len() < all {
-                let party = parties.start + worker % parties.len();
+                let party = processes.start + worker % processes.len();
                 let (call, waits) = match limit {
                     Some(limit) => this.waits_for_permits(party, 1, limit),
                     None => this.waits(party, TTL),
@@ -60,7 +60,7 @@ impl Scenario<'_> {
         let mut calls = Vec::new();
         let mut waiting = Vec::new();
         let start = self.now();
-        for _ in 0..self.chance.between(2, 5) {
+        for _ in 0..self.rng.between(2, 5) {
             let party = self.enter();
             self.one_may_read(&[party]);
             let (call, waits) = self.waits(party, 4000);
@@ -79,17 +79,17 @@ impl Scenario<'_> {
     /// C2: votes are given back while connections break, so that a node may carry that out after the request got its
     /// vote again. Everybody is served all the same.
     pub(super) async fn split_beside_resets(&mut self) {
-        let asking = self.chance.between(4, 8);
-        let parties: Vec<usize> = (0..asking).map(|_| self.enter()).collect();
-        let mut waiting: Vec<_> = parties.iter().map(|party| self.waits(*party, 4000)).collect();
+        let asking = self.rng.between(4, 8);
+        let processes: Vec<usize> = (0..asking).map(|_| self.enter()).collect();
+        let mut waiting: Vec<_> = processes.iter().map(|party| self.waits(*party, 4000)).collect();
         let nodes = self.stage.settings().nodes;
         for _ in 0..12 {
-            let pause = self.chance.millis(self.round_trips(1));
+            let pause = self.rng.millis(self.round_trips(1));
             sleep(pause).await;
             let mut breaks = Vec::new();
-            for party in &parties {
+            for party in &processes {
                 for node in 0..nodes {
-                    if self.chance.is(50) {
+                    if self.rng.is(50) {
                         breaks.push((*party, node));
                     }
                 }
@@ -127,7 +127,7 @@ impl Scenario<'_> {
         self.note(What::Unpolled(call));
         let (first, guard) = self.lock(holder, TTL).await;
         let (second, _waits) = self.waits(later, TTL);
-        self.in_line().await;
+        self.in_queue().await;
         self.slow(holder, |node| if node == 0 { (0, 0) } else { (way, way) });
         let start = self.now();
         let comes_back = async {
@@ -148,13 +148,13 @@ impl Scenario<'_> {
         let (first, guard) = self.lock(holder, 500).await;
         let (second, waits) = self.waits(waiter, 500);
         sleep(Duration::from_millis(50 + self.round_trips(2))).await;
-        let lasts = self.chance.between(200, 3000);
+        let lasts = self.rng.between(200, 3000);
         self.stage.sim.with(|world| {
             for node in 0..world.servers.len() {
                 chaos::hang(world, node, lasts, format!("node {node}"));
             }
         });
-        let gone = self.chance.millis(lasts);
+        let gone = self.rng.millis(lasts);
         sleep(gone).await;
         self.let_go(first, guard);
         sleep(Duration::from_millis(lasts)).await;
@@ -183,8 +183,8 @@ impl Scenario<'_> {
     /// L1: the way of a waiter has become too long for its `node_timeout`, so it never hears of its votes.
     pub(super) async fn answers_come_too_late(&mut self) {
         let (holder, next) = (self.enter(), self.enter());
-        let timeout = self.chance.between(50, 250);
-        let way = timeout / 2 + self.chance.between(1, 40);
+        let timeout = self.rng.between(50, 250);
+        let way = timeout / 2 + self.rng.between(1, 40);
         let settings =
             Settings { delay: way, node_timeout: timeout, ..self.stage.settings().clone() };
         let party = self.enter_with(settings);
@@ -206,14 +206,14 @@ impl Scenario<'_> {
         let reached = self.cut_off(party);
         sleep(Duration::from_millis(self.round_trips(4))).await;
         let (first, _first) = self.waits(party, 8000);
-        let pause = self.chance.millis(500);
+        let pause = self.rng.millis(500);
         sleep(pause).await;
         let (second, waits) = self.waits(next, 4000);
         let asked = self.now();
         let served = self.served(waits).await;
         // The other stands aside after a whole place (R2).
         let timeout = self.stage.settings().node_timeout;
-        let bound = self.stage.settings().place(8000)
+        let bound = self.stage.settings().waiter_ttl(8000)
             + 3 * (timeout + 100)
             + self.poll()
             + self.round_trips(10);
@@ -223,14 +223,14 @@ impl Scenario<'_> {
 
     /// Nobody stuck: whoever is in front may have settings with which it can hardly take its turn.
     pub(super) async fn hasty_in_front(&mut self) {
-        let delay = self.chance.pick(&[10, 25]);
+        let delay = self.rng.pick(&[10, 25]);
         let base = self.patient(delay);
         let trip = base.round_trip();
         let (mut ephemeral, mut ttl) = (base.ephemeral, 3000);
-        if self.chance.is(70) {
-            ephemeral = self.chance.between(100, 5 * trip);
+        if self.rng.is(70) {
+            ephemeral = self.rng.between(100, 5 * trip);
         } else {
-            ttl = self.chance.between(100, 5 * trip);
+            ttl = self.rng.between(100, 5 * trip);
         }
         let hasty = Settings { ephemeral, ..base.clone() };
         let holder = self.enter();
@@ -245,7 +245,7 @@ impl Scenario<'_> {
         sleep(Duration::from_millis(4 * trip)).await;
         self.releases(first, guard).await;
         let free = self.now();
-        let life = self.parties[front].life.clone();
+        let life = self.processes[front].life.clone();
         // If that is served it goes at once.
         let sim = self.stage.sim.clone();
         let task = async move {
@@ -271,11 +271,11 @@ impl Scenario<'_> {
     pub(super) async fn stands_still(&mut self) {
         let party = self.enter();
         let (call, waits) = self.waits(party, TTL);
-        let asks = self.chance.below(self.stage.settings().round_trip());
+        let asks = self.rng.below(self.stage.settings().round_trip());
         sleep(Duration::from_millis(asks)).await;
         let limit = self.stage.settings().node_timeout;
         // One that goes on just as the deadline has passed looks like one that never stood still.
-        let lasts = self.chance.between(limit + 5, limit + 500);
+        let lasts = self.rng.between(limit + 5, limit + 500);
         let on = format!("client {party}, after it has asked");
         self.stage.sim.with(|world| chaos::pause(world, party, lasts, on));
         sleep(Duration::from_millis(lasts)).await;
@@ -288,14 +288,14 @@ impl Scenario<'_> {
     /// Verdicts: an attempt ends, however long the way is for its ttl.
     pub(super) async fn hasty_attempt(&mut self) {
         // An answer comes within a third of the ttl, but not within a third of what can be trusted of it.
-        let delay = self.chance.between(17, 40);
+        let delay = self.rng.between(17, 40);
         let hasty =
-            Settings { drift: 500, retry: self.chance.pick(&[0, 0, 50]), ..self.patient(delay) };
+            Settings { drift: 500, retry: self.rng.pick(&[0, 0, 50]), ..self.patient(delay) };
         let trip = 2 * delay;
         let party = self.enter_with(hasty);
         // Those beyond the quorum are further away, so that the nodes are not asked in step.
         let quorum = self.stage.settings().quorum;
-        let further = self.chance.between(1, delay);
+        let further = self.rng.between(1, delay);
         self.slow(party, |node| {
             let delay = if node < quorum { delay } else { delay + further };
             (delay, delay)
@@ -303,13 +303,13 @@ impl Scenario<'_> {
         let start = self.now();
         let mut calls = Vec::new();
         for _ in 0..6 {
-            let ttl = 3 * trip + self.chance.between(1, 6);
+            let ttl = 3 * trip + self.rng.between(1, 6);
             let call = self.call(party, Kind::TryLock, ttl);
-            let (redlock, name) = (self.parties[party].redlock.clone(), self.name());
+            let (redlock, name) = (self.processes[party].redlock.clone(), self.name());
             self.note(What::Asks(call));
             let tries = redlock.try_lock(&name, Duration::from_millis(ttl));
             let tries = timeout(Duration::from_secs(30), Cut::new(tries, u64::MAX, call));
-            match within_life(&self.parties[party].life, tries).await {
+            match within_life(&self.processes[party].life, tries).await {
                 Ok(Some(Ok(Some(guard)))) => {
                     let guard = Arc::new(guard);
                     self.stage.sim.follow(call, &guard);
@@ -332,9 +332,9 @@ impl Scenario<'_> {
             let settings = self.stage.settings();
             (settings.nodes, settings.quorum)
         };
-        let reached = self.chance.below(quorum as u64) as usize;
-        let down = self.chance.below((nodes - quorum) as u64 + 1) as usize;
-        let hangs = self.chance.is(50);
+        let reached = self.rng.below(quorum as u64) as usize;
+        let down = self.rng.below((nodes - quorum) as u64 + 1) as usize;
+        let hangs = self.rng.is(50);
         self.cut(party, reached..nodes, true);
         self.stage.sim.with(|world| {
             for node in reached..nodes {
@@ -350,7 +350,7 @@ impl Scenario<'_> {
         reached
     }
 
-    /// The lock is released, and the second in line has it as soon as if the first were dead, whose way is so long.
+    /// The lock is released, and the second in the queue has it as soon as if the first were dead, whose way is so long.
     async fn next_is_served(
         &mut self,
         party: usize,
@@ -359,9 +359,9 @@ impl Scenario<'_> {
         (second, waits): Waiting,
         (way, what): (Ms, &str),
     ) {
-        let wait = self.chance.millis(3000);
+        let wait = self.rng.millis(3000);
         sleep(wait).await;
-        let is_polled = self.chance.is(50);
+        let is_polled = self.rng.is(50);
         if !is_polled {
             self.note(What::Unpolled(call));
         }
@@ -379,10 +379,10 @@ impl Scenario<'_> {
         let free = self.now();
         let served = self.served(waits).await;
         let settings = self.stage.settings();
-        let span = self.span(4000) * 101 / 100 + settings.node_timeout;
+        let period = self.period(4000) * 101 / 100 + settings.node_timeout;
         // Answers that come too late cost the connections as well. A new one stands after four round trips, and what
         // was given over the old one is released over that.
-        let mut bound = span + self.poll() + self.round_trips(10) + 10 * way;
+        let mut bound = period + self.poll() + self.round_trips(10) + 10 * way;
         // A waiter whose commands arrive, but whose answers come too late, prolongs its vote until it stands aside (F3).
         let own = self.stage.sim.with(|world| world.history.own[party].clone());
         if own.node_timeout < 2 * way {
@@ -395,7 +395,7 @@ impl Scenario<'_> {
     /// L4: a free permit takes one round for the votes and one for the scan, although the nearest node is in its grace
     /// and sends no list.
     pub(super) async fn scan_beside_a_grace(&mut self) {
-        let far = self.chance.between(20, 100);
+        let far = self.rng.between(20, 100);
         let party = self.enter_with(Settings { poll: 10, ..self.patient(far) });
         self.restarts(0);
         sleep(Duration::from_millis(400)).await;

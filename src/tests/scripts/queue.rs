@@ -4,7 +4,7 @@ use super::subject::{Subject, play};
 use crate::proto::message::{Push, Reply};
 
 #[test]
-fn f1_a_lock_goes_down_the_line_and_leaves_only_its_counter() {
+fn f1_a_lock_goes_down_the_queue_and_leaves_only_its_counter() {
     play(
         "
         enqueue a => voted
@@ -48,7 +48,7 @@ fn f1_a_first_round_that_is_sent_again_changes_nothing() {
 }
 
 #[test]
-fn f4_a_newcomer_serves_the_line_before_itself() {
+fn f4_a_newcomer_serves_the_queue_before_itself() {
     play(
         "
         enqueue a ttl=1 => voted
@@ -126,7 +126,7 @@ fn s1_a_plain_redlock_key_and_ours_exclude_each_other() {
         "
         redis SET r theirs PX 180000
         enqueue a => 0 ahead for 3
-        try b     => refused for 3 [a line]
+        try b     => refused for 3 [a queue]
         release a => released
         try b     => refused for 3 [theirs]
         later 4
@@ -158,14 +158,14 @@ fn l3_a_try_gets_a_place_only_with_a_number() {
         try b     => refused for 10 [a]
         keys      => r seq
         try b #   => 0 ahead for 10 [a]
-        try c     => refused for 10 [a line]
+        try c     => refused for 10 [a queue]
         release a => released, push b
         try b #   => voted",
     );
 }
 
 #[test]
-fn l2_a_push_carries_the_last_stamp_and_the_counter() {
+fn l2_a_push_carries_the_last_expiry_and_the_counter() {
     let mut subject = Subject::new();
     subject.play("enqueue a => voted\n enqueue b place=1 => 0 ahead for 10");
     let keep_alive = subject.command("enqueue b #");
@@ -173,10 +173,10 @@ fn l2_a_push_carries_the_last_stamp_and_the_counter() {
     let release = subject.command("release a");
     subject.run(release);
     let Reply::Voted { counter, .. } = subject.run(keep_alive.clone()) else { panic!("no vote") };
-    let [Push { request, stamp, counter: pushed }] = subject.pushes()[..] else {
+    let [Push { request, expiry, counter: pushed }] = subject.pushes()[..] else {
         panic!("no push")
     };
-    assert_eq!((request, stamp), (keep_alive.id.uuid(), keep_alive.stamp));
+    assert_eq!((request, expiry), (keep_alive.id.uuid(), keep_alive.expiry));
     assert!(keep_alive.number < Some(pushed) && pushed <= counter);
 }
 
@@ -239,14 +239,14 @@ fn f2_nobody_is_removed_if_subscribers_cannot_be_counted() {
 }
 
 #[test]
-fn f4_a_line_that_one_call_cannot_clear_still_keeps_newcomers_out() {
+fn f4_a_queue_that_one_call_cannot_clear_still_keeps_newcomers_out() {
     play(
         "
         enqueue a        => voted
         enqueue B*2500   => 2499 ahead for 10
         enqueue c        => 2500 ahead for 10
         release a        => released
-        try d            => refused for 0 [a line]
+        try d            => refused for 0 [a queue]
         enqueue e        => 0 ahead for 8, push c",
     );
 }
@@ -266,7 +266,7 @@ fn f3_a_waiter_behind_more_ended_places_than_one_call_drops_is_told_to_ask_again
 }
 
 #[test]
-fn c1_a_line_expires_even_if_somebody_has_deleted_half_of_it() {
+fn c1_a_queue_expires_even_if_somebody_has_deleted_half_of_it() {
     play(
         "
         enqueue a => voted

@@ -6,9 +6,9 @@ use uuid::Uuid;
 
 /// splitmix64: enough for choosing faults.
 #[derive(Clone, Debug)]
-pub(super) struct Chance(u64);
+pub(super) struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x2545_f491_4f6c_dd1d))
     }
@@ -62,12 +62,12 @@ pub(in crate::tests) fn seed_uuids(seed: u64) {
 }
 
 fn draw() -> Uuid {
-    let mut chance = Chance(UUIDS.get());
+    let mut rng = SeededRng(UUIDS.get());
     let mut bytes = [0; 16];
-    bytes[..8].copy_from_slice(&chance.next().to_be_bytes());
-    bytes[8..].copy_from_slice(&chance.next().to_be_bytes());
+    bytes[..8].copy_from_slice(&rng.next().to_be_bytes());
+    bytes[8..].copy_from_slice(&rng.next().to_be_bytes());
     bytes[4..6].copy_from_slice(&CALL.get().to_be_bytes());
-    UUIDS.set(chance.0);
+    UUIDS.set(rng.0);
     uuid::Builder::from_random_bytes(bytes).into_uuid()
 }
 

@@ -1,4 +1,4 @@
-//! A line of any length drains in order, costs little, and hurts nobody else.
+//! A queue of any length drains in order, costs little, and hurts nobody else.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The line: its order, its length, and waiters that are dead or cannot be served.
+//! The queue: its order, its length, and waiters that are dead or cannot be served.
 
 use std::{
     sync::{Arc, Mutex},
@@ -191,7 +191,7 @@ async fn leave_dead_waiters(cluster: &MemoryCluster) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f3_waiters_that_died_unnoticed_cost_one_span_together() {
+async fn f3_waiters_that_died_unnoticed_cost_one_duration_together() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
@@ -217,7 +217,7 @@ async fn waiters(redlock: &FifoRedlock) -> Vec<Ticket> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f1_idle_waiters_keep_their_order_and_learn_that_the_line_has_moved() {
+async fn f1_idle_waiters_keep_their_order_and_learn_that_the_queue_has_moved() {
     let cluster = nodes(&[2, 10, 20]);
     let other = unbounded(&cluster).await;
     let held = other.lock("r", TTL).await.unwrap();
