@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use crate::{
     driver::{Table, partitions::Client},
     error::{Error, ErrorKind, NodeError},
-    node::codec::{self, Invocation, Report},
+    node::codec::{self, Invocation, NodeReport},
     proto::{
         id::{self, Origin, uuid_of},
         quorum::Quorum,
@@ -216,10 +216,10 @@ pub enum Handoff {
 
 /// The holders of a name as they change; see [`Admin::watch`].
 #[must_use = "streams do nothing unless polled"]
-pub struct Holders(BoxStream<'static, Result<Vec<Request>, Error>>);
+pub struct Holders(BoxStream<'static, Result<Vec<RequestInfo>, Error>>);
 
 impl Stream for Holders {
-    type Item = Result<Vec<Request>, Error>;
+    type Item = Result<Vec<RequestInfo>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.0.poll_next_unpin(cx)
@@ -278,8 +278,8 @@ impl Watcher {
 /// The holders and the waiters of a name; see [`Admin::inspect`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inspection {
-    holders: Vec<Request>,
-    waiters: Vec<Request>,
+    holders: Vec<RequestInfo>,
+    waiters: Vec<RequestInfo>,
     queue_length: u64,
     nodes: Vec<(String, Result<Self, NodeError>)>,
 }
@@ -289,12 +289,12 @@ impl Inspection {
     ///
     /// Each node lists at most 1,000. Among the holders of permits may be a request that has most of its votes and is
     /// about to enter.
-    pub fn holders(&self) -> &[Request] {
+    pub fn holders(&self) -> &[RequestInfo] {
         &self.holders
     }
 
     /// The waiters in order. Each node lists at most its first 1,000.
-    pub fn waiters(&self) -> &[Request] {
+    pub fn waiters(&self) -> &[RequestInfo] {
         &self.waiters
     }
 
@@ -310,15 +310,19 @@ impl Inspection {
     }
 
     /// One node's view, from its reports on a lock and a semaphore.
-    fn of_node(reports: Vec<Report>) -> Self {
+    fn of_node(reports: Vec<NodeReport>) -> Self {
         let mut view = Self::default();
-        for Report { owner, shared, waiting, queue } in reports {
+        for NodeReport { owner, shared, waiting, queue } in reports {
             let votes = owner.into_iter().chain(shared);
-            view.holders.extend(votes.map(|(id, remaining)| Request { id, number: 0, remaining }));
+            view.holders.extend(votes.map(|(id, remaining)| RequestInfo {
+                id,
+                number: 0,
+                remaining,
+            }));
             // Number 0 is not a waiter: it is the holder, in the queue for a vote that the node forgot.
             let (listed, queued) =
                 (queue.len(), queue.into_iter().filter(|(_, number, _)| *number > 0));
-            view.waiters.extend(queued.map(|(id, number, remaining)| Request {
+            view.waiters.extend(queued.map(|(id, number, remaining)| RequestInfo {
                 id,
                 number,
                 remaining,
@@ -333,7 +337,7 @@ impl Inspection {
         let views: Vec<&Self> = nodes.iter().filter_map(|(_, view)| view.as_ref().ok()).collect();
         let mut votes: Vec<_> = views.iter().flat_map(|view| &view.holders).collect();
         votes.sort_by_key(|vote| (vote.id(), Reverse(vote.remaining)));
-        let lease = |same: &[&Request]| {
+        let lease = |same: &[&RequestInfo]| {
             let least = match same.first()?.mode() {
                 // A permit may be held unless a quorum lacks it.
                 Mode::Permits { .. } => views.len().saturating_sub(quorum.size()),
@@ -342,9 +346,9 @@ impl Inspection {
             same.get(least).copied().cloned()
         };
         let mut holders: Vec<_> = votes.chunk_by(|a, b| a.id == b.id).filter_map(lease).collect();
-        holders.sort_by_key(Request::requested_at);
+        holders.sort_by_key(RequestInfo::requested_at);
 
-        let mut places = BTreeMap::<_, &Request>::new();
+        let mut places = BTreeMap::<_, &RequestInfo>::new();
         for waiter in views.iter().flat_map(|view| &view.waiters) {
             let place = places.entry(waiter.id()).or_insert(waiter);
             *place = std::cmp::max_by_key(*place, waiter, |waiter| waiter.number);
@@ -362,14 +366,14 @@ impl Inspection {
 
 /// A holder or a waiter, as the nodes know it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct RequestInfo {
     id: String,
     /// A waiter's ticket number.
     number: u64,
     remaining: Duration,
 }
 
-impl Request {
+impl RequestInfo {
     /// The id of the request, which [`revoke`](Admin::revoke) takes. For an exclusive holder, this is the value of the
     /// lock's key.
     pub fn id(&self) -> &str {
@@ -408,9 +412,9 @@ impl Request {
     }
 }
 
-impl fmt::Debug for Request {
+impl fmt::Debug for RequestInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Request")
+        f.debug_struct("RequestInfo")
             .field("client_name", &self.client_name())
             .field("label", &self.label())
             .field("mode", &self.mode())
@@ -420,7 +424,7 @@ impl fmt::Debug for Request {
     }
 }
 
-/// What a [`Request`] is for.
+/// What a [`RequestInfo`] is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Mode {
     /// The lock, for this request alone.

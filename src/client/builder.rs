@@ -14,7 +14,7 @@ use crate::{
     error::{BuildError, NodeError},
     node::{
         Context, Inbox, Node, Pushed, Roster, label,
-        url::{self, Topology},
+        url::{self, Target},
     },
     proto::{
         id::ClientId,
@@ -47,7 +47,7 @@ use crate::{
 #[derive(Clone, Default)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct Builder {
-    sources: Vec<Topology>,
+    sources: Vec<Target>,
     /// The first setting that was refused, which `connect` reports.
     refused: Option<BuildError>,
     #[cfg(feature = "test-util")]
@@ -98,7 +98,7 @@ impl Builder {
     ///
     /// A server is refused if it has replicas, is in a cluster, or reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
-        self.sources.push(Topology::Supplied(manager));
+        self.sources.push(Target::Supplied(manager));
         self
     }
 
@@ -400,7 +400,7 @@ impl Builder {
         self.settings.validate()?;
         refuse_twins(&self.sources)?;
         #[cfg(feature = "tls")]
-        tls::validate(&self.settings.tls, self.sources.iter().any(Topology::is_encrypted))?;
+        tls::validate(&self.settings.tls, self.sources.iter().any(Target::is_encrypted))?;
         #[cfg(feature = "test-util")]
         if self.memory.as_ref().is_some_and(|it| it.urls().len() != self.sources.len()) {
             return Err(BuildError::invalid("memory", "cannot be mixed with other nodes"));
@@ -553,11 +553,11 @@ impl Opened {
 }
 
 /// Rejects an address that appears twice, because that server would have two votes.
-fn refuse_twins(sources: &[Topology]) -> Result<(), BuildError> {
+fn refuse_twins(sources: &[Target]) -> Result<(), BuildError> {
     let mut known = BTreeMap::new();
     for (second, source) in sources.iter().enumerate() {
         let server = match source {
-            Topology::Address(address) => address.server().to_owned(),
+            Target::Address(address) => address.server().to_owned(),
             source => source.name(second),
         };
         if let Some(first) = known.insert(server.clone(), second) {

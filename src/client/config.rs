@@ -50,14 +50,14 @@ pub struct Config(Keys);
 
 impl<'de> Deserialize<'de> for Config {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Table)
+        deserializer.deserialize_any(TableVisitor)
     }
 }
 
 /// Reads the keys. A derived visitor would quote a URL that stands in their place.
-struct Table;
+struct TableVisitor;
 
-impl<'de> Visitor<'de> for Table {
+impl<'de> Visitor<'de> for TableVisitor {
     type Value = Config;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

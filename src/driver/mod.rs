@@ -39,7 +39,7 @@ use crate::{
         message::{Command, Reply},
         nodes::Nodes,
         quorum::NodeIndex,
-        request::{Cx, End, Failure, Polled, Request, Step},
+        request::{CallFailure, Cx, End, Polled, Request, Step},
         resource::Resource,
         time::Time,
         timing::LONGEST_SLEEP,
@@ -238,10 +238,10 @@ impl Entry {
         let table = self.table();
         let poll = || match table.update(self.key, &poll) {
             Some(Step::Ready(Ok(value))) => Step::Ready(Ok(value)),
-            Some(Step::Ready(Err(Failure::Other(kind)))) => Step::Ready(Err(kind)),
+            Some(Step::Ready(Err(CallFailure::Other(kind)))) => Step::Ready(Err(kind)),
             // The nodes of a client that has stopped are not to blame.
             _ if table.is_stopped() => Step::Ready(Err(ErrorKind::Stopped)),
-            Some(Step::Ready(Err(Failure::NoQuorum(tally)))) => {
+            Some(Step::Ready(Err(CallFailure::NoQuorum(tally)))) => {
                 Step::Ready(Err(table.no_quorum(tally)))
             }
             Some(Step::Until(time)) => Step::Until(time),

@@ -129,9 +129,9 @@ impl Options {
     }
 
     /// The span of a public call with these options.
-    pub(crate) fn trace(&self, method: &'static str) -> telemetry::Call {
+    pub(crate) fn trace(&self, method: &'static str) -> telemetry::CallSpan {
         let table = &self.client.table;
-        telemetry::Call::new(method, &self.names, self.kind, table.limits.clone(), table.clock)
+        telemetry::CallSpan::new(method, &self.names, self.kind, table.limits.clone(), table.clock)
     }
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {

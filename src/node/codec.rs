@@ -371,7 +371,7 @@ fn list(value: &Value) -> Option<List> {
 
 /// A lock's or a semaphore's state on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Report {
+pub(crate) struct NodeReport {
     /// The owner of the exclusive vote, and the time that it has left.
     pub(crate) owner: Option<(String, Duration)>,
     /// The same for the shared votes, the longest first.
@@ -383,7 +383,7 @@ pub(crate) struct Report {
 }
 
 /// The answer of `inspect.lua`.
-pub(crate) fn report(answers: &[Value]) -> Result<Report, NodeError> {
+pub(crate) fn report(answers: &[Value]) -> Result<NodeReport, NodeError> {
     only(answers, |word, values| {
         let ("report", [owner, left, waiting, shared, queue]) = (word, values) else {
             return None;
@@ -397,7 +397,7 @@ pub(crate) fn report(answers: &[Value]) -> Result<Report, NodeError> {
             _ => None,
         };
         let (owner, left) = (shown(owner)?, duration(left)?);
-        Some(Report {
+        Some(NodeReport {
             owner: (!owner.is_empty()).then_some((owner, left)),
             shared: array(shared)?.iter().map(vote).collect::<Option<_>>()?,
             waiting: number(waiting)?,

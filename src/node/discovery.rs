@@ -23,7 +23,7 @@ use super::{
     context::Context,
     error,
     transport::{Connection, Endpoint},
-    url::{Address, Topology},
+    url::{Address, Target},
 };
 use crate::{
     error::NodeError,
@@ -43,7 +43,7 @@ const LEAST_SHARDS: usize = 3;
 
 /// Looks up the server of one node.
 pub(super) struct Discovery {
-    topology: Topology,
+    topology: Target,
     context: Context,
     /// Set once the node is known to be in a cluster.
     slot: OnceLock<HashSlot>,
@@ -75,10 +75,10 @@ struct HashSlot {
 }
 
 impl Discovery {
-    pub(super) fn new(topology: Topology, context: Context) -> Self {
+    pub(super) fn new(topology: Target, context: Context) -> Self {
         let (slot, shards, replicas, connections) = Default::default();
         let discovery = Self { topology, context, slot, shards, replicas, connections };
-        if let Topology::Cluster(_) = discovery.topology {
+        if let Target::Cluster(_) = discovery.topology {
             discovery.enter_cluster();
         }
         discovery
@@ -86,7 +86,7 @@ impl Discovery {
 
     /// Notes that the node's address leads into a cluster. Returns false if that changes nothing.
     pub(super) fn enter_cluster(&self) -> bool {
-        let may_be_seed = matches!(self.topology, Topology::Address(_) | Topology::Cluster(_));
+        let may_be_seed = matches!(self.topology, Target::Address(_) | Target::Cluster(_));
         may_be_seed
             && self.slot.set(HashSlot::new(&self.context.settings, self.context.partition)).is_ok()
     }
@@ -97,7 +97,7 @@ impl Discovery {
     }
 
     pub(super) fn has_sentinels(&self) -> bool {
-        matches!(self.topology, Topology::Sentinel { .. })
+        matches!(self.topology, Target::Sentinel { .. })
     }
 
     /// For how long a look-up may still lead to a primary after another has led to its successor. Two majorities of the
@@ -114,8 +114,8 @@ impl Discovery {
     /// Where the node's server is now.
     pub(super) async fn find(&self) -> Result<Endpoint, NodeError> {
         let address = match (&self.topology, self.slot.get()) {
-            (Topology::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
-            (Topology::Sentinel { sentinels, service, login }, _) => {
+            (Target::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
+            (Target::Sentinel { sentinels, service, login }, _) => {
                 let queries =
                     sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
                 // If several addresses have led to one sentinel, new connections may do better.
@@ -125,12 +125,12 @@ impl Discovery {
                 }
                 primary?
             }
-            (Topology::Address(seed), Some(slot)) => {
+            (Target::Address(seed), Some(slot)) => {
                 self.owner(std::slice::from_ref(seed), slot).await?
             }
-            (Topology::Cluster(seeds), Some(slot)) => self.owner(seeds, slot).await?,
-            (Topology::Address(address), None) => (**address).clone(),
-            (Topology::Cluster(_), None) => return Err(error::no_cluster()),
+            (Target::Cluster(seeds), Some(slot)) => self.owner(seeds, slot).await?,
+            (Target::Address(address), None) => (**address).clone(),
+            (Target::Cluster(_), None) => return Err(error::no_cluster()),
         };
         Ok(Endpoint::new(address, self.slot.get().map(|slot| slot.tag.clone())))
     }
@@ -138,7 +138,7 @@ impl Discovery {
     /// Asks every sentinel, and returns the errors. A look-up ends with its majority, and so may miss them.
     #[cfg(feature = "cli")]
     pub(super) async fn failing_sentinels(&self) -> Vec<NodeError> {
-        let Topology::Sentinel { sentinels, service, login } = &self.topology else {
+        let Target::Sentinel { sentinels, service, login } = &self.topology else {
             return Vec::new();
         };
         let queries = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));

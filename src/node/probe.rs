@@ -16,7 +16,7 @@ use super::{
     session::Session,
     timing::PRIMARY_LEASE,
     transport::{Connection, Endpoint},
-    url::Topology,
+    url::Target,
 };
 use crate::{
     error::{NodeError, WrongServer},
@@ -32,14 +32,14 @@ pub struct Probe {
     /// The node's name.
     pub node: String,
     /// The node's primary, or why a client could not use it.
-    pub server: Result<Server, NodeError>,
+    pub server: Result<ProbedServer, NodeError>,
     /// Why some of the node's sentinels name no primary.
     pub sentinels: Vec<NodeError>,
 }
 
 /// A server that has passed the handshake.
 #[derive(Debug)]
-pub struct Server {
+pub struct ProbedServer {
     /// A connection to the server.
     pub connection: MultiplexedConnection,
     /// The server's host and port, or its socket.
@@ -71,7 +71,7 @@ pub fn keys(prefix: &str, name: &str) -> Vec<String> {
     both.iter().flatten().flat_map(Resource::keys).map(str::to_owned).collect()
 }
 
-pub(crate) async fn probe(topology: Topology, context: Context) -> Probe {
+pub(crate) async fn probe(topology: Target, context: Context) -> Probe {
     let (node, discovery) =
         (topology.name(context.index), Discovery::new(topology, context.clone()));
     let server = match server(&discovery, &context).await {
@@ -83,7 +83,7 @@ pub(crate) async fn probe(topology: Topology, context: Context) -> Probe {
     Probe { node, server, sentinels: discovery.failing_sentinels().await }
 }
 
-async fn server(discovery: &Discovery, context: &Context) -> Result<Server, NodeError> {
+async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, NodeError> {
     let mut endpoint = discovery.find().await?;
     endpoint.resolve(context).await?;
     let Session { found, connection, .. } = Session::open(&endpoint, 0, context).await?;
@@ -108,7 +108,7 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<Server, Node
         .replication
         .as_ref()
         .is_some_and(|it| it.has_peers() || it.has_backlog || discovery.is_group());
-    Ok(Server {
+    Ok(ProbedServer {
         connection: own,
         address: address.server().to_owned(),
         db: address.db(),

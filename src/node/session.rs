@@ -26,7 +26,7 @@ use super::{
 use crate::{
     error::NodeError,
     proto::{
-        nodes::{Link, NodeClock},
+        nodes::{NodeClock, SessionInfo},
         time::Time,
     },
     runtime::{Clock, lock},
@@ -108,9 +108,9 @@ impl Session {
     }
 
     /// The connection as the protocol sees it.
-    pub(super) fn link(&self) -> Link {
+    pub(super) fn link(&self) -> SessionInfo {
         let ServerInfo { incarnation, listens: pushes, .. } = self.found;
-        Link { epoch: self.epoch, incarnation, clock: *lock(&self.node_clock), pushes }
+        SessionInfo { epoch: self.epoch, incarnation, clock: *lock(&self.node_clock), pushes }
     }
 
     /// Runs a script, and returns its answers.

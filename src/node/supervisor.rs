@@ -27,7 +27,7 @@ use super::{
         STEADY_AFTER, USEFUL_AFTER, backoff,
     },
     transport::Endpoint,
-    url::Topology,
+    url::Target,
 };
 use crate::{
     error::{NodeError, WrongServer},
@@ -60,7 +60,7 @@ impl Node {
     /// Connects to the node and stays connected. The first attempts of a client's nodes all count as begun at `started`
     /// (R5). Needs a runtime.
     pub(crate) fn open(
-        topology: Topology,
+        topology: Target,
         context: Context,
         roster: Arc<Roster>,
         started: Time,

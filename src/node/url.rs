@@ -12,7 +12,7 @@ const SENTINEL_PORT: u16 = 26_379;
 
 /// What a user has given as a node, which says how its server is found.
 #[derive(Clone)]
-pub(crate) enum Topology {
+pub(crate) enum Target {
     /// A server, a service's address, or a member of a cluster.
     Address(Box<Address>),
     /// `login` tells how to log in to the primary that the sentinels know as `service`.
@@ -25,7 +25,7 @@ pub(crate) enum Topology {
     Supplied(ConnectionManager),
 }
 
-impl Topology {
+impl Target {
     /// The name of the node, which has this `index` in the client's list.
     pub(crate) fn name(&self, index: usize) -> String {
         match self {
@@ -75,10 +75,10 @@ pub(crate) fn split(urls: &str) -> Vec<&str> {
 }
 
 /// Parses the URL of a node. The error says what is wrong, without quoting it.
-pub(crate) fn parse(url: &str) -> Result<Topology, &'static str> {
+pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let Some((scheme, kind @ ("sentinel" | "cluster"))) = scheme.split_once('+') else {
-        return Address::parse(url).map(|address| Topology::Address(Box::new(address)));
+        return Address::parse(url).map(|address| Target::Address(Box::new(address)));
     };
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -98,7 +98,7 @@ pub(crate) fn parse(url: &str) -> Result<Topology, &'static str> {
         .collect::<Result<Vec<_>, _>>()?;
     if kind == "cluster" {
         return if matches!(path, "" | "0") {
-            Ok(Topology::Cluster(members))
+            Ok(Target::Cluster(members))
         } else {
             Err("a cluster has only database 0")
         };
@@ -119,7 +119,7 @@ pub(crate) fn parse(url: &str) -> Result<Topology, &'static str> {
     {
         return Err("it lists a sentinel twice");
     }
-    Ok(Topology::Sentinel { sentinels: members, service: service.to_owned(), login })
+    Ok(Target::Sentinel { sentinels: members, service: service.to_owned(), login })
 }
 
 /// The address of one server and how to log in there.
@@ -430,7 +430,7 @@ mod tests {
         ];
         for (query, expected) in cases {
             let url = format!("redis+sentinel://ann:p%2F,%40@a,b/one/3{query}");
-            let Ok(Topology::Sentinel { sentinels, login, .. }) = parse(&url) else {
+            let Ok(Target::Sentinel { sentinels, login, .. }) = parse(&url) else {
                 panic!("{url}")
             };
             assert_eq!(sentinels.iter().map(login_of).collect::<Vec<_>>(), [expected; 2]);
@@ -438,7 +438,7 @@ mod tests {
             assert_eq!(primary.name(), "redis://[::1]:7000/3");
             assert_eq!(login_of(&primary), (Some("ann"), Some("p/,@"), 3));
         }
-        let Ok(Topology::Cluster(seeds)) = parse("redis+cluster://ann:p,%40@a,b") else { panic!() };
+        let Ok(Target::Cluster(seeds)) = parse("redis+cluster://ann:p,%40@a,b") else { panic!() };
         assert!(seeds.iter().map(login_of).eq([(Some("ann"), Some("p,@"), 0); 2]));
     }
 

@@ -52,7 +52,7 @@ impl NodeClock {
 
 /// One unbroken connection to one run of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Link {
+pub(crate) struct SessionInfo {
     /// Rises with every new connection to the node.
     pub(crate) epoch: u64,
     pub(crate) incarnation: Incarnation,
@@ -61,7 +61,7 @@ pub(crate) struct Link {
     pub(crate) pushes: bool,
 }
 
-impl Link {
+impl SessionInfo {
     /// A lower bound on the node's clock at `time`, in milliseconds.
     pub(crate) fn millis_at(&self, time: Time, timing: &Timing) -> u64 {
         self.clock.at(time, timing.clock_drift_factor) / 1000
@@ -72,7 +72,7 @@ impl Link {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Status {
     /// The connection, or why there is none.
-    pub(crate) link: Result<Link, NodeError>,
+    pub(crate) link: Result<SessionInfo, NodeError>,
     /// When the attempt began that made the connection, or that failed. `None` if no attempt has ended yet.
     pub(crate) attempt: Option<Time>,
     /// If the node is down on purpose, when it will be back and past its grace.
@@ -133,7 +133,7 @@ impl Nodes {
         };
         self.deployed = self.deployed.filter(is_oldest);
         for index in self.indices() {
-            let Ok(Link { incarnation, .. }) = self.status[index].link else { continue };
+            let Ok(SessionInfo { incarnation, .. }) = self.status[index].link else { continue };
             let is_exempt =
                 timing.restart_grace.is_zero() || self.is_newly_deployed(index, incarnation);
             self.grace_ends[index] = if is_exempt {
@@ -195,7 +195,7 @@ impl Nodes {
     }
 
     /// The connection to a node, or why there is none.
-    pub(crate) fn link(&self, index: NodeIndex) -> Result<&Link, &NodeError> {
+    pub(crate) fn link(&self, index: NodeIndex) -> Result<&SessionInfo, &NodeError> {
         self.status[index].link.as_ref()
     }
 
@@ -255,7 +255,7 @@ impl Nodes {
     }
 
     /// The connections that waiters use.
-    fn links(&self) -> impl Iterator<Item = &Link> {
+    fn links(&self) -> impl Iterator<Item = &SessionInfo> {
         self.indices().filter(|it| self.clock_error(*it).is_none()).flat_map(|it| self.link(it))
     }
 
@@ -312,7 +312,7 @@ mod tests {
         };
         let clock = NodeClock { micros: 0, at: Time::ORIGIN };
         Status {
-            link: Ok(Link { epoch: id, incarnation, clock, pushes: true }),
+            link: Ok(SessionInfo { epoch: id, incarnation, clock, pushes: true }),
             attempt: Some(at(100)),
             resumes: None,
         }

@@ -37,12 +37,12 @@ const AWAY: &str = "locking continues while a majority of the nodes is up; other
 /// Rate limits for warnings that many requests may trigger at once.
 #[derive(Debug, Default)]
 pub(crate) struct Limits {
-    unpolled: Limit,
-    cut_off: Limit,
-    refused: Limit,
+    unpolled: RateLimit,
+    cut_off: RateLimit,
+    refused: RateLimit,
     /// Set once the warning about the restart grace has been logged, until the next lock is acquired.
     grace: AtomicBool,
-    unanswered: Limit,
+    unanswered: RateLimit,
 }
 
 /// Changes to the number of waiters and of holders on a bare quorum, by [`mode`].
@@ -73,9 +73,9 @@ pub(crate) fn stopped(cause: &str) {
 
 /// Lets one warning a minute through, and counts the others.
 #[derive(Debug, Default)]
-struct Limit(Mutex<(Time, u64)>);
+struct RateLimit(Mutex<(Time, u64)>);
 
-impl Limit {
+impl RateLimit {
     const PAUSE: Duration = Duration::from_secs(60);
 
     /// How many warnings were held back since the last one that passed; `None` if this one does not pass.
@@ -93,14 +93,14 @@ impl Limit {
 // ---- Calls
 
 /// A public call that may wait. It runs in its own span.
-pub(crate) struct Call {
+pub(crate) struct CallSpan {
     span: Span,
     mode: &'static str,
     limits: Arc<Limits>,
     clock: Clock,
 }
 
-impl Call {
+impl CallSpan {
     pub(crate) fn new(
         call: &'static str,
         names: &[String],
@@ -470,7 +470,7 @@ mod tests {
 
     #[test]
     fn one_warning_a_minute_passes_and_tells_of_the_others() {
-        let limit = Limit::default();
+        let limit = RateLimit::default();
         let at = |seconds| Time::default().plus(Duration::from_secs(seconds));
         assert_eq!(limit.pass(at(5)), Some(0));
         assert_eq!(limit.pass(at(5)), None);

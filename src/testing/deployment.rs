@@ -1,8 +1,8 @@
 //! The deployments that clients can be given: which servers exist, and how clients find the primary.
 
 use super::{
-    network::State,
-    server::{Mode, PORT, SERVICE, ServerId, Shard, host_name},
+    network::NetworkState,
+    server::{PORT, SERVICE, ServerId, ServerMode, Shard, host_name},
 };
 use crate::node::HASH_SLOTS;
 
@@ -37,10 +37,13 @@ pub(crate) struct Deployment {
 
 impl Deployment {
     /// Starts the primaries, then their replicas, then the sentinels.
-    pub(crate) fn start(state: &mut State, topology: Topology, replicas: usize) -> Self {
+    pub(crate) fn start(state: &mut NetworkState, topology: Topology, replicas: usize) -> Self {
         let (first, fleet) = (state.fleet.servers.len(), &mut state.fleet);
-        let (mode, count) =
-            if topology == Topology::Cluster { (Mode::Cluster, 3) } else { (Mode::Standalone, 1) };
+        let (mode, count) = if topology == Topology::Cluster {
+            (ServerMode::Cluster, 3)
+        } else {
+            (ServerMode::Standalone, 1)
+        };
         let shard = |index| Shard {
             slots: index * HASH_SLOTS / count..(index + 1) * HASH_SLOTS / count,
             primary: fleet.add(mode),
@@ -57,7 +60,7 @@ impl Deployment {
             Topology::Address => format!("redis://{ENDPOINT}"),
             Topology::Cluster => format!("redis+cluster://{}", list(first..fleet.servers.len())),
             Topology::Sentinel => {
-                let sentinels = list((0..3).map(|_| fleet.add(Mode::Sentinel)));
+                let sentinels = list((0..3).map(|_| fleet.add(ServerMode::Sentinel)));
                 format!("redis+sentinel://{sentinels}/{SERVICE}")
             }
         };
@@ -68,14 +71,14 @@ impl Deployment {
     }
 
     /// Promotes a replica. Nobody knows yet.
-    pub(crate) fn promote(&mut self, state: &mut State, shard: usize, replica: ServerId) {
+    pub(crate) fn promote(&mut self, state: &mut NetworkState, shard: usize, replica: ServerId) {
         state.fleet.promote(replica);
         let shard = &mut self.shards[shard];
         (shard.primary, shard.epoch) = (replica, shard.epoch + 1);
     }
 
     /// Restores the replication of a server that has restarted: as a replica, or to its replicas.
-    pub(crate) fn resync(&self, state: &mut State, server: ServerId) {
+    pub(crate) fn resync(&self, state: &mut NetworkState, server: ServerId) {
         for (shard, members) in self.shards.iter().zip(&self.members) {
             for &replica in members.iter().filter(|member| **member != shard.primary) {
                 if [replica, shard.primary].contains(&server)
@@ -88,7 +91,7 @@ impl Deployment {
     }
 
     /// Tells all servers and the DNS of all hosts who the primaries are.
-    pub(crate) fn announce(&self, state: &mut State) {
+    pub(crate) fn announce(&self, state: &mut NetworkState) {
         state.fleet.servers.iter_mut().for_each(|server| server.view.clone_from(&self.shards));
         for host in &mut state.hosts {
             host.names.insert(ENDPOINT.to_owned(), [self.shards[0].primary].into());

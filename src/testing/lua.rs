@@ -7,7 +7,7 @@ use mlua::{Function, Lua, Variadic};
 use redis::Value;
 
 use super::{
-    resp::{Reply, bulk, count},
+    resp::{Response, bulk, count},
     store::Outcome,
 };
 use crate::node::codec::Script;
@@ -51,7 +51,7 @@ pub(crate) fn run(
     micros: u64,
     subscribers: impl Fn(&str) -> usize,
     mut access: impl FnMut(&[&str]) -> Outcome,
-) -> (Reply, Vec<Message>) {
+) -> (Response, Vec<Message>) {
     let mut messages = Vec::new();
     let mut command = |words: &[&str]| match *words {
         ["TIME"] => Ok(time(micros)),

@@ -21,8 +21,8 @@ use std::{
 pub use self::deployment::Topology;
 use self::{
     deployment::Deployment,
-    network::{Link, Network, State},
-    server::{Condition, Mode, Server, ServerId, host_name},
+    network::{Link, Network, NetworkState},
+    server::{Condition, Server, ServerId, ServerMode, host_name},
     store::Store,
 };
 use crate::{
@@ -75,7 +75,7 @@ impl MemoryCluster {
     pub fn new(nodes: usize) -> Self {
         let network = Network::new();
         for _ in 0..nodes {
-            network.state().fleet.add(Mode::Standalone);
+            network.state().fleet.add(ServerMode::Standalone);
         }
         Self { network, setup: Arc::default() }
     }
@@ -131,7 +131,7 @@ impl MemoryCluster {
         self.replace_primaries(|state, _, replica| state.fleet.catch_up(replica));
     }
 
-    fn replace_primaries(&self, prepare: impl Fn(&mut State, ServerId, ServerId)) {
+    fn replace_primaries(&self, prepare: impl Fn(&mut NetworkState, ServerId, ServerId)) {
         let Some(deployment) = &mut self.setup().deployment else {
             panic!("only a replicated cluster can fail over");
         };
@@ -294,7 +294,7 @@ impl MemoryNode {
     ///
     /// The message of the error reply, also for a command that memory nodes do not support.
     pub fn command(&self, words: &[&str]) -> Result<Option<String>, &'static str> {
-        let run = |state: &mut State| {
+        let run = |state: &mut NetworkState| {
             state.fleet.replicate();
             state.fleet.access(self.index, state.fleet.now(), words)
         };

@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     lua::Message,
-    resp::{self, Reply, bulk},
+    resp::{self, Response, bulk},
     server::{Condition, Fleet, PORT, ServerId, host_name},
 };
 use crate::{
@@ -42,21 +42,21 @@ const RETRANSMISSION: Duration = Duration::from_millis(200);
 pub(crate) type HostId = usize;
 
 /// Sees each command after it has run, and may change the reply as a proxy would.
-pub(crate) type Tap = Box<dyn FnMut(&Exchange, &mut Reply) + Send>;
+pub(crate) type Tap = Box<dyn FnMut(&Exchange, &mut Response) + Send>;
 
 /// A network and its servers. Clones are handles on the same network.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) clock: Clock,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<NetworkState>>,
     /// Locked from a command's start until its reply is sent, so that replies keep their order.
     pub(crate) tap: Arc<Mutex<Option<Tap>>>,
 }
 
-pub(crate) struct State {
+pub(crate) struct NetworkState {
     pub(crate) fleet: Fleet,
     pub(crate) hosts: Vec<Host>,
-    pub(crate) connections: BTreeMap<u64, Connection>,
+    pub(crate) connections: BTreeMap<u64, Socket>,
     last_connection: u64,
 }
 
@@ -87,7 +87,7 @@ pub(crate) struct Link {
 }
 
 #[derive(Default)]
-pub(crate) struct Connection {
+pub(crate) struct Socket {
     pub(crate) host: HostId,
     pub(crate) server: ServerId,
     /// The channel that the client has subscribed to.
@@ -120,7 +120,7 @@ impl Network {
     pub(crate) fn new() -> Self {
         let (clock, hosts) = (Clock::tokio(), vec![Host::default()]);
         let fleet = Fleet { clock, servers: Vec::new() };
-        let state = State { fleet, hosts, connections: BTreeMap::new(), last_connection: 0 };
+        let state = NetworkState { fleet, hosts, connections: BTreeMap::new(), last_connection: 0 };
         Self { clock, state: Arc::new(Mutex::new(state)), tap: Arc::default() }
     }
 
@@ -130,12 +130,12 @@ impl Network {
     }
 
     /// The state, for a look. Changes that may let messages move need [`change`](Self::change).
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, NetworkState> {
         // Ignore poisoning, which would only hide the original panic of a test.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut NetworkState) -> T) -> T {
         let mut state = self.state();
         let changed = change(&mut state);
         state.connections.values().for_each(|connection| connection.changed.notify_one());
@@ -162,7 +162,7 @@ impl fmt::Debug for Network {
     }
 }
 
-impl State {
+impl NetworkState {
     pub(crate) fn link(&mut self, host: HostId, server: ServerId) -> &mut Link {
         self.hosts[host].links.entry(server).or_default()
     }
@@ -172,11 +172,11 @@ impl State {
         self.fleet.replicate();
         self.fleet.detach(server);
         self.fleet.servers[server].condition = Condition::Stopped;
-        self.connections.values_mut().filter(|it| it.server == server).for_each(Connection::reset);
+        self.connections.values_mut().filter(|it| it.server == server).for_each(Socket::reset);
     }
 
     /// When the next command of a connection can run, and when its next reply can be read.
-    fn next(&self, connection: &Connection) -> [Option<Duration>; 2] {
+    fn next(&self, connection: &Socket) -> [Option<Duration>; 2] {
         let server = &self.fleet.servers[connection.server];
         let link = self.hosts[connection.host].links.get(&connection.server);
         let accepts =
@@ -187,9 +187,9 @@ impl State {
     }
 
     /// Runs the command that has waited longest at a server, and publishes its messages.
-    fn run_next(&mut self, server: ServerId) -> Option<(Exchange, Reply)> {
+    fn run_next(&mut self, server: ServerId) -> Option<(Exchange, Response)> {
         let now = self.fleet.now();
-        let is_due = |it: &Connection| self.next(it)[0].is_some_and(|due| due <= now);
+        let is_due = |it: &Socket| self.next(it)[0].is_some_and(|due| due <= now);
         let due = self.connections.iter().filter(|(_, it)| it.server == server && is_due(it));
         let id = *due.min_by_key(|(_, it)| it.commands[0].0)?.0;
         let connection = self.connections.get_mut(&id)?;
@@ -223,16 +223,14 @@ impl State {
     }
 
     /// Sends a reply or a push. It arrives after all earlier ones, and then `lateness` later.
-    fn send_reply(&mut self, id: u64, reply: &Reply, lateness: Duration) {
+    fn send_reply(&mut self, id: u64, reply: &Response, lateness: Duration) {
         let now = self.fleet.now();
-        let Some(&Connection { host, server, is_open: true, .. }) = self.connections.get(&id)
-        else {
+        let Some(&Socket { host, server, is_open: true, .. }) = self.connections.get(&id) else {
             return;
         };
         let sent = now.max(self.fleet.servers[server].busy_until);
         let arrives = sent.saturating_add(self.link(host, server).transit());
-        if let Some(Connection { replies, last_reply, changed, .. }) = self.connections.get_mut(&id)
-        {
+        if let Some(Socket { replies, last_reply, changed, .. }) = self.connections.get_mut(&id) {
             *last_reply = arrives.max(*last_reply);
             let arrives = last_reply.saturating_add(lateness);
             let index = replies.partition_point(|(at, _)| *at <= arrives);
@@ -243,8 +241,7 @@ impl State {
 
     /// Sends a command, or with `None` the end of the stream.
     fn send_command(&mut self, id: u64, words: Option<Vec<String>>) {
-        let Some(&Connection { host, server, is_open: true, .. }) = self.connections.get(&id)
-        else {
+        let Some(&Socket { host, server, is_open: true, .. }) = self.connections.get(&id) else {
             return;
         };
         let now = self.fleet.now();
@@ -256,7 +253,7 @@ impl State {
     }
 }
 
-impl Connection {
+impl Socket {
     /// Closes the server's end at once.
     pub(crate) fn reset(&mut self) {
         (self.is_open, self.channel) = (false, None);
@@ -292,12 +289,11 @@ impl Default for Link {
 
 /// The connections to `server` that have subscribed to `channel`.
 fn listeners<'a>(
-    connections: &'a BTreeMap<u64, Connection>,
+    connections: &'a BTreeMap<u64, Socket>,
     server: ServerId,
     channel: &'a str,
 ) -> impl Iterator<Item = u64> + 'a {
-    let listens =
-        move |it: &Connection| it.server == server && it.channel.as_deref() == Some(channel);
+    let listens = move |it: &Socket| it.server == server && it.channel.as_deref() == Some(channel);
     connections.iter().filter(move |(_, it)| listens(it)).map(|(id, _)| *id)
 }
 
@@ -349,7 +345,7 @@ impl Transport for Interface {
         }
         state.last_connection += 1;
         let id = state.last_connection;
-        let mut connection = Connection { host, server, is_open, ..Connection::default() };
+        let mut connection = Socket { host, server, is_open, ..Socket::default() };
         if !is_open {
             connection.reset();
         }

@@ -15,7 +15,7 @@ use crate::runtime::Rng;
 const ACKNOWLEDGE: Duration = Duration::from_secs(1);
 
 /// One server's part in a replicated group.
-pub(crate) struct Replication {
+pub(crate) struct ReplicationState {
     /// The server that this one replicates; `None` if it takes itself for a primary.
     pub(crate) primary: Option<ServerId>,
     /// How long a write takes to reach this replica.
@@ -39,7 +39,7 @@ struct Write {
     words: Vec<String>,
 }
 
-impl Replication {
+impl ReplicationState {
     /// The state of a server that has just started.
     pub(super) fn new() -> Self {
         Self {

@@ -4,7 +4,7 @@ use redis::Value;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 /// A command's result, or the message of its error reply.
-pub(crate) type Reply = Result<Value, String>;
+pub(crate) type Response = Result<Value, String>;
 
 /// Reads the words of the next command; `None` at the end of the stream.
 pub(super) async fn read_command(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<String>> {
@@ -26,7 +26,7 @@ async fn read_length(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<usize> 
     line.get(1..)?.trim_end().parse().ok()
 }
 
-pub(crate) fn encode(reply: &Reply) -> Vec<u8> {
+pub(crate) fn encode(reply: &Response) -> Vec<u8> {
     let mut bytes = Vec::new();
     match reply {
         Ok(value) => write_value(&mut bytes, value),

@@ -9,8 +9,8 @@ use redis::Value;
 
 use super::{
     lua::{self, Message},
-    replication::Replication,
-    resp::{Reply, bulk, count},
+    replication::ReplicationState,
+    resp::{Response, bulk, count},
     store::{Outcome, Store},
 };
 use crate::{
@@ -42,10 +42,10 @@ pub(crate) struct Fleet {
 }
 
 pub(crate) struct Server {
-    pub(crate) mode: Mode,
+    pub(crate) mode: ServerMode,
     pub(crate) condition: Condition,
     pub(crate) store: Store,
-    pub(crate) replication: Replication,
+    pub(crate) replication: ReplicationState,
     /// What a sentinel or a member of a cluster takes for the primaries. A sentinel knows one.
     pub(crate) view: Vec<Shard>,
     /// How far the clock has been stepped, in microseconds, and how fast it runs, in millionths.
@@ -63,7 +63,7 @@ pub(crate) struct Server {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum ServerMode {
     Standalone,
     Sentinel,
     Cluster,
@@ -108,12 +108,12 @@ impl Fleet {
     }
 
     /// Starts another server.
-    pub(crate) fn add(&mut self, mode: Mode) -> ServerId {
+    pub(crate) fn add(&mut self, mode: ServerMode) -> ServerId {
         self.servers.push(Server {
             mode,
             condition: Condition::Stopped,
             store: Store::default(),
-            replication: Replication::new(),
+            replication: ReplicationState::new(),
             view: Vec::new(),
             step: 0,
             drift: 0,
@@ -132,7 +132,7 @@ impl Fleet {
     pub(crate) fn start(&mut self, index: ServerId) {
         let now = self.now();
         let server = &mut self.servers[index];
-        (server.store, server.replication) = (Store::default(), Replication::new());
+        (server.store, server.replication) = (Store::default(), ReplicationState::new());
         (server.run_id, server.started) = (Rng.uuid().as_u128(), server.micros(now) / 1_000_000);
         (server.condition, server.busy_until) = (Condition::Running, Duration::ZERO);
         server.scripts.clear();
@@ -143,7 +143,7 @@ impl Fleet {
     #[cfg(test)]
     pub(crate) fn start_from(&mut self, index: ServerId, snapshot: Store) {
         let replication =
-            std::mem::replace(&mut self.servers[index].replication, Replication::new());
+            std::mem::replace(&mut self.servers[index].replication, ReplicationState::new());
         self.start(index);
         (self.servers[index].store, self.servers[index].replication) = (snapshot, replication);
         self.promote(index);
@@ -155,16 +155,16 @@ impl Fleet {
         index: ServerId,
         words: &[&str],
         subscribers: impl Fn(&str) -> usize,
-    ) -> (Reply, Vec<Message>) {
+    ) -> (Response, Vec<Message>) {
         self.replicate();
         let now = self.now();
         let server = &mut self.servers[index];
         let reply = match (server.mode, words) {
             (_, ["HELLO" | "AUTH" | "CLIENT", ..]) => Ok(Value::Okay),
             (_, ["INFO", section]) => Ok(bulk(server.info(section, now))),
-            (Mode::Sentinel, ["SENTINEL", words @ ..]) => self.sentinel(index, words),
-            (Mode::Sentinel, _) => Err("ERR unknown command".to_owned()),
-            (Mode::Cluster, ["CLUSTER", "SLOTS"]) => Ok(self.cluster_slots(index)),
+            (ServerMode::Sentinel, ["SENTINEL", words @ ..]) => self.sentinel(index, words),
+            (ServerMode::Sentinel, _) => Err("ERR unknown command".to_owned()),
+            (ServerMode::Cluster, ["CLUSTER", "SLOTS"]) => Ok(self.cluster_slots(index)),
             (_, ["TIME"]) => Ok(lua::time(server.micros(now))),
             (_, ["SCRIPT", "LOAD", code]) => server.load(code),
             (_, ["SCRIPT", "FLUSH"]) => {
@@ -220,7 +220,7 @@ impl Fleet {
     /// Redirects a command if the server is in a cluster, and does not serve the slot of `key`.
     fn route(&self, index: ServerId, key: &str) -> Result<(), String> {
         let server = &self.servers[index];
-        let mut view = server.view.iter().filter(|_| server.mode == Mode::Cluster);
+        let mut view = server.view.iter().filter(|_| server.mode == ServerMode::Cluster);
         match view.find(|shard| shard.primary != index && shard.slots.contains(&hash_slot(key))) {
             Some(shard) => {
                 Err(format!("MOVED {} {}:{PORT}", hash_slot(key), host_name(shard.primary)))
@@ -229,9 +229,9 @@ impl Fleet {
         }
     }
 
-    fn sentinel(&self, index: ServerId, words: &[&str]) -> Reply {
+    fn sentinel(&self, index: ServerId, words: &[&str]) -> Response {
         let server = &self.servers[index];
-        let others = self.servers.iter().filter(|it| it.mode == Mode::Sentinel).count() - 1;
+        let others = self.servers.iter().filter(|it| it.mode == ServerMode::Sentinel).count() - 1;
         match (words, server.view.first()) {
             (["myid"], _) => Ok(bulk(format!("{index:040x}"))),
             (["get-master-addr-by-name", SERVICE], Some(shard)) => {
@@ -278,7 +278,7 @@ impl Server {
         }
     }
 
-    fn load(&mut self, code: &str) -> Reply {
+    fn load(&mut self, code: &str) -> Response {
         let script = Script::ALL.into_iter().find(|script| code.starts_with(script.code()));
         let script = script.ok_or("ERR memory nodes run only the scripts of redlock-fifo")?;
         let hash = if code == script.code() { script.hash().to_owned() } else { sha1(code) };

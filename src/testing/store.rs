@@ -24,11 +24,11 @@ pub(crate) type Member = (i64, Arc<str>);
 /// All keys of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Store {
-    keys: BTreeMap<String, Entry>,
+    keys: BTreeMap<String, StoredKey>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Entry {
+struct StoredKey {
     data: Data,
     /// The key is gone from this millisecond on. Some servers keep it for one more, but clients may not rely on that.
     expires: Option<i64>,
@@ -161,7 +161,7 @@ impl Store {
         Ok(&self.sorted(now, key)?.members)
     }
 
-    fn entry(&self, now: i64, key: &str) -> Option<&Entry> {
+    fn entry(&self, now: i64, key: &str) -> Option<&StoredKey> {
         self.keys.get(key).filter(|entry| entry.is_alive(now))
     }
 
@@ -185,7 +185,7 @@ impl Store {
         if !is_allowed {
             return Ok(Value::Nil);
         }
-        self.keys.insert(key.to_owned(), Entry { data: Data::Text(value.to_owned()), expires });
+        self.keys.insert(key.to_owned(), StoredKey { data: Data::Text(value.to_owned()), expires });
         Ok(Value::Okay)
     }
 
@@ -207,18 +207,18 @@ impl Store {
     ) -> Outcome<usize> {
         self.sorted(now, key)?;
         let (mut set, expires) = match self.keys.remove(key).filter(|entry| entry.is_alive(now)) {
-            Some(Entry { data: Data::Sorted(set), expires }) => (set, expires),
+            Some(StoredKey { data: Data::Sorted(set), expires }) => (set, expires),
             _ => (SortedSet::default(), None),
         };
         let changed = change(&mut set);
         if !set.members.is_empty() {
-            self.keys.insert(key.to_owned(), Entry { data: Data::Sorted(set), expires });
+            self.keys.insert(key.to_owned(), StoredKey { data: Data::Sorted(set), expires });
         }
         Ok(changed)
     }
 }
 
-impl Entry {
+impl StoredKey {
     fn is_alive(&self, now: i64) -> bool {
         self.expires.is_none_or(|expires| now < expires)
     }

@@ -17,12 +17,12 @@ use crate::{
         Topology,
         deployment::Deployment,
         network::Network,
-        resp::Reply,
-        server::{Mode, SERVICE},
+        resp::Response,
+        server::{SERVICE, ServerMode},
     },
 };
 
-fn ask(network: &Network, server: usize, command: &str) -> Reply {
+fn ask(network: &Network, server: usize, command: &str) -> Response {
     network.state().fleet.execute(server, &Vec::from_iter(command.split(' ')), |_| 0).0
 }
 
@@ -74,7 +74,7 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
     ];
     let (real, network) = ([(); 2].map(|()| Server::start_tcp(&options)), Network::new());
     for _ in &real {
-        network.state().fleet.add(Mode::Standalone);
+        network.state().fleet.add(ServerMode::Standalone);
     }
     let (mut real_ids, mut fake_ids) = (Vec::new(), Vec::new());
     let planned = [Write(0), Follow(1, 0), Write(0), HandOver(0, 1)];

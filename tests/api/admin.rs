@@ -3,15 +3,15 @@
 use futures::StreamExt;
 use redlock_fifo::{
     ErrorKind, FifoRedlock,
-    admin::{Handoff, Holders, Mode, Request},
+    admin::{Handoff, Holders, Mode, RequestInfo},
     testing::MemoryCluster,
 };
 use tokio::time::{sleep, timeout};
 
 use crate::rig::{TTL, client, nodes, patient, secs};
 
-fn labels(requests: &[Request]) -> Vec<&str> {
-    requests.iter().filter_map(Request::label).collect()
+fn labels(requests: &[RequestInfo]) -> Vec<&str> {
+    requests.iter().filter_map(RequestInfo::label).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +49,7 @@ async fn a_label_shows_whatever_it_looks_like() {
     }
 }
 
-async fn next(holders: &mut Holders) -> Vec<Request> {
+async fn next(holders: &mut Holders) -> Vec<RequestInfo> {
     timeout(secs(1), holders.next()).await.unwrap().unwrap().unwrap()
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{FutureExt, future::join_all};
 use redlock_fifo::{
     ErrorKind, LockGuard, Semaphore, Ticket,
-    admin::{Mode, Request},
+    admin::{Mode, RequestInfo},
     testing::MemoryCluster,
 };
 use tokio::{
@@ -97,7 +97,7 @@ async fn inspect_lists_the_holders_and_waiters_of_a_semaphore() {
     assert!(tickets.iter().map(Ticket::position).eq(0..3));
     assert!(tickets.iter_mut().all(|ticket| ticket.acquire().now_or_never().is_none()));
     let seen = redlock.admin().inspect("vendor").await.unwrap();
-    let modes: Vec<_> = seen.holders().iter().map(Request::mode).collect();
+    let modes: Vec<_> = seen.holders().iter().map(RequestInfo::mode).collect();
     let is_listed = |count| modes.contains(&Mode::Permits { count, total: 4 });
     assert!(is_listed(1) && is_listed(3), "{modes:?}");
     assert_eq!((seen.holders().len(), seen.waiters().len()), (2, 3));

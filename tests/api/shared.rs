@@ -4,7 +4,7 @@ use futures::{FutureExt, future::try_join_all};
 use redlock_fifo::testing::MemoryCluster;
 use redlock_fifo::{
     ErrorKind, LeaseLost, Ticket,
-    admin::{Handoff, Mode, Request},
+    admin::{Handoff, Mode, RequestInfo},
 };
 
 use crate::rig::{Outcome, TTL, settle, with_defaults};
@@ -40,9 +40,9 @@ async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
     assert!(read().try_acquire().await.unwrap().is_none());
     let mut later = [read().enqueue().await.unwrap(), read().enqueue().await.unwrap()];
     let seen = client.admin().inspect("r").await.unwrap();
-    assert!(seen.holders().iter().map(Request::mode).eq([Mode::Shared]), "{seen:?}");
+    assert!(seen.holders().iter().map(RequestInfo::mode).eq([Mode::Shared]), "{seen:?}");
     assert!(seen.holders()[0].client_name().is_some());
-    let modes = seen.waiters().iter().map(Request::mode);
+    let modes = seen.waiters().iter().map(RequestInfo::mode);
     assert!(modes.eq([Mode::Exclusive, Mode::Shared, Mode::Shared]), "{seen:?}");
     drop(reader);
     let writer = writer.acquire().await.unwrap();

@@ -30,9 +30,9 @@ Exit codes: 0 success; 1 see each command's help; 2 usage error; 69 too few node
 #[command(name = "redlock-fifo", version, after_help = EXAMPLES, max_term_width = 100)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) nodes: Nodes,
+    pub(crate) nodes: NodeArgs,
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: Action,
     /// Internal: `run` starts its second process with its own process id here
     #[cfg(unix)]
     #[arg(long, hide = true)]
@@ -42,7 +42,7 @@ pub(crate) struct Args {
 /// Where the locks are.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Nodes")]
-pub(crate) struct Nodes {
+pub(crate) struct NodeArgs {
     /// The URLs of all nodes that the lock's clients use. Put the password in REDISCLI_AUTH, because other users of
     /// this machine can see the command line
     #[arg(
@@ -96,9 +96,9 @@ pub(crate) struct Nodes {
 }
 
 #[derive(Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum Action {
     #[cfg(unix)]
-    Run(Run),
+    Run(RunArgs),
     /// List all locks that have a holder or waiters
     ///
     /// Prints one queue per lock, sorted by name: name, holder, remaining ttl and number of waiters. If the output is
@@ -220,7 +220,7 @@ Exit codes:
 #[cfg(unix)]
 #[derive(clap::Args)]
 #[command(after_long_help = RUN)]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// The name of the lock. Several names are locked all together
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<String>,
@@ -266,7 +266,7 @@ pub(crate) struct Run {
 }
 
 #[cfg(unix)]
-impl Run {
+impl RunArgs {
     /// Refuses the contradictions that the parser cannot see.
     pub(crate) fn validate(&self) -> Result<(), Failure> {
         if self.script.is_none() && self.words.is_empty() {
@@ -300,7 +300,7 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
     parsed.ok_or("expected a number of seconds, or a duration such as 500ms, 5m or 1h30m")
 }
 
-impl Nodes {
+impl NodeArgs {
     pub(crate) fn builder(&self) -> Result<Builder, Failure> {
         let nodes = self.nodes.as_deref().unwrap_or_default();
         let urls = nodes.trim_matches(|it: char| it == ',' || it.is_whitespace());

@@ -13,9 +13,9 @@ pub(crate) fn text(value: &impl Serialize) -> String {
 
 /// One lock in the output of `redlock-fifo list`.
 #[derive(Serialize)]
-pub(crate) struct Listed {
+pub(crate) struct LockJson {
     name: String,
-    holders: Vec<Request>,
+    holders: Vec<RequestJson>,
     waiting: u64,
 }
 
@@ -23,13 +23,13 @@ pub(crate) struct Listed {
 #[derive(Serialize)]
 pub(crate) struct Shown {
     #[serde(flatten)]
-    lock: Listed,
-    waiters: Vec<Request>,
-    nodes: Vec<Node>,
+    lock: LockJson,
+    waiters: Vec<RequestJson>,
+    nodes: Vec<NodeJson>,
 }
 
 #[derive(Serialize)]
-struct Request {
+struct RequestJson {
     id: String,
     client: Option<String>,
     label: Option<String>,
@@ -42,10 +42,10 @@ struct Request {
 }
 
 #[derive(Serialize)]
-struct Node {
+struct NodeJson {
     node: String,
     error: Option<String>,
-    holders: Vec<Request>,
+    holders: Vec<RequestJson>,
     waiting: u64,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Revoked<'a> {
     pub(crate) revoked: bool,
 }
 
-impl Listed {
+impl LockJson {
     pub(crate) fn new(name: &str, seen: &Inspection) -> Self {
         Self { name: name.into(), holders: requests(seen.holders()), waiting: seen.queue_length() }
     }
@@ -65,28 +65,28 @@ impl Listed {
 
 impl Shown {
     pub(crate) fn new(name: &str, seen: &Inspection) -> Self {
-        let nodes = seen.nodes().map(|(node, view)| Node {
+        let nodes = seen.nodes().map(|(node, view)| NodeJson {
             node: node.into(),
             error: view.err().map(ToString::to_string),
             holders: requests(view.map_or(&[], Inspection::holders)),
             waiting: view.map_or(0, Inspection::queue_length),
         });
         Self {
-            lock: Listed::new(name, seen),
+            lock: LockJson::new(name, seen),
             waiters: requests(seen.waiters()),
             nodes: nodes.collect(),
         }
     }
 }
 
-fn requests(requests: &[admin::Request]) -> Vec<Request> {
-    let request = |request: &admin::Request| {
+fn requests(requests: &[admin::RequestInfo]) -> Vec<RequestJson> {
+    let request = |request: &admin::RequestInfo| {
         let (mode, permits) = match request.mode() {
             Mode::Exclusive => ("exclusive", None),
             Mode::Shared => ("shared", None),
             Mode::Permits { count, total } => ("permits", Some((count, total))),
         };
-        Request {
+        RequestJson {
             id: request.id().into(),
             client: request.client_name().map(Into::into),
             label: request.label().map(Into::into),

@@ -5,12 +5,12 @@ use std::io::{IsTerminal, stdout};
 use futures::{StreamExt, TryStreamExt, stream};
 use redlock_fifo::{
     Error,
-    admin::{Admin, Inspection, Request},
+    admin::{Admin, Inspection, RequestInfo},
 };
 
 use crate::{
     failure::{Failure, NOTHING},
-    json::{self, Listed},
+    json::{self, LockJson},
     text::{is_used, plain, print, who},
 };
 
@@ -20,7 +20,8 @@ const AT_ONCE: usize = 32;
 pub(crate) async fn list(admin: &Admin, json: bool) -> Result<u8, Failure> {
     let locks = all(admin).await?;
     if json {
-        let locks: Vec<Listed> = locks.iter().map(|(name, seen)| Listed::new(name, seen)).collect();
+        let locks: Vec<LockJson> =
+            locks.iter().map(|(name, seen)| LockJson::new(name, seen)).collect();
         print(&json::text(&locks))?;
     } else {
         print(&table(&locks, stdout().is_terminal()))?;
@@ -40,7 +41,7 @@ pub(crate) async fn all(admin: &Admin) -> Result<Vec<(String, Inspection)>, Erro
 /// Formats the locks as aligned columns with a heading for people, or as tab-separated lines for programs.
 fn table(locks: &[(String, Inspection)], aligned: bool) -> String {
     let row = |(name, seen): &(String, Inspection)| {
-        let left = seen.holders().iter().map(Request::remaining).max();
+        let left = seen.holders().iter().map(RequestInfo::remaining).max();
         let left = left.map_or("-".into(), |left| format!("{left:.1?}"));
         [plain(name), who(seen.holders()), left, seen.queue_length().to_string()]
     };

@@ -20,7 +20,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 
-use args::{Args, Command};
+use args::{Action, Args};
 use failure::Failure;
 
 // The worker renews leases while the main thread is blocked on a terminal or a pipe.
@@ -44,16 +44,16 @@ async fn carry_out(args: Args) -> Result<u8, Failure> {
     let admin = async || Ok::<_, Failure>(nodes.builder()?.connect().await?.admin());
     match args.command {
         #[cfg(unix)]
-        Command::Run(run) => match args.wrapper {
+        Action::Run(run) => match args.wrapper {
             None => run::wrapper::wrap().await,
             Some(wrapper) => run::holder::hold(wrapper, nodes, &run).await,
         },
-        Command::List { json } => list::list(&admin().await?, json).await,
-        Command::Show { name, json } => show::show(&admin().await?, &name, json).await,
-        Command::Top { names, once } => top::top(&admin().await?, names, once).await,
-        Command::Revoke(revoke) => revoke::revoke(&admin().await?, revoke).await,
-        Command::Doctor(doctor) => doctor::doctor(nodes, doctor).await,
-        Command::Completions { shell } => {
+        Action::List { json } => list::list(&admin().await?, json).await,
+        Action::Show { name, json } => show::show(&admin().await?, &name, json).await,
+        Action::Top { names, once } => top::top(&admin().await?, names, once).await,
+        Action::Revoke(revoke) => revoke::revoke(&admin().await?, revoke).await,
+        Action::Doctor(doctor) => doctor::doctor(nodes, doctor).await,
+        Action::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Args::command(), "redlock-fifo", &mut script);
             // For bash, clap_complete 4.6 spells a name with a hyphen in two ways, and then completes no options.

@@ -1,6 +1,6 @@
 //! `revoke`: ends a lease from outside.
 
-use redlock_fifo::admin::{Admin, Handoff, Request};
+use redlock_fifo::admin::{Admin, Handoff, RequestInfo};
 
 use crate::{
     args,
@@ -38,8 +38,8 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
 }
 
 /// The id to revoke, or why there is none.
-fn target<'a>(args: &'a args::Revoke, holders: &'a [Request]) -> Result<&'a str, &'static str> {
-    let is_meant = |holder: &&Request| {
+fn target<'a>(args: &'a args::Revoke, holders: &'a [RequestInfo]) -> Result<&'a str, &'static str> {
+    let is_meant = |holder: &&RequestInfo| {
         // `show` escapes control characters, such as the tab before a label.
         let matches = |text: &str| {
             plain(holder.id()).starts_with(&plain(text)) || holder.client_name() == Some(text)

@@ -5,7 +5,7 @@ use std::{
     io::{self, Write as _, stderr, stdout},
 };
 
-use redlock_fifo::admin::{Inspection, Mode, Request};
+use redlock_fifo::admin::{Inspection, Mode, RequestInfo};
 
 /// Prints to stdout. Unlike `print!`, this does not panic if stdout is closed.
 pub(crate) fn print(text: &str) -> io::Result<()> {
@@ -35,7 +35,7 @@ pub(crate) fn plain(text: &str) -> String {
 const NAMED: usize = 3;
 
 /// Sums the holders up on one line: what they hold, and the first few by name.
-pub(crate) fn who(holders: &[Request]) -> String {
+pub(crate) fn who(holders: &[RequestInfo]) -> String {
     let mut names: Vec<_> = holders.iter().take(NAMED).map(named).collect();
     names.extend((holders.len() > NAMED).then(|| "…".to_owned()));
     match (kinds(holders), names.join(", ")) {
@@ -46,7 +46,7 @@ pub(crate) fn who(holders: &[Request]) -> String {
 }
 
 /// Counts the readers and the permits; empty if there are none. A lock and a semaphore may have the same name.
-fn kinds(holders: &[Request]) -> String {
+fn kinds(holders: &[RequestInfo]) -> String {
     let (mut readers, mut used, mut limit) = (0, 0, 0);
     for holder in holders {
         match holder.mode() {
@@ -66,7 +66,7 @@ pub(crate) fn counted(number: u64, noun: &str) -> String {
 }
 
 /// A request's client name and label, or its id if another Redlock client wrote it.
-fn named(request: &Request) -> String {
+fn named(request: &RequestInfo) -> String {
     if request.is_revoked() {
         return "nobody (revoked)".into();
     }
@@ -75,7 +75,7 @@ fn named(request: &Request) -> String {
 }
 
 /// Names a request, and tells what it is for and how old it is.
-fn detailed(request: &Request) -> String {
+fn detailed(request: &RequestInfo) -> String {
     let mode = match request.mode() {
         Mode::Exclusive => String::new(),
         Mode::Shared => " (shared)".into(),
@@ -97,7 +97,7 @@ pub(crate) fn is_used(seen: &Inspection) -> bool {
 /// above them. `ids` adds the holder ids.
 pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
     let mut lines = vec![format!("{}, {} waiting", plain(name), seen.queue_length())];
-    let id = |request: &Request| ids.then(|| format!("     id {}", plain(request.id())));
+    let id = |request: &RequestInfo| ids.then(|| format!("     id {}", plain(request.id())));
     let kinds = kinds(seen.holders());
     let before = if kinds.is_empty() { "held by" } else { "-" };
     if seen.holders().is_empty() {
@@ -130,8 +130,8 @@ pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
 fn is_same(one: &Inspection, other: &Inspection) -> bool {
     fn ids(view: &Inspection) -> (BTreeSet<&str>, Vec<&str>) {
         (
-            view.holders().iter().map(Request::id).collect(),
-            view.waiters().iter().map(Request::id).collect(),
+            view.holders().iter().map(RequestInfo::id).collect(),
+            view.waiters().iter().map(RequestInfo::id).collect(),
         )
     }
     ids(one) == ids(other)

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::{
-    Aside, Cx, End, Failure, Hold, Lease, Phase, Polled, Request, Step, Tally, Verdict, WAITING,
+    Aside, CallFailure, Cx, End, Hold, LeaseState, Phase, Polled, Request, Step, Tally, Verdict,
+    WAITING,
 };
 use crate::{
     error::{ErrorKind, NodeError},
@@ -76,7 +77,7 @@ impl Request {
             Some(End::NotFree) => self.timed_out(limit, cx),
             Some(_) => ErrorKind::ShutDown.into(),
             None if is_unknown || !self.quorum().possible_without(fatal) => {
-                Failure::NoQuorum(obstacles)
+                CallFailure::NoQuorum(obstacles)
             }
             None if is_over => self.timed_out(limit, cx),
             None => return Step::Until(end),
@@ -93,7 +94,7 @@ impl Request {
             _ if self.ended().is_some() => Err(ErrorKind::ShutDown.into()),
             Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }.into()),
             Some(_) => Ok(()),
-            None if !self.quorum().possible_without(fatal) => Err(Failure::NoQuorum(tally)),
+            None if !self.quorum().possible_without(fatal) => Err(CallFailure::NoQuorum(tally)),
             None if end <= cx.now => Err(self.timed_out(limit, cx)),
             None => return Step::Until(end),
         })
@@ -121,7 +122,7 @@ impl Request {
     fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
         let token = self.fresh_grant(cx)?;
         let (now, ttl) = (cx.now, self.ttl);
-        let lease = Box::new(Lease {
+        let lease = Box::new(LeaseState {
             token,
             since: now,
             ttl,
@@ -296,7 +297,7 @@ impl Request {
         self.quorum().reached(self.votes.iter().map(|vote| vote.known_as_of)).unwrap_or_default()
     }
 
-    fn timed_out(&self, limit: Limit, cx: Cx<'_>) -> Failure {
+    fn timed_out(&self, limit: Limit, cx: Cx<'_>) -> CallFailure {
         let (position, holder_ttl) = (self.position(), self.blocked_for(cx.now));
         ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(limit.since) }.into()
     }

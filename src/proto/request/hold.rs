@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Cx, Failure, Hold, Lease, Phase, Polled, Request, Step, Tally, Verdict};
+use super::{CallFailure, Cx, Hold, LeaseState, Phase, Polled, Request, Step, Tally, Verdict};
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     proto::{
@@ -22,7 +22,7 @@ impl Request {
             (None, Some(Err(_))) if cx.now < gives_up => {
                 return Step::Until(gives_up.min(lease_end));
             }
-            (None, Some(Err(tally))) => Err(Failure::NoQuorum(tally)),
+            (None, Some(Err(tally))) => Err(CallFailure::NoQuorum(tally)),
             (None, None) => return Step::Until(lease_end),
         })
     }
@@ -115,13 +115,13 @@ impl Request {
         self.quorum().reached(self.votes.iter().filter_map(|vote| confirmed_in(vote, lease, cx)))
     }
 
-    pub(super) fn lease_end(&self, lease: &Lease, now: Time) -> Time {
+    pub(super) fn lease_end(&self, lease: &LeaseState, now: Time) -> Time {
         let until = self.valid_until(now).unwrap_or(now).min(lease.keep_until);
         lease.max_hold_end.map_or(until, |limit| until.min(limit))
     }
 }
 
-impl Lease {
+impl LeaseState {
     /// How long a vote that is asked for now is to last (R7).
     pub(super) fn wanted(&self, cx: Cx<'_>) -> Duration {
         let renewal = if self.renews { self.ttl } else { Duration::ZERO };
@@ -132,7 +132,7 @@ impl Lease {
 }
 
 /// The round in which a node last confirmed a vote that counts and is long enough.
-fn confirmed_in(vote: &Vote, lease: &Lease, cx: Cx<'_>) -> Option<u32> {
+fn confirmed_in(vote: &Vote, lease: &LeaseState, cx: Cx<'_>) -> Option<u32> {
     let is_whole = matches!(vote.standing, Standing::Voted { ttl, .. } if ttl >= lease.wanted(cx));
     (is_whole && vote.validity(cx.now).is_some()).then_some(vote.replied_round)
 }

@@ -115,7 +115,7 @@ enum Phase {
     /// The request keeps its number but releases everything, so that it blocks nobody.
     Aside(Aside),
     /// The caller has the guard.
-    Held(Box<Lease>),
+    Held(Box<LeaseState>),
     Ended(End),
 }
 
@@ -150,7 +150,7 @@ pub(crate) struct Hold {
 
 /// The state of a request that holds its lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Lease {
+struct LeaseState {
     token: u64,
     since: Time,
     /// The length that renewals ask for. The lease period follows it.
@@ -175,15 +175,15 @@ pub(crate) enum Step<T> {
     Until(Time),
 }
 
-pub(crate) type Polled<T> = Step<Result<T, Failure>>;
+pub(crate) type Polled<T> = Step<Result<T, CallFailure>>;
 
 /// Why a call has failed. Only the driver knows the names of the nodes, which an error needs.
-pub(crate) enum Failure {
+pub(crate) enum CallFailure {
     NoQuorum(Tally),
     Other(ErrorKind),
 }
 
-impl From<ErrorKind> for Failure {
+impl From<ErrorKind> for CallFailure {
     fn from(kind: ErrorKind) -> Self {
         Self::Other(kind)
     }

@@ -1,6 +1,6 @@
 //! The end of a request, and the release of its votes and places (C1, C3).
 
-use super::{Cx, End, Failure, Phase, Polled, Request, Step, Tally, Verdict};
+use super::{CallFailure, Cx, End, Phase, Polled, Request, Step, Tally, Verdict};
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     proto::{
@@ -18,7 +18,7 @@ impl Request {
         self.end(End::Done, cx);
         match (self.loss(), self.release_outcome(cx)) {
             (Some(why), _) => Step::Ready(Err(ErrorKind::Lost(why).into())),
-            (None, Some(outcome)) => Step::Ready(outcome.map_err(Failure::NoQuorum)),
+            (None, Some(outcome)) => Step::Ready(outcome.map_err(CallFailure::NoQuorum)),
             (None, None) => Step::Until(self.poll_timeout(cx).unwrap_or(Time::NEVER)),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{AT_ONCE, Aside, Cx, Lease, Phase, REPAIR_TICKET, Request};
+use super::{AT_ONCE, Aside, Cx, LeaseState, Phase, REPAIR_TICKET, Request};
 use crate::proto::{
     message::{Command, Op},
     quorum::NodeIndex,
@@ -187,7 +187,7 @@ impl Request {
         self.valid_until(cx.now).is_none() && self.count(Vote::is_denied) + self.failing(cx) > 0
     }
 
-    fn holder_due(&self, lease: &Lease, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
+    fn holder_due(&self, lease: &LeaseState, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         let (vote, wanted) = (&self.votes[node], lease.wanted(cx));
         let is_on_hold =
             |doubt| vote.is_denied() && vote.replied_round >= doubt && !vote.is_prompted;

@@ -76,7 +76,7 @@ async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: b
     if resets {
         // On its next connection, the waiter must not take server 3 for the server that it has always had.
         sleep(secs(2)).await;
-        let reset = |it: &mut crate::testing::network::State| {
+        let reset = |it: &mut crate::testing::network::NetworkState| {
             it.connections.values_mut().filter(|it| it.server == 3).for_each(|it| it.reset());
         };
         cluster.network.change(reset);

@@ -134,7 +134,7 @@ async fn a_hung_node_does_not_pile_up_requests() {
 }
 
 /// Why a client refuses a server that answers each command by `reply`.
-async fn refusal(reply: fn(&[String]) -> crate::testing::resp::Reply) -> String {
+async fn refusal(reply: fn(&[String]) -> crate::testing::resp::Response) -> String {
     let cluster = servers(1).await;
     tap(&cluster, move |_, exchange, sent| *sent = reply(&exchange.words));
     let builder =

@@ -11,11 +11,11 @@ use tokio::{
 use super::{TTL, connect, connections, millis, secs, send_instead, servers, tap};
 use crate::{
     ErrorKind, FifoRedlock, LeaseLost,
-    testing::{MemoryCluster, network::Connection, resp},
+    testing::{MemoryCluster, network::Socket, resp},
 };
 
 fn reset_all(cluster: &MemoryCluster) {
-    cluster.network.change(|state| state.connections.values_mut().for_each(Connection::reset));
+    cluster.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,7 +47,7 @@ async fn l1_l6_a_client_connects_again_over_a_link_near_the_timeout() {
 async fn l1_a_client_replaces_connections_that_a_firewall_has_forgotten() {
     let cluster = servers(3).await;
     let client = connect(&cluster).await;
-    let forget = |connection: &mut Connection| connection.last_reply = std::time::Duration::MAX;
+    let forget = |connection: &mut Socket| connection.last_reply = std::time::Duration::MAX;
     cluster.network.state().connections.values_mut().for_each(forget);
     drop(client.lock("r", TTL).wait_timeout(secs(3)).await.unwrap());
 }

@@ -16,8 +16,8 @@ use crate::{
     Builder, FifoRedlock,
     testing::{
         MemoryCluster,
-        network::{Exchange, State},
-        resp::Reply,
+        network::{Exchange, NetworkState},
+        resp::Response,
     },
 };
 
@@ -58,16 +58,17 @@ async fn connect(cluster: &MemoryCluster) -> FifoRedlock {
 /// Lets `change` alter each reply, as a proxy could.
 fn tap(
     cluster: &MemoryCluster,
-    mut change: impl FnMut(&mut State, &Exchange, &mut Reply) + Send + 'static,
+    mut change: impl FnMut(&mut NetworkState, &Exchange, &mut Response) + Send + 'static,
 ) {
     let network = cluster.network.clone();
-    let tap =
-        move |exchange: &Exchange, reply: &mut Reply| change(&mut network.state(), exchange, reply);
+    let tap = move |exchange: &Exchange, reply: &mut Response| {
+        change(&mut network.state(), exchange, reply)
+    };
     *cluster.network.tap.lock().unwrap() = Some(Box::new(tap));
 }
 
 /// Sends these bytes instead of a reply. Nothing follows them, except the end of the stream if it `closes`.
-fn send_instead(state: &mut State, exchange: &Exchange, bytes: &[u8], closes: bool) {
+fn send_instead(state: &mut NetworkState, exchange: &Exchange, bytes: &[u8], closes: bool) {
     let connection = state.connections.get_mut(&exchange.connection).unwrap();
     let at = std::mem::replace(&mut connection.last_reply, Duration::MAX);
     connection.replies.push_back((at, Some(bytes.to_vec())));

@@ -15,7 +15,7 @@ use crate::{
     proto::{
         id::{ClientId, HolderId, Kind},
         message::{Op, Push, Reply},
-        nodes::{Link, Nodes, Status},
+        nodes::{Nodes, SessionInfo, Status},
         request::{Cx, End, Hold, Limit, Request, Step, Wait},
         resource::Resource,
         time::Time,
@@ -97,7 +97,13 @@ impl Client {
     }
 
     /// Records the end of a connection attempt.
-    pub(super) fn connect(&mut self, node: usize, link: Option<Link>, cold: bool, now: Time) {
+    pub(super) fn connect(
+        &mut self,
+        node: usize,
+        link: Option<SessionInfo>,
+        cold: bool,
+        now: Time,
+    ) {
         let channel = &mut self.channels[node];
         channel.status =
             Status { link: link.ok_or(NodeError::Broken), attempt: Some(now), resumes: None };

@@ -13,7 +13,7 @@ use crate::{
     proto::{
         id::Kind,
         message::{Command, List, Op, Push, Reply},
-        nodes::{Incarnation, Link, NodeClock},
+        nodes::{Incarnation, NodeClock, SessionInfo},
         request::Request,
         time::Time,
     },
@@ -96,7 +96,7 @@ impl Server {
     }
 
     /// What a handshake finds.
-    pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> Link {
+    pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> SessionInfo {
         let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
         let incarnation = Incarnation {
             id: self.restarts + 1,
@@ -104,7 +104,7 @@ impl Server {
             latest_start: start,
             is_successor: false,
         };
-        Link { epoch, incarnation, clock: self.clock(now), pushes: true }
+        SessionInfo { epoch, incarnation, clock: self.clock(now), pushes: true }
     }
 
     /// Restarts without its last change if it keeps a backup, or else with no data.

@@ -9,7 +9,7 @@ use test_support::Server;
 use super::rig::{Rig, TIMEOUT, until};
 use crate::{
     error::NodeError,
-    node::{codec::Invocation, url::Topology},
+    node::{codec::Invocation, url::Target},
     proto::message::{Op, Reply},
     settings::Settings,
 };
@@ -95,7 +95,7 @@ async fn somebody_elses_key_fails_the_command_and_not_the_connection() {
 async fn supplied(server: &Server) -> (Rig, ConnectionManager) {
     let client = redis::Client::open(server.url()).expect("a url");
     let manager = ConnectionManager::new(client).await.expect("a connection");
-    let rig = Rig::new(0, Topology::Supplied(manager.clone()), Settings::default(), Arc::default());
+    let rig = Rig::new(0, Target::Supplied(manager.clone()), Settings::default(), Arc::default());
     (rig.up().await, manager)
 }
 

@@ -11,11 +11,11 @@ use crate::{
         Context, Inbox, Node, Roster,
         codec::{self, Invocation},
         supervisor::PendingCall,
-        url::{Address, Topology},
+        url::{Address, Target},
     },
     proto::{
         message::{Command, Op, Reply},
-        nodes::Link,
+        nodes::SessionInfo,
         timing::as_millis,
     },
     runtime::Clock,
@@ -48,7 +48,7 @@ impl Rig {
 
     pub(super) fn new(
         index: usize,
-        source: Topology,
+        source: Target,
         settings: Settings,
         roster: Arc<Roster>,
     ) -> Self {
@@ -67,12 +67,12 @@ impl Rig {
         Self { node: Node::open(source, context.clone(), roster, clock.now()), context }
     }
 
-    pub(super) fn link(&self) -> Result<Link, NodeError> {
+    pub(super) fn link(&self) -> Result<SessionInfo, NodeError> {
         self.node.status().link
     }
 
     /// The outcome of the first connection attempt.
-    pub(super) async fn greeted(&self) -> Result<Link, NodeError> {
+    pub(super) async fn greeted(&self) -> Result<SessionInfo, NodeError> {
         until(|| self.node.status().attempt.is_some()).await;
         self.link()
     }
@@ -120,8 +120,8 @@ impl Rig {
     }
 }
 
-pub(super) fn address(url: &str) -> Topology {
-    Topology::Address(Box::new(Address::parse(url).expect("a url")))
+pub(super) fn address(url: &str) -> Target {
+    Target::Address(Box::new(Address::parse(url).expect("a url")))
 }
 
 /// Waits until `condition` holds.

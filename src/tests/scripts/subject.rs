@@ -23,7 +23,7 @@ use test_support::Server;
 use uuid::Uuid;
 
 use crate::{
-    node::codec::{self, Invocation, Report, Script},
+    node::codec::{self, Invocation, NodeReport, Script},
     proto::{
         id::{ClientId, HolderId, Kind, uuid_of},
         message::{Command, Op, Push, Reply},
@@ -93,7 +93,7 @@ impl Subject {
         codec::replies(&self.batch(&[command])).remove(0).expect("no error")
     }
 
-    pub(super) fn inspect(&mut self, resource: &Resource) -> Report {
+    pub(super) fn inspect(&mut self, resource: &Resource) -> NodeReport {
         codec::report(&self.call(&Invocation::inspect(resource)).1).expect("a report")
     }
 

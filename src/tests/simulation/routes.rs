@@ -13,7 +13,7 @@ use super::{
 use crate::{
     error::NodeError,
     testing::{
-        network::{Connection, Link, State},
+        network::{Link, NetworkState, Socket},
         server::Condition,
     },
 };
@@ -184,10 +184,10 @@ impl World {
 
 /// A client's connections that a server has not closed yet.
 pub(super) fn connections(
-    state: &mut State,
+    state: &mut NetworkState,
     client: usize,
     server: usize,
-) -> impl Iterator<Item = &mut Connection> {
-    let is_between = move |it: &&mut Connection| (it.host, it.server) == (client, server);
+) -> impl Iterator<Item = &mut Socket> {
+    let is_between = move |it: &&mut Socket| (it.host, it.server) == (client, server);
     state.connections.values_mut().filter(is_between).filter(|connection| connection.is_open)
 }

@@ -21,8 +21,8 @@ use crate::{
     proto::resource::Resource,
     testing::{
         network::{Exchange, Network},
-        resp::Reply,
-        server::{self as fake, Condition, Mode},
+        resp::Response,
+        server::{self as fake, Condition, ServerMode},
         store::Store,
     },
     tests::SHARED,
@@ -87,7 +87,7 @@ impl Server {
     /// Starts a server whose clock is `step` microseconds ahead, and `drift` millionths too fast.
     pub(super) fn new(network: &Network, drift: i64, step: i64) -> Self {
         let fleet = &mut network.state().fleet;
-        let index = fleet.add(Mode::Standalone);
+        let index = fleet.add(ServerMode::Standalone);
         (fleet.servers[index].drift, fleet.servers[index].step) = (drift, step);
         fleet.start(index);
         Self {
@@ -237,7 +237,7 @@ pub(super) fn place_of(name: &str) -> usize {
 
 impl World {
     /// Notes what a command has done to an independent server. May refuse `HELLO`, as some proxies do.
-    pub(super) fn observe(&mut self, exchange: &Exchange, reply: &mut Reply) {
+    pub(super) fn observe(&mut self, exchange: &Exchange, reply: &mut Response) {
         let (&Exchange { host: client, server: node, sent, .. }, now) = (exchange, self.now());
         if exchange.words[0] == "HELLO" {
             let route = &mut self.routes[client][node];

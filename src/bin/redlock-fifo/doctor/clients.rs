@@ -9,7 +9,7 @@ use crate::text::counted;
 
 /// What a connection's name says of its client.
 #[derive(Clone, Default)]
-pub(super) struct Setup {
+pub(super) struct ClientSettings {
     /// The digests of the key prefix and of the list of nodes.
     prefix: String,
     nodes: String,
@@ -19,14 +19,14 @@ pub(super) struct Setup {
     pub(super) partitions: usize,
 }
 
-pub(super) struct Client {
+pub(super) struct ListedClient {
     address: String,
     /// Whether the client uses the database that the tool's URL names.
     has_same_db: bool,
-    setup: Setup,
+    setup: ClientSettings,
 }
 
-impl Setup {
+impl ClientSettings {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let fields: Vec<_> = name.split(':').collect();
         let ["redlock-fifo", prefix, nodes, grace, cold, lag, partitions, ..] = fields[..] else {
@@ -56,18 +56,23 @@ impl Setup {
 pub(super) async fn connected(
     connection: &mut MultiplexedConnection,
     db: i64,
-) -> RedisResult<Vec<Client>> {
+) -> RedisResult<Vec<ListedClient>> {
     let list: String = cmd("CLIENT").arg("LIST").query_async(connection).await?;
     let client = |line: &str| {
         let field = |key| line.split(' ').find_map(|field| field.strip_prefix(key));
-        let (address, setup) = (field("addr=")?.to_owned(), Setup::parse(field("name=")?)?);
-        Some(Client { address, has_same_db: field("db=")? == db.to_string(), setup })
+        let (address, setup) =
+            (field("addr=")?.to_owned(), ClientSettings::parse(field("name=")?)?);
+        Some(ListedClient { address, has_same_db: field("db=")? == db.to_string(), setup })
     };
     Ok(list.lines().filter_map(client).collect())
 }
 
 /// Compares the clients that have the same key prefix as the tool's `own` setup. Returns the setup that they use.
-pub(super) fn compare(servers: &[Examined], own: Setup, report: &mut Report) -> Setup {
+pub(super) fn compare(
+    servers: &[Examined],
+    own: ClientSettings,
+    report: &mut Report,
+) -> ClientSettings {
     let all = servers.iter().flat_map(|server| &server.clients);
     let (clients, elsewhere): (Vec<_>, Vec<_>) = all
         .filter(|client| client.setup.prefix == own.prefix)
@@ -106,7 +111,7 @@ pub(super) fn compare(servers: &[Examined], own: Setup, report: &mut Report) -> 
     first.setup.clone()
 }
 
-fn named(clients: &[&Client]) -> String {
+fn named(clients: &[&ListedClient]) -> String {
     let example = clients.first().map_or("", |client| &client.address);
     format!("{} (from {example})", counted(clients.len() as u64, "connection"))
 }

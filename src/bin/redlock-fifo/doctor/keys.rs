@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use redis::{RedisResult, aio::MultiplexedConnection, cmd, pipe};
-use redlock_fifo::probe::{self, Server};
+use redlock_fifo::probe::{self, ProbedServer};
 
 use super::report::Report;
-use crate::args::Nodes;
+use crate::args::NodeArgs;
 
 /// How many wrong keys of one server are listed.
 const MOST: usize = 20;
@@ -18,14 +18,14 @@ const TYPES: [&str; 4] = ["string", "zset", "zset", "string"];
 const COUNTER_LIMIT: u64 = (1 << 53) - 1;
 
 /// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the name is not valid.
-pub(super) fn of(nodes: &Nodes, name: &str) -> Vec<String> {
+pub(super) fn of(nodes: &NodeArgs, name: &str) -> Vec<String> {
     probe::keys(&nodes.key_prefix, name)
 }
 
 pub(super) struct Checker<'a> {
     pub(super) connection: MultiplexedConnection,
-    pub(super) server: &'a Server,
-    pub(super) nodes: &'a Nodes,
+    pub(super) server: &'a ProbedServer,
+    pub(super) nodes: &'a NodeArgs,
     pub(super) report: &'a mut Report,
 }
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlock_fifo::{NodeError, WrongServer, probe::Probe};
 
-use self::{clients::Setup, report::Report, server::Examined};
+use self::{clients::ClientSettings, report::Report, server::Examined};
 use crate::{
-    args::{Doctor, Nodes},
+    args::{Doctor, NodeArgs},
     failure::{Failure, NOTHING},
     json,
     text::print,
@@ -24,12 +24,12 @@ use crate::{
 /// Time synchronization keeps clocks far closer than this, so a larger difference means that it is not working.
 const CLOCKS_APART: Duration = Duration::from_secs(1);
 
-pub(crate) async fn doctor(nodes: &Nodes, args: Doctor) -> Result<u8, Failure> {
+pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure> {
     if let Some(name) = args.names.iter().find(|it| keys::of(nodes, it).is_empty()) {
         return Err(Failure::usage(format!("{name:?} is not a valid name")));
     }
     let (label, probes) = nodes.builder()?.probe().await?;
-    let (mut report, own) = (Report::default(), Setup::parse(&label).unwrap_or_default());
+    let (mut report, own) = (Report::default(), ClientSettings::parse(&label).unwrap_or_default());
     let count = probes.len() / own.partitions.max(1);
     if matches!(count, 2 | 4 | 6) {
         let problem = format!("{count} nodes survive no more failures than {} would", count - 1);
@@ -56,7 +56,11 @@ pub(crate) async fn doctor(nodes: &Nodes, args: Doctor) -> Result<u8, Failure> {
     Ok(if report.is_ok() { 0 } else { NOTHING })
 }
 
-async fn examine(probe: Probe, nodes: &Nodes, args: &Doctor) -> (String, Report, Option<Examined>) {
+async fn examine(
+    probe: Probe,
+    nodes: &NodeArgs,
+    args: &Doctor,
+) -> (String, Report, Option<Examined>) {
     let (Probe { node, server, sentinels }, mut report) = (probe, Report::default());
     for error in sentinels {
         let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
@@ -116,7 +120,7 @@ fn twins(servers: &[Examined], report: &mut Report) {
 }
 
 /// Compares the clocks of all primaries and replicas. Only a difference that no round trip explains counts.
-fn clocks(servers: &[Examined], setup: &Setup, report: &mut Report) {
+fn clocks(servers: &[Examined], setup: &ClientSettings, report: &mut Report) {
     let clocks = || servers.iter().flat_map(|server| &server.clocks);
     let (Some(ahead), Some(behind)) =
         (clocks().max_by_key(|it| it.least_lead), clocks().min_by_key(|it| it.most_lead))

@@ -5,15 +5,15 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use redis::{InfoDict, RedisError, RedisResult, aio::MultiplexedConnection, cmd};
-use redlock_fifo::{NodeError, probe::Server};
+use redlock_fifo::{NodeError, probe::ProbedServer};
 
 use super::{
-    clients::{self, Client, Setup},
+    clients::{self, ClientSettings, ListedClient},
     keys,
     report::{Facts, Report},
     unusable,
 };
-use crate::args::{CONNECT_TIMEOUT, Nodes};
+use crate::args::{CONNECT_TIMEOUT, NodeArgs};
 
 /// How often a clock is read. The quickest round trip counts, because this machine may be busy.
 const READINGS: usize = 5;
@@ -23,15 +23,15 @@ pub(super) struct Examined {
     pub(super) node: String,
     pub(super) run_id: Option<String>,
     /// The primary's clock, and those of the replicas that can be reached.
-    pub(super) clocks: Vec<Clock>,
-    pub(super) clients: Vec<Client>,
-    server: Server,
+    pub(super) clocks: Vec<ClockOffset>,
+    pub(super) clients: Vec<ListedClient>,
+    server: ProbedServer,
     version: String,
     round_trip: Duration,
 }
 
 /// By how many milliseconds a server's clock is ahead of this machine's.
-pub(super) struct Clock {
+pub(super) struct ClockOffset {
     pub(super) server: String,
     pub(super) least_lead: i128,
     pub(super) most_lead: i128,
@@ -39,8 +39,8 @@ pub(super) struct Clock {
 
 pub(super) async fn examine(
     node: &str,
-    server: Server,
-    nodes: &Nodes,
+    server: ProbedServer,
+    nodes: &NodeArgs,
     names: &[String],
     report: &mut Report,
 ) -> Result<Examined, NodeError> {
@@ -83,7 +83,11 @@ pub(super) async fn examine(
 }
 
 /// Checks the optional permissions, which make handoffs quick.
-async fn pushes(server: &Server, connection: &mut MultiplexedConnection, report: &mut Report) {
+async fn pushes(
+    server: &ProbedServer,
+    connection: &mut MultiplexedConnection,
+    report: &mut Report,
+) {
     let publish = cmd("PUBLISH").arg(&["redlock-fifo:doctor", ""]).exec_async(connection).await;
     if server.is_polled || publish.is_err() {
         let advice = "Allow HELLO 3, SUBSCRIBE, and the channels &redlock-fifo:*.";
@@ -107,7 +111,7 @@ async fn eviction(server: &str, connection: &mut MultiplexedConnection, report: 
 }
 
 /// Checks the server's replication and its replicas, and returns their clocks.
-async fn replication(server: &Server, report: &mut Report) -> Vec<Clock> {
+async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOffset> {
     if server.hides_replication {
         let problem = "INFO lacks the replication ids, so a failover can cause a second holder";
         let advice =
@@ -147,8 +151,8 @@ impl Examined {
     }
 
     /// Lists the server, with what a failover costs clients that have this `setup`.
-    pub(super) fn describe(&self, setup: &Setup, report: &mut Report) {
-        let Server { address, replicas, terms, has_lag, .. } = &self.server;
+    pub(super) fn describe(&self, setup: &ClientSettings, report: &mut Report) {
+        let ProbedServer { address, replicas, terms, has_lag, .. } = &self.server;
         let lag = if *has_lag { setup.address_lag } else { Duration::ZERO };
         let overlap = terms.as_ref().filter(|_| !replicas.is_empty()).map(|(_, overlap)| *overlap);
         if overlap.is_some() && setup.restart_grace.is_zero() {
@@ -186,7 +190,7 @@ fn with_timeout(mut connection: MultiplexedConnection) -> MultiplexedConnection 
 async fn read_clock(
     connection: &mut MultiplexedConnection,
     server: &str,
-) -> RedisResult<(Clock, Duration)> {
+) -> RedisResult<(ClockOffset, Duration)> {
     let (mut round_trip, mut least_lead) = (Duration::MAX, 0);
     for _ in 0..READINGS {
         let sent = Instant::now();
@@ -198,7 +202,7 @@ async fn read_clock(
         }
     }
     let most_lead = least_lead + round_trip.as_millis() as i128 + 1;
-    Ok((Clock { server: server.to_owned(), least_lead, most_lead }, round_trip))
+    Ok((ClockOffset { server: server.to_owned(), least_lead, most_lead }, round_trip))
 }
 
 fn cause(error: RedisError) -> NodeError {

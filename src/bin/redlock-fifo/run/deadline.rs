@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::family::{self, Family};
 use crate::{
-    args::Run,
+    args::RunArgs,
     failure::{Failure, LOST},
 };
 
@@ -22,7 +22,7 @@ const TIMED_OUT: u8 = 124;
 pub(super) struct Deadline<'a> {
     guard: &'a LockGuard,
     admin: Admin,
-    args: &'a Run,
+    args: &'a RunArgs,
     period: Duration,
     started: Instant,
     /// Until when the lock is known to be closed to others.
@@ -32,7 +32,12 @@ pub(super) struct Deadline<'a> {
 }
 
 impl<'a> Deadline<'a> {
-    pub(super) fn new(guard: &'a LockGuard, admin: Admin, args: &'a Run, period: Duration) -> Self {
+    pub(super) fn new(
+        guard: &'a LockGuard,
+        admin: Admin,
+        args: &'a RunArgs,
+        period: Duration,
+    ) -> Self {
         let now = Instant::now();
         Self { guard, admin, args, period, started: now, closed_until: now, ending: None }
     }

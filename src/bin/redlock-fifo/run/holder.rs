@@ -26,7 +26,7 @@ use super::{
     prepare,
 };
 use crate::{
-    args::{CONNECT_TIMEOUT, Nodes, Run},
+    args::{CONNECT_TIMEOUT, NodeArgs, RunArgs},
     failure::{Failure, LOST},
     signals::{Signals, exit_code},
     text::{complain, plain, who},
@@ -38,7 +38,7 @@ const NOT_FOUND: u8 = 127;
 /// How long a wait lasts before the holder says what it waits for.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
 
-pub(crate) async fn hold(wrapper: i32, nodes: &Nodes, args: &Run) -> Result<u8, Failure> {
+pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Result<u8, Failure> {
     // The wrapper would take the exit code of a panic for the command's, and leave the command running.
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
@@ -62,7 +62,7 @@ struct Holder<'a> {
     wrapper: Option<Pid>,
     signals: Signals,
     redlock: FifoRedlock,
-    args: &'a Run,
+    args: &'a RunArgs,
     /// How long the lease lasts after a renewal.
     period: Duration,
 }
@@ -113,7 +113,7 @@ impl Holder<'_> {
     }
 
     fn request(&self) -> LockRequest {
-        let Run { names, ttl, .. } = self.args;
+        let RunArgs { names, ttl, .. } = self.args;
         let request = match self.args.permits {
             Some(permits) => {
                 let semaphore = self.redlock.semaphore(&names[0], permits);

@@ -35,7 +35,7 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
     holder.arg(format!("--wrapper={}", getpid())).args(env::args_os().skip(1));
     let (mut family, mut passed_on) = (Family::of(holder.spawn()?), Vec::new());
     // After the holder, which must get every signal that the witness gets.
-    let mut witness = Witness::new();
+    let mut witness = SignalProbe::new();
     while family.code().is_none() {
         // The timeout is also for a CHLD that is blocked.
         match timeout(TICK, signals.recv()).await {
@@ -45,7 +45,7 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
             }
             // Somebody has killed the witness alone.
             Err(_) if witness.ended.is_some_and(|at| at.elapsed() > LATEST_SIGNAL) => {
-                witness = Witness::new()
+                witness = SignalProbe::new()
             }
             Err(_) => {}
         }
@@ -84,7 +84,7 @@ async fn pass_on(
     first: Signal,
     signals: &mut Signals,
     family: &Family,
-    witness: &mut Witness,
+    witness: &mut SignalProbe,
 ) -> Vec<Signal> {
     // timeout(1) signals this process first, and then its group.
     sleep(TICK).await;
@@ -108,13 +108,13 @@ async fn pass_on(
 
 /// A `cat` in this process group. A signal does not tell whether it was sent to the whole group, as Ctrl-C and `kill %1`
 /// are, but the witness dies if it was. Without `cat`, every signal counts as sent to this process alone.
-struct Witness {
+struct SignalProbe {
     cat: Option<Child>,
     ended: Option<Instant>,
     killed_by: Option<i32>,
 }
 
-impl Witness {
+impl SignalProbe {
     fn new() -> Self {
         let mut cat = Command::new("cat");
         let cat = cat.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
@@ -141,7 +141,7 @@ impl Witness {
     }
 }
 
-impl Drop for Witness {
+impl Drop for SignalProbe {
     fn drop(&mut self) {
         if let Some(cat) = &mut self.cat {
             let _ = cat.kill().and_then(|()| cat.wait());

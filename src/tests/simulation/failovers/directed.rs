@@ -7,7 +7,7 @@ use crate::{
     NodeError,
     testing::{
         deployment::ENDPOINT,
-        server::{Condition, Mode, SERVICE},
+        server::{Condition, SERVICE, ServerMode},
     },
 };
 
@@ -188,7 +188,7 @@ fn s9_does_not_hold_if_sentinels_return_to_a_primary_that_was_frozen() {
 fn s1_one_sentinel_that_is_wrong_hung_or_dead_changes_nothing() {
     assert_kept(SENTINEL, async |stage| {
         let stranger = stage.network().change(|state| {
-            let stranger = state.fleet.add(Mode::Standalone);
+            let stranger = state.fleet.add(ServerMode::Standalone);
             state.fleet.servers[3].view[0].primary = stranger;
             // The wrong sentinel answers first.
             *state.link(1, 3) = routes::link((0, 0));
@@ -287,7 +287,7 @@ fn l6_a_lone_server_keeps_its_leases_when_it_gets_a_replica_and_loses_it() {
         };
         let guard = stage.processes[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
         assert!(!has_marker(0));
-        let replica = network.change(|state| state.fleet.add(Mode::Standalone));
+        let replica = network.change(|state| state.fleet.add(ServerMode::Standalone));
         network.change(|state| state.fleet.follow(replica, 0));
         pass(10_000).await;
         assert!(has_marker(replica));

@@ -14,7 +14,7 @@ use crate::{
         Topology,
         deployment::{Deployment, ENDPOINT},
         network::{Exchange, Link},
-        resp::{Reply, bulk},
+        resp::{Response, bulk},
         server::{Condition, ServerId, Shard, host_name},
     },
     tests::simulation::{chaos, count::count, history::Ms, routes, world::World},
@@ -324,7 +324,7 @@ fn impair(
 }
 
 /// A service mesh, behind which a primary sees all its replicas at one address.
-pub(super) fn mesh(exchange: &Exchange, reply: &mut Reply) {
+pub(super) fn mesh(exchange: &Exchange, reply: &mut Response) {
     if let (true, Ok(Value::BulkString(info))) = (exchange.words == ["INFO", "replication"], &reply)
     {
         let hide =

@@ -386,7 +386,7 @@ impl Scenario<'_> {
         // A waiter whose commands arrive, but whose answers come too late, prolongs its vote until it stands aside (F3).
         let own = self.stage.sim.with(|world| world.history.own[party].clone());
         if own.node_timeout < 2 * way {
-            bound += own.place(4000);
+            bound += own.waiter_ttl(4000);
         }
         self.tell("L1", vec![call, second], free, served, bound, what);
         drop(over);
