@@ -1,6 +1,6 @@
 //! Failovers: the real client on one replicated deployment of each topology, or on a lone server that restarts.
 //!
-//! A run is a `storm` of failovers and other faults under the usual workload, takes one `waiters` of waiters through one
+//! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of waiters through one
 //! failover, or has others attempt a `takeover` from a holder that stays behind. `SCENARIO` chooses one of the three.
 //! Only what the callers see is judged. All faults stay within the assumptions.
 
@@ -109,7 +109,7 @@ struct Stage {
 }
 
 async fn play(mut rng: SeededRng) -> History {
-    let drawn = rng.pick(&["storm", "waiters", "waiters", "takeover"]);
+    let drawn = rng.pick(&["storm", "queue", "queue", "takeover"]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
     let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
     let is_takeover = scenario == "takeover";
@@ -123,7 +123,7 @@ async fn play(mut rng: SeededRng) -> History {
     let setup = Setup {
         topology,
         replicas: rng.pick(&[1, 2, 2]),
-        partitions: if scenario == "waiters" { 1 } else { rng.pick(&[1, 1, 4]) },
+        partitions: if scenario == "queue" { 1 } else { rng.pick(&[1, 1, 4]) },
         grace,
         lag: rng.pick(&[500, 5000, 5000]),
         apart: rng.pick(&[0, 0, 40, 500, grace / 2]),
@@ -134,7 +134,7 @@ async fn play(mut rng: SeededRng) -> History {
     stage.sim.note(What::Plays(format!("{scenario}, {setup:?}")));
     let tasks = match &*scenario {
         "storm" => stage.storm().await,
-        "waiters" => stage.waiters().await,
+        "queue" => stage.queue().await,
         _ => stage.takeover().await,
     };
     stage.settle(tasks).await
@@ -298,7 +298,7 @@ impl Stage {
     }
 
     /// Takes a holder and its waiters through one failover, during which a new process joins the queue.
-    async fn waiters(&mut self) -> Vec<JoinHandle<()>> {
+    async fn queue(&mut self) -> Vec<JoinHandle<()>> {
         // The holder moves on with a short lease, whose key then expires among the waiters on the old primary.
         let is_parted = self.rng.is(15);
         let (kind, lags, ttl) = if is_parted {
@@ -314,10 +314,10 @@ impl Stage {
             // The successor will know nothing of the queue.
             self.stall_replicas(1000);
         }
-        let mut waiters = vec![self.queue(0, resource, ttl, holds).await];
+        let mut waiters = vec![self.enqueue(0, resource, ttl, holds).await];
         for client in [1, 2, 1] {
             let holds = self.rng.pick(&[300, 15_000]);
-            waiters.push(self.queue(client, resource, ttl, holds).await);
+            waiters.push(self.enqueue(client, resource, ttl, holds).await);
         }
         sleep(Duration::from_millis(self.rng.between(200, 800))).await;
         self.fail_over(kind, &lags);
@@ -336,7 +336,7 @@ impl Stage {
             self.expect_lock("planned", 0, Duration::from_secs(3)).await;
         }
         self.processes[2] = self.start(2);
-        waiters.push(self.queue(2, resource, ttl, 300).await);
+        waiters.push(self.enqueue(2, resource, ttl, 300).await);
         let (calls, tasks): (Vec<u16>, Vec<_>) = waiters.into_iter().unzip();
         // A waiter lets others pass if it has left a primary that still grants, or has not reached one that does (F2).
         let is_orderly = kind == CRASH || is_prompt && (kind == PLANNED || holds >= 8000);
@@ -355,7 +355,7 @@ impl Stage {
     }
 
     /// Gets a ticket. Returns its call, and the task that waits for the lease and holds it for `holds`.
-    async fn queue(
+    async fn enqueue(
         &mut self,
         client: usize,
         resource: usize,
