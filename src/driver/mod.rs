@@ -1,9 +1,10 @@
-//! The driver: the one background task of a client's partition, and the handles on what it serves.
+//! The driver: the background task of one partition, and the handles on its requests.
 //!
-//! The driver sends the commands of all requests in batches, and delivers all answers and pushes. The state on the
-//! nodes thus does not depend on whether a caller polls its future (C4, L6), and a slow node never delays another. The
-//! task runs on the runtime that created the client. It ends when the last handle is gone and nothing is left to
-//! release. If it stops earlier, every call to the client fails.
+//! The driver sends the commands of all requests in batches, and delivers all replies and pushes.
+//! The state on the nodes thus does not depend on whether a caller polls its future (C4, L6), and a
+//! slow node never delays another. The task runs on the runtime that created the client. It ends
+//! when the last handle is gone and nothing is left to release. If it stops earlier, every call to
+//! the client fails.
 
 pub(crate) mod partitions;
 mod queues;
@@ -48,13 +49,14 @@ use crate::{
     telemetry,
 };
 
-/// How many pushes, and how many calls' answers, the driver handles before it sends new commands.
+/// How many pushes, and how many completed calls, the driver handles before it sends new commands.
 const PER_TURN: usize = 256;
 
-/// Names a request in the table. Keys rise in order of arrival.
+/// Identifies a request in the table. Keys rise in order of arrival.
 type Key = u64;
 
-/// What all handles, tickets and guards of one partition share. The driver runs at least as long as this lives.
+/// What all handles, tickets and guards of one partition share. The driver runs at least as long as
+/// this lives.
 pub(crate) struct Driver {
     pub(crate) table: Arc<Table>,
     pub(crate) id: ClientId,
@@ -72,7 +74,8 @@ impl Driver {
         telemetry::meter::describe();
         let table =
             Arc::new(Table::new(nodes, known, context.settings, context.clock, context.inbox));
-        // Created outside the future, so that it fires even if the runtime drops the task before its first poll.
+        // Created outside the future, so that it fires even if the runtime drops the task before
+        // its first poll.
         let stop = StopOnDrop(table.clone());
         spawn(async move {
             if let Err(panic) = AssertUnwindSafe(drive(&stop.0, pushes)).catch_unwind().await {
@@ -84,7 +87,8 @@ impl Driver {
         Self { table, id }
     }
 
-    /// Adds a request for `resource`, which the driver sends at once. `is_nested` tells that work under a lease has made it.
+    /// Adds a request for `resource`, which the driver sends at once. `is_nested` means that the
+    /// request comes from work that runs under a lease.
     pub(crate) fn request(
         self: &Arc<Self>,
         resource: &Arc<Resource>,
@@ -132,7 +136,8 @@ struct Batch {
 
 type Answered = (Batch, Result<Vec<Result<Reply, NodeError>>, NodeError>);
 
-/// The calls in flight. A call is sent when it is first polled, which happens in the order of insertion.
+/// The calls in flight. A call is sent when it is first polled, which happens in the order of
+/// insertion.
 type Calls = FuturesUnordered<BoxFuture<'static, Answered>>;
 
 /// Serves the table until it is closed and empty.
@@ -142,7 +147,8 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
         let mut answered = None;
         tokio::select! {
             biased;
-            // Pushes come before answers, which may never run out. Pushes are few, and each may be a handoff.
+            // Pushes come before replies, which may arrive without a break. Pushes are few, and
+            // each may be a handoff.
             _ = pushes.recv_many(&mut pushed, PER_TURN), if !pushes.is_closed() => {}
             Some(call) = calls.next() => answered = Some(call),
             () = table.inbox.notify.notified() => {}
@@ -155,8 +161,8 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
             };
             on_answered(table, call, &calls);
         }
-        // Under load, let the connections' tasks run, and let other callers add to the next batch. Yield before the
-        // next calls are made, because their deadlines run from then on.
+        // Under load, let the connections' tasks run, and let other callers add to the next batch.
+        // Yield before the next calls are made, because their deadlines run from then on.
         if table.is_crowded() {
             yield_now().await;
         } else {
@@ -169,7 +175,8 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
 
 fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Answered> {
     let invocation = Invocation::batch(&batch.commands, batch.node_deadline);
-    // If Tokio's cooperative budget ran out between two calls, a new request could overtake a release.
+    // If Tokio's cooperative budget ran out between two calls, a new request could overtake a
+    // release.
     let call = unconstrained(table.nodes[batch.node].call(batch.epoch, invocation, batch.deadline));
     call.map(|answers| (batch, answers.map(|answers| codec::replies(&answers)))).boxed()
 }
@@ -187,7 +194,8 @@ fn on_answered(table: &Table, (batch, outcome): Answered, calls: &Calls) {
     }
     match outcome {
         Ok(replies) => table.deliver(&batch, replies.into_iter()),
-        // A server refuses a whole call if the user may not access one of its keys. The other leases must survive.
+        // A server refuses a whole call if the user may not access one of its keys. The other
+        // leases must survive.
         Err(NodeError::Refused(code)) if code == "NOPERM" && batch.keys.len() > 1 => {
             for (key, command) in batch.keys.iter().zip(&batch.commands) {
                 let (keys, commands) = ([*key].into(), [command.clone()].into());
@@ -198,7 +206,8 @@ fn on_answered(table: &Table, (batch, outcome): Answered, calls: &Calls) {
     }
 }
 
-/// The sole owner of a request. Dropping it ends the request, and the driver releases its votes and places (C1, C3).
+/// The sole owner of a request. Dropping it ends the request, and the driver releases its votes and
+/// places (C1, C3).
 pub(crate) struct Entry {
     driver: Arc<Driver>,
     resource: Arc<Resource>,
@@ -216,7 +225,8 @@ impl Entry {
         self.resource.name()
     }
 
-    /// Changes the request. The default is never returned, because the request exists as long as this entry does.
+    /// Changes the request. The default is never returned, because the request exists as long as
+    /// this entry does.
     pub(crate) fn update<T: Default>(&self, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> T {
         self.table().update(self.key, change).unwrap_or_default()
     }
@@ -225,7 +235,7 @@ impl Entry {
         self.table().look(self.key, look).unwrap_or_default()
     }
 
-    /// How much longer the lease can be trusted; zero unless the request is the holder.
+    /// How much longer the lease is valid; zero unless the request is the holder.
     pub(crate) fn remaining(&self) -> Duration {
         self.table().remaining(self.key)
     }
@@ -302,7 +312,7 @@ impl Watch {
         self.clock.now()
     }
 
-    /// Until when the lease can be trusted, or why it has ended.
+    /// Until when the lease is valid, or why it has ended.
     pub(crate) fn valid_until(&self) -> Result<Time, LeaseLost> {
         let until =
             |request: &mut Request, cx: Cx<'_>| Some(cx.now.plus(request.validity(cx.now)?));
@@ -316,8 +326,8 @@ impl Watch {
         wait(&self.signal.changed, self.clock, look).await
     }
 
-    /// Waits until the number of waiters ahead differs from `last`, and returns it. Returns `None` once the request
-    /// stops waiting or the driver stops.
+    /// Waits until the number of waiters ahead differs from `last`, and returns it. Returns `None`
+    /// once the request stops waiting or the driver stops.
     pub(crate) async fn next_position(&self, last: Option<u64>) -> Option<u64> {
         let position = || {
             let table = self.table.upgrade().filter(|table| !table.is_stopped())?;

@@ -1,7 +1,8 @@
-//! The partitions of a client, and what concerns all of them: health and shutdown.
+//! The partitions of a client, and the operations that cover all of them: health and shutdown.
 //!
-//! Each name belongs to one partition, and each partition has nodes, connections and a driver of its own. Partitions form no quorum, so
-//! one that is down stops only its own names. The first partition is opened with the client, the others when they are first used.
+//! Each name belongs to one partition, and each partition has nodes, connections and a driver of
+//! its own. Partitions form no quorum, so one that is down affects only its own names. The first
+//! partition is opened with the client, the others when they are first used.
 
 use std::{
     collections::BTreeSet,
@@ -25,7 +26,8 @@ pub(crate) struct Client {
     pub(crate) table: Arc<Table>,
     partitions: Box<[OnceLock<Arc<Driver>>]>,
     open: Box<dyn Fn(usize) -> Driver + Send + Sync>,
-    /// The stage of the shutdown. It is locked while a partition is opened, so that no partition misses a stage.
+    /// The stage of the shutdown. The mutex is held while a partition is opened, so that no
+    /// partition misses a stage.
     admits: Mutex<Admits>,
     /// The runtime on which the client was made, and which runs its tasks.
     pub(crate) runtime: Handle,
@@ -83,13 +85,14 @@ impl Client {
         Health { closed, nodes, nodes_per_partition: self.table.nodes.len() }
     }
 
-    /// Ends the waiting requests and refuses new ones, except those of running work. Then waits until every request is
-    /// released. If `limit` passes first, stops renewing the leases.
+    /// Ends the waiting requests and refuses new ones, except those of running work. Then waits
+    /// until every request is released. If `limit` passes first, stops renewing the leases.
     pub(crate) async fn shut_down(&self, limit: Duration) -> Result<(), StillHeld> {
         let (clock, timing) = (self.table.clock, &self.table.settings.timing);
         let limit = clock.now().plus(limit);
         self.admit(Admits::Nested);
-        // Work under a lease in one partition may take a lock in another, which had already drained.
+        // Work under a lease in one partition may take a lock in another, which had already
+        // drained.
         while let Some(table) =
             self.tables().find(|table| clock.now() < limit && !table.is_drained())
         {
@@ -97,7 +100,8 @@ impl Client {
         }
         let names: BTreeSet<String> = self.tables().flat_map(Table::unreleased).collect();
         self.admit(Admits::None);
-        // What is left on a minority blocks nobody, but would make the next lease start on a bare quorum.
+        // Votes left on a minority of the nodes block nobody, but would make the next lease start
+        // on a bare quorum.
         let limit = limit.min(clock.now().plus(timing.linger()));
         join_all(self.tables().map(|table| table.finish(limit)).collect::<Vec<_>>()).await;
         if names.is_empty() { Ok(()) } else { Err(StillHeld { names: Vec::from_iter(names) }) }
@@ -106,14 +110,14 @@ impl Client {
     fn admit(&self, admits: Admits) {
         let mut stage = self.admits.lock().unwrap_or_else(PoisonError::into_inner);
         *stage = admits.max(*stage);
-        // Ending a request runs subscribers, so it must not happen under the mutex.
+        // Ending a request runs `tracing` subscribers, so it must not happen under the mutex.
         drop(stage);
         self.tables().for_each(|table| table.admit(admits));
     }
 }
 
-/// The partition of `name` among `partitions`. Multiplying by the golden ratio spreads names that differ only in their last digit
-/// (Knuth's multiplicative hashing).
+/// The partition of `name` among `partitions`. Multiplying by the golden ratio spreads names that
+/// differ only in their last digit (Knuth's multiplicative hashing).
 fn partition_of(name: &str, partitions: usize) -> usize {
     let hash = digest(name).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     ((hash * partitions as u64) >> 32) as usize

@@ -1,11 +1,13 @@
-//! The queues of one node, which pace and order outgoing commands.
+//! The send queues of one node, which pace and order outgoing commands.
 //!
-//! Many commands may fall due together. Sent at once, they would pile up at the server until the connection seemed dead.
-//! Reconnecting would put every lease in doubt and cause another burst. Commands therefore go through three lanes, each
-//! with its own limit of commands in flight, and a command's timeout starts when it is sent. No lane can starve another.
+//! Many commands may fall due together. Sent at once, they would pile up at the server until the
+//! connection seemed dead. Reconnecting would put every lease in doubt and cause another burst.
+//! Commands therefore go through three lanes, each with its own limit of commands in flight, and a
+//! command's timeout starts when it is sent. No lane can starve another.
 //!
-//! Renewals and keep-alives are sent earliest deadline first, so that a burst costs no lease or place (L6, F2). In the
-//! lane of releases and new requests, the names take turns, so that a crowd on one name delays no other name (L1).
+//! Renewals and keep-alives are sent earliest deadline first, so that a burst costs no lease or
+//! place (L6, F2). In the lane of releases and new requests, the names take turns, so that a crowd
+//! on one name delays no other name (L1).
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
@@ -27,8 +29,9 @@ pub(super) enum Lane {
 impl Lane {
     pub(super) const ALL: [Self; 3] = [Self::Renewals, Self::Requests, Self::KeepAlives];
 
-    /// The most commands in flight. Renewals must keep a distant server busy. The other limits are small enough for a
-    /// server to answer the bursts of several clients well within a `node_timeout`.
+    /// The most commands in flight. Renewals must keep a distant server busy. The other limits are
+    /// small enough for a server to handle the bursts of several clients well within a
+    /// `node_timeout`.
     fn capacity(self) -> usize {
         match self {
             Self::Renewals => 3_200,
@@ -55,7 +58,8 @@ pub(super) struct Queues {
 struct Backlog {
     /// Releases come first, and requests of one kind are in order of arrival.
     due: BTreeSet<(Purpose, Key)>,
-    /// The ended requests whose release waits for an open call. A later request must not overtake them (R1).
+    /// The ended requests whose release waits for an open call. A later request must not overtake
+    /// them (R1).
     releasing: BTreeSet<Key>,
     has_turn: bool,
 }
@@ -122,7 +126,8 @@ impl Queues {
         self.in_flight.iter().sum()
     }
 
-    /// Changes the backlog of a name. Gives the name a turn if it can send, and forgets it if it has nothing left.
+    /// Changes the backlog of a name. Gives the name a turn if it can send, and forgets it if it
+    /// has nothing left.
     fn change<T>(&mut self, resource: &Arc<Resource>, change: impl FnOnce(&mut Backlog) -> T) -> T {
         let backlog = self.backlogs.entry(resource.clone()).or_default();
         let changed = change(backlog);

@@ -1,9 +1,10 @@
-//! The table of a client: all its requests, and when each is due.
+//! The table of a partition: all its requests, and when each is due.
 //!
-//! One mutex guards the table. Only [`State::change`] modifies a request, and it also reschedules the request, so that
-//! cannot be forgotten. Wakeups, logs and metrics wait until the mutex is released, because they run user code. A
-//! request enters the table before its first round, and stays until its owner is gone and it has nothing left on any
-//! node. A shutdown therefore only has to watch the table.
+//! One mutex guards the table. Only [`State::change`] modifies a request, and it also reschedules
+//! the request, so no caller can forget to. Wakeups, logs and metrics wait until the mutex is
+//! released, because they run user code. A request enters the table before its first round, and
+//! stays until its owner is gone and it has nothing left on any node. A shutdown therefore only has
+//! to watch the table.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -39,14 +40,14 @@ use crate::{
     telemetry::{self, Limits},
 };
 
-/// How many commands one call carries: enough to make batches pay, few enough for the server to serve others in
-/// between. The table, too, is unlocked after this many requests.
+/// How many commands one call carries: enough for batching to pay off, and few enough for the
+/// server to serve others in between. The table, too, is unlocked after this many requests.
 const BATCH: usize = 128;
 
 /// With this many commands in flight to a node, several requests must be active.
 const CROWD: usize = 4;
 
-/// All requests of a client, and the nodes that they go to.
+/// All requests of a partition, and the nodes that they go to.
 pub(crate) struct Table {
     pub(crate) nodes: Vec<Node>,
     pub(crate) settings: Arc<Settings>,
@@ -56,7 +57,8 @@ pub(crate) struct Table {
     made: Time,
     state: Mutex<State>,
     pub(super) inbox: Inbox,
-    /// Wakes the callers that wait for the client as a whole: for its first connections, or for a shutdown.
+    /// Wakes the callers that wait for the client as a whole: for its first connections, or for a
+    /// shutdown.
     changed: Notify,
     /// Why the driver stopped.
     stopped: OnceLock<&'static str>,
@@ -67,14 +69,14 @@ pub(crate) struct Table {
 struct State {
     settings: Arc<Settings>,
     known: Nodes,
-    /// When the table was last locked. This never decreases, even though a thread outside the runtime does not see a
-    /// test's paused clock.
+    /// When the table was last locked. This never decreases, even though a thread outside the
+    /// runtime does not see a test's paused clock.
     now: Time,
     rows: BTreeMap<Key, Box<Row>>,
     keys: HashMap<Uuid, Key>,
     last_key: Key,
     timers: BTreeSet<(Time, Key)>,
-    /// The requests that are in a queue.
+    /// The requests that wait in the queue of a lock or semaphore.
     in_queue: BTreeSet<(Arc<Resource>, Key)>,
     queues: Vec<Queues>,
     /// When the driver last ran, and until when it sleeps; `None` while it is awake.
@@ -90,7 +92,7 @@ struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Admits {
     All,
-    /// Those of work under a lease, which has to finish.
+    /// Only requests from work that runs under a lease, because that work has to finish.
     Nested,
     None,
 }
@@ -104,22 +106,23 @@ impl Admits {
 #[derive(Debug)]
 struct Row {
     request: Request,
-    /// Whether work under a lease has made the request.
+    /// Whether the request comes from work that runs under a lease.
     is_nested: bool,
     signal: Arc<Signal>,
     /// Whether the request's [`Entry`](super::Entry) still exists.
     is_owned: bool,
     timer: Option<Time>,
     queued: Box<[Queued]>,
-    /// What callers and gauges were last told.
+    /// The state that was last reported to callers and gauges.
     outlook: Option<Outlook>,
     gauges: [bool; 2],
 }
 
-/// What one node's queues know of a request.
+/// A request's state in the send queues of one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Queued {
-    /// The purpose under which the request waits to be sent. An entry with another purpose is out of date.
+    /// The purpose under which the request waits to be sent. An entry with another purpose is out
+    /// of date.
     purpose: Option<Purpose>,
     /// See [`Request::release_waits`].
     release_waits: bool,
@@ -187,7 +190,8 @@ impl Table {
         Quorum::of(self.nodes.len())
     }
 
-    /// The error for a question that too few nodes have agreed to. Silent nodes are named only if they matter.
+    /// The error for an operation that too few nodes have agreed to. Silent nodes are named only if
+    /// they matter.
     pub(crate) fn no_quorum(&self, Tally { agreed, mut failures, open }: Tally) -> ErrorKind {
         if self.quorum().possible_without(failures.len()) {
             failures.extend(open.into_iter().map(|node| (node, NodeError::TimedOut)));
@@ -278,7 +282,8 @@ impl Table {
 
     // ---- For the driver
 
-    /// Returns when the driver must run again, at `latest` or before; `None` if it is no longer needed.
+    /// Returns when the driver must run again, at `latest` or before; `None` if it is no longer
+    /// needed.
     pub(super) fn plan_sleep(&self, latest: Time) -> Option<Time> {
         let mut state = self.lock();
         if state.has_no_handles && state.rows.is_empty() {
@@ -320,15 +325,15 @@ impl Table {
         });
     }
 
-    /// Whether so many commands are in flight that other callers are probably about to add more. Commands that are
-    /// stuck on a hung minority do not count (L4).
+    /// Whether so many commands are in flight that other callers are probably about to add more.
+    /// Commands that are stuck on a hung minority do not count (L4).
     pub(super) fn is_crowded(&self) -> bool {
         let busy = self.lock().queues.iter().filter(|it| it.total_in_flight() >= CROWD).count();
         busy >= self.quorum().size()
     }
 
-    /// Fires the timers that are due, and builds one batch's worth of commands for each lane that has room. Building a
-    /// whole burst would use up the timeouts of its first commands.
+    /// Fires the timers that are due, and builds one batch's worth of commands for each lane that
+    /// has room. Building a whole burst would use up the timeouts of its first commands.
     pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
         while self.with_state(State::fire_timers) {}
         self.with_state(|state| {
@@ -391,7 +396,8 @@ impl Table {
         })
     }
 
-    /// Waits until a new client knows whether a quorum of its nodes can vote, for at most `connect_timeout`.
+    /// Waits until a new client knows whether a quorum of its nodes can vote, for at most
+    /// `connect_timeout`.
     pub(crate) async fn started(&self) {
         let is_over = |state: &State| {
             self.is_stopped() || !state.known.is_starting(state.now, &self.settings.timing)
@@ -476,7 +482,8 @@ impl Table {
 
     /// Waits until every request `is_done`, or until `limit`.
     async fn wait_for_all(&self, is_done: impl Fn(&Request, Cx<'_>) -> bool, limit: Time) {
-        // Scanning the table after every release would take quadratic time, so each scan begins where the last ended.
+        // Scanning the table after every release would take quadratic time, so each scan begins
+        // where the last ended.
         let mut from = 0;
         let look = || {
             self.with_state(|state| {
@@ -486,7 +493,7 @@ impl Table {
                     return Step::Ready(());
                 };
                 from = *key;
-                // The driver may be blocked, so the request's time is watched here, too.
+                // The driver may be blocked, so this loop also fires the request's timer.
                 let timer = row
                     .request
                     .poll_timeout(state.cx())
@@ -505,7 +512,7 @@ impl Table {
     fn with_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         state.now = state.now.max(self.clock.now());
-        // A driver that sleeps as planned is as good as running.
+        // A driver that sleeps as planned counts as running.
         state.driver_ran =
             state.asleep_until.map_or(state.driver_ran, |until| until.min(state.now));
         let changed = change(&mut state);
@@ -546,7 +553,8 @@ impl State {
         }
     }
 
-    /// Changes a request. Then queues its commands that are due, sets its timer, and notes whom to tell.
+    /// Changes a request. Then queues its commands that are due, sets its timer, and notes which
+    /// callers to wake.
     fn change<T>(&mut self, key: Key, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Option<T> {
         let cx = Cx {
             now: self.now,
@@ -612,7 +620,8 @@ impl State {
         Some(changed)
     }
 
-    /// Records that a request has entered or left a queue, and tells the client's foremost request in that queue.
+    /// Records that a request has entered or left a queue, and notifies the client's foremost
+    /// request in that queue.
     fn enter_or_leave(&mut self, line: Arc<Resource>, key: Key) {
         if !self.in_queue.remove(&(line.clone(), key)) {
             self.in_queue.insert((line.clone(), key));
@@ -623,7 +632,8 @@ impl State {
         }
     }
 
-    /// Like `change`, but applies the time first. A lease that has expired thus counts as lost, not as released.
+    /// Like `change`, but applies the time first. A lease that has expired thus counts as lost, not
+    /// as released.
     fn update<T>(&mut self, key: Key, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Option<T> {
         self.change(key, |request, cx| {
             request.handle_timeout(cx);
@@ -644,7 +654,8 @@ impl State {
         self.effects.wakes_driver |= self.has_no_handles && self.rows.is_empty();
     }
 
-    /// Applies what the supervisors have reported. A connection that has come or gone concerns every request.
+    /// Applies what the supervisors have reported. A connection that has come or gone concerns
+    /// every request.
     fn apply_reports(&mut self, inbox: &Inbox) {
         let mut reports = inbox.take_reports();
         if reports.iter().all(|(node, status)| self.known.read_clock(*node, status))
@@ -696,7 +707,8 @@ impl State {
         true
     }
 
-    /// Builds the next commands for a node. Those with the same timeout share a call, which has one deadline.
+    /// Builds the next commands for a node. Those with the same timeout share a call, which has one
+    /// deadline.
     fn collect(&mut self, node: NodeIndex, lane: Lane, batches: &mut Vec<Batch>) {
         let first = batches.len();
         for _ in 0..self.queues[node].room(lane).min(BATCH) {
@@ -734,7 +746,8 @@ impl State {
     }
 }
 
-/// Calls `look` until it is ready. The timer is the caller's own, so this works without the driver (S3).
+/// Calls `look` until it is ready. The timer is the caller's own, so this works without the
+/// driver (S3).
 pub(super) async fn wait<T>(
     changed: &Notify,
     clock: Clock,

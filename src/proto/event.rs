@@ -1,5 +1,6 @@
-//! Request events for the log and the metrics. Events are plain data, created when a request changes. They are emitted
-//! after the table is unlocked, because subscribers and recorders are user code.
+//! Request events for the log and the metrics. Events are plain data, created when a request
+//! changes. They are emitted after the table is unlocked, because subscribers and recorders are
+//! user code.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +13,7 @@ pub(crate) struct Subject {
     pub(crate) resource: Arc<Resource>,
     pub(crate) kind: Kind,
     pub(crate) holder_id: Arc<str>,
-    /// The ticket number; `None` if the request never queued.
+    /// The ticket; `None` if the request never queued.
     pub(crate) ticket: Option<u64>,
 }
 
@@ -27,8 +28,8 @@ pub(crate) enum EventKind {
     Left { position: u64, wait: Duration },
     /// The guard was released or dropped.
     Released { token: u64, held: Duration },
-    /// The lease was lost while its guard was alive. `faults` lists the nodes at fault, and `overdue` is how long after
-    /// the end of the validity the client noticed.
+    /// The lease was lost while its guard was alive. `faults` lists the nodes at fault, and
+    /// `overdue` is how long after the end of the validity the client noticed.
     Lost {
         token: u64,
         held: Duration,
@@ -36,7 +37,7 @@ pub(crate) enum EventKind {
         overdue: Duration,
         faults: Vec<(usize, NodeError)>,
     },
-    /// A release found that a quorum did not have the lease any more.
+    /// A release found that a quorum no longer had the lease.
     LostUnnoticed { token: u64 },
     /// A renewal reached a quorum with `margin` left on the lease.
     Renewed { token: u64, margin: Duration, ttl: Duration },
@@ -44,8 +45,10 @@ pub(crate) enum EventKind {
     Split,
     /// The grant was passed on because the caller's future was not polled.
     Unpolled { granted: Duration },
-    /// There is no quorum because these nodes restarted. Each entry is a node's index and its remaining grace.
+    /// There is no quorum because these nodes restarted. Each entry is a node's index and its
+    /// remaining grace.
     InGrace { nodes: Vec<(usize, Duration)> },
-    /// The request stands aside, because no quorum has answered it in time for a whole `place`.
+    /// The request stands aside, because no quorum has replied in time for a whole waiter ttl
+    /// (`place`).
     CutOff { timeout: Duration, place: Duration },
 }

@@ -1,10 +1,11 @@
 //! Holder ids, the values stored in lock keys and queues.
 //!
-//! The format is `<uuid>:<client>:<period>:<client name>:<unix ms of the request>`, followed by `:shared` for a reader and
-//! by `:<weight>/<limit>` for a permit. The uuid identifies the request, and breaks ties between tickets at random.
-//! `<client>` is twelve hexadecimal digits that name the client's channel. `<period>` is the length in milliseconds of a
-//! vote that a node hands to the request (R3). A label follows the client name after a tab. The name, label
-//! and time are only for inspection.
+//! The format is `<uuid>:<client>:<period>:<client name>:<unix ms of the request>`, followed by
+//! `:shared` for a reader and by `:<weight>/<limit>` for a permit. The uuid identifies the request,
+//! and breaks ties between tickets at random. `<client>` is twelve hexadecimal digits that name the
+//! client's channel. `<period>` is the lease period in milliseconds, which is how long a vote from
+//! a handoff lasts (R3). A label follows the client name after a tab. The name, label and time are
+//! only for inspection.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -13,7 +14,8 @@ use uuid::Uuid;
 /// The prefix of every channel, so that an ACL can allow just these.
 const CHANNEL_PREFIX: &str = "redlock-fifo:";
 
-/// The placeholder of a vote that `scripts/revoke.lua` leaves to run out. That of a shared vote goes on with `:<id>`.
+/// The placeholder of a vote that `scripts/revoke.lua` leaves to run out. For a shared vote, it is
+/// followed by `:<id>`.
 pub(crate) const TAKEN_AWAY: &str = "taken away";
 
 /// What a request asks for.
@@ -104,7 +106,7 @@ impl HolderId {
         self.kind
     }
 
-    /// How long a vote lasts that a node hands to this request.
+    /// The lease period, which is how long a vote from a handoff lasts.
     pub(crate) fn period(&self) -> Duration {
         self.period
     }
@@ -121,7 +123,8 @@ impl fmt::Debug for HolderId {
     }
 }
 
-/// The uuid of a stored id. The placeholder of a shared vote has the uuid of the request that it stands in for.
+/// The uuid of a stored id. The placeholder of a shared vote has the uuid of the request that it
+/// stands in for.
 pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
     id.strip_prefix(TAKEN_AWAY)
         .and_then(|id| id.strip_prefix(':'))
@@ -132,7 +135,7 @@ pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
         .ok()
 }
 
-/// Who made a request, and when.
+/// The client that made a request, and the time of the request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Origin<'a> {
     pub(crate) client_name: &'a str,
@@ -141,7 +144,8 @@ pub(crate) struct Origin<'a> {
 }
 
 impl<'a> Origin<'a> {
-    /// Reads a stored id. Ids of other clients (redlock-py, redsync, …) tell nothing.
+    /// Parses a stored id. Returns `None` for the ids of other libraries, such as redlock-py or
+    /// redsync.
     pub(crate) fn of(id: &'a str) -> Option<Self> {
         let (_, id) = Kind::split(id);
         let (id, unix_millis) = id.rsplit_once(':')?;
@@ -172,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_taken_apart_as_it_was_put_together() {
+    fn an_id_parses_back_into_its_parts() {
         let uuid = Uuid::from_u128(7);
         let client = ClientId::new(uuid, "web-1:3/4");
         for kind in [Kind::Exclusive, Kind::Shared, Kind::Permit { weight: 2, limit: 10 }] {

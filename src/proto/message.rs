@@ -7,12 +7,12 @@ use super::{
     resource::Resource,
 };
 
-/// What a node is asked to do.
+/// The operation that a command performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Op {
-    /// Asks for the vote, or else for a place in the queue.
+    /// Requests the vote, or else a place in the queue.
     Enqueue,
-    /// Like `Enqueue`, but a refusal says what is in the way (R11).
+    /// Like `Enqueue`, but a refusal reports what blocks the request (R11).
     Try,
     /// Removes the vote, and then enqueues (R2).
     GiveBack,
@@ -30,17 +30,18 @@ pub(crate) struct Command {
     pub(crate) op: Op,
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
-    /// The ticket number; `None` in the first round.
+    /// The ticket; `None` in the first round.
     pub(crate) number: Option<u64>,
     /// The node raises its counter to this (R8).
     pub(crate) floor: u64,
-    /// The least value of the counter after a ticket or a vote (R8).
+    /// The minimum value of the counter after a ticket or a vote (R8).
     pub(crate) hint: u64,
-    /// How long the vote is to last.
+    /// The requested duration of the vote.
     pub(crate) ttl: Duration,
-    /// When the place is to end, in milliseconds of the node's clock (R3).
+    /// The place's expiry, in milliseconds of the node's clock (R3).
     pub(crate) expiry: u64,
-    /// For a permit's scan: a time on the node's clock, in milliseconds, at which the scan had not yet begun.
+    /// For a permit's scan: a time on the node's clock, in milliseconds, at which the scan had not
+    /// yet begun.
     pub(crate) since: Option<u64>,
     /// How long after it is sent the command may run (R1).
     pub(crate) timeout: Duration,
@@ -52,7 +53,7 @@ pub(crate) enum Reply {
     /// The request has the vote.
     Voted {
         counter: u64,
-        /// Whether an earlier ticket waits on this node, or the node has too many permits out.
+        /// Whether an earlier ticket waits on this node, or the node has granted too many permits.
         outranked: bool,
         /// For a scan, all requests that have votes.
         owners: Option<List>,
@@ -62,23 +63,24 @@ pub(crate) enum Reply {
         number: u64,
         /// How many waiters are ahead; `None` if the request got no place (R11).
         ahead: Option<u64>,
-        /// How long until what is in the way expires, unless it is renewed.
+        /// The time until whatever blocks the request expires, unless it is renewed.
         blocked_for: Duration,
         /// For a try, the owners of the votes, and some of the earlier waiters.
         in_front: Option<[List; 2]>,
     },
-    /// The holder's vote is not here.
+    /// The node does not have the holder's vote.
     Gone,
-    /// An operator has taken the holder's vote away.
+    /// An operator has revoked the holder's vote.
     Revoked,
-    /// The request has nothing here any more. `found` says whether it had a vote or a place.
+    /// The node keeps nothing for the request now. `found` says whether the request had a vote or a
+    /// place.
     Released { found: bool },
 }
 
-/// Requests that a node has listed, sorted. The answers of one call share a list.
+/// Requests that a node has listed, sorted. The replies of one call share a list.
 pub(crate) type List = Arc<[Listed]>;
 
-/// A request in a [`List`]. One for a lock takes all the room: its weight and its limit are 1.
+/// A request in a [`List`]. A request for a lock has a weight and a limit of 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Listed {
     /// The request's uuid, or a digest of any other name.
@@ -100,7 +102,7 @@ impl Listed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Push {
     pub(crate) request: uuid::Uuid,
-    /// The expiry of the place that got the vote; 0 only prompts the request to ask.
+    /// The expiry of the place that got the vote. A 0 only prompts the request to query the node.
     pub(crate) expiry: u64,
     pub(crate) counter: u64,
 }

@@ -1,8 +1,9 @@
-//! The protocol, without I/O. `docs/protocol.md` states its rules, R1 to R13, and says where each one is.
+//! The protocol, without I/O. `src/docs/protocol.md` states its rules, R1 to R13, and where each
+//! one is implemented.
 //!
-//! A [`request::Request`] is a state machine. The driver tells it the time and the state of the nodes, sends the
-//! commands that it asks for, and gives it the answers. Nothing here reads a clock or draws a random number, so the
-//! model and the simulation can replay any run.
+//! A [`request::Request`] is a state machine. The driver passes in the time and the state of the
+//! nodes, sends the request's commands, and delivers the replies. Nothing here reads a clock or
+//! draws a random number, so the model and the simulation can replay any run.
 
 pub(crate) mod event;
 pub(crate) mod id;

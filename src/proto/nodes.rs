@@ -1,7 +1,7 @@
 //! What a client knows of its nodes: their connections, their clocks, and their graces (R5).
 //!
-//! A restarted server may have forgotten leases that are still valid, so its grace runs from the start of its process.
-//! The one exception is a new deployment, which has forgotten nothing.
+//! A restarted server may have forgotten leases that are still valid, so its grace runs from the
+//! start of its process. The one exception is a new deployment, which has forgotten nothing.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use super::{
 };
 use crate::error::NodeError;
 
-/// One run of a server: the life of its process, or the time for which it serves in place of another.
+/// One incarnation of a server: the life of its process, or the time for which it serves in place
+/// of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Incarnation {
     /// A digest of the run id; 0 if the server reports none.
@@ -20,11 +21,12 @@ pub(crate) struct Incarnation {
     /// The server started between these two times.
     pub(crate) earliest_start: Time,
     pub(crate) latest_start: Time,
-    /// Whether the server has taken over from another. Only errors tell this apart from a restart.
+    /// Whether the server has taken over from another. This only affects which error is reported.
     pub(crate) is_successor: bool,
 }
 
-/// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines need (R1).
+/// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines
+/// need (R1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct NodeClock {
     /// The node's clock had reached this, in microseconds, at the time `at`.
@@ -33,7 +35,8 @@ pub(crate) struct NodeClock {
 }
 
 impl NodeClock {
-    /// A lower bound on the node's clock at `time`, in microseconds. The clocks may drift apart by the factor `drift`.
+    /// A lower bound on the node's clock at `time`, in microseconds. The clocks may drift apart by
+    /// the factor `drift`.
     pub(crate) fn at(self, time: Time, drift: f64) -> u64 {
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let later = micros(scaled(time.since(self.at), 1.0 - drift));
@@ -41,7 +44,8 @@ impl NodeClock {
         self.micros.saturating_add(later).saturating_sub(earlier)
     }
 
-    /// Takes the reading `millis` from an answer, if it gives a better bound or shows that the clock was set back.
+    /// Takes the reading `millis` from a reply, if it gives a better bound or shows that the clock
+    /// was set back.
     pub(crate) fn learn(&mut self, millis: u64, sent: Time, received: Time, drift: f64) {
         let micros = millis.saturating_mul(1000);
         if self.at(received, drift) <= micros || self.at(sent, drift) > micros + 1000 {
@@ -50,7 +54,7 @@ impl NodeClock {
     }
 }
 
-/// One unbroken connection to one run of a server.
+/// One unbroken connection to one incarnation of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SessionInfo {
     /// Rises with every new connection to the node.
@@ -73,7 +77,8 @@ impl SessionInfo {
 pub(crate) struct Status {
     /// The connection, or why there is none.
     pub(crate) link: Result<SessionInfo, NodeError>,
-    /// When the attempt began that made the connection, or that failed. `None` if no attempt has ended yet.
+    /// The start of the connection attempt that produced `link`. `None` if no attempt has ended
+    /// yet.
     pub(crate) attempt: Option<Time>,
     /// If the node is down on purpose, when it will be back and past its grace.
     pub(crate) resumes: Option<Time>,
@@ -83,7 +88,8 @@ pub(crate) struct Status {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Nodes {
     status: Vec<Status>,
-    /// For each node, the first run that this client saw, and when the attempt began that reached it.
+    /// For each node, the first incarnation that this client saw, and the start of the attempt that
+    /// reached it.
     first: Vec<Option<(Incarnation, Time)>>,
     /// Once the client has seen a new deployment: the range of times in which its servers started.
     deployed: Option<(Time, Time)>,
@@ -164,8 +170,9 @@ impl Nodes {
         &self.clocks_ahead
     }
 
-    /// The nodes whose clocks are far ahead of those of a quorum. A counter follows its node's clock, and tokens follow
-    /// the highest counter, so they would fall when such a node is replaced (S2). A holder has its token, and may use it.
+    /// The nodes whose clocks are far ahead of those of a quorum. A counter follows its node's
+    /// clock, and tokens follow the highest counter, so they would fall when such a node is
+    /// replaced (S2). A holder already has its token, so it may still use such a node.
     fn find_clocks_ahead(&self, timing: &Timing) -> PerNode<NodeIndex> {
         let clock = |index: NodeIndex| Some(self.status[index].link.as_ref().ok()?.clock);
         let latest = self.indices().filter_map(clock).map(|clock| clock.at).max();
@@ -185,7 +192,8 @@ impl Nodes {
         0..self.status.len()
     }
 
-    /// Why a connected node is not asked for a ticket or a first vote, if its clock is the reason.
+    /// The error for a connected node whose clock is too far ahead to request a ticket or a first
+    /// vote from it.
     pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&NodeError> {
         self.clocks_ahead.contains(&index).then_some(&NodeError::ClockAhead)
     }
@@ -204,7 +212,8 @@ impl Nodes {
         self.grace_ends[index]
     }
 
-    /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many are away.
+    /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many
+    /// are down.
     pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
         let end = |index| {
             self.link(index).map(|_| self.grace_ends[index]).ok().or(self.status[index].resumes)
@@ -212,13 +221,14 @@ impl Nodes {
         self.quorum().earliest(self.indices().filter_map(end))
     }
 
-    /// Until when graces have kept, or will keep, a quorum from voting. A connection that ends takes nothing back of
-    /// the time that has already passed.
+    /// Until when graces have kept, or will keep, a quorum from voting. Losing a connection does
+    /// not shorten the part of that pause that has already passed.
     pub(crate) fn paused_until(&self) -> Time {
         self.quorum_grace_end().unwrap_or_default().max(self.was_paused_until)
     }
 
-    /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes fail or are as young.
+    /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes
+    /// fail or started at the same time.
     pub(crate) fn may_leave_grace(&self, now: Time, timing: &Timing) -> bool {
         let may_be_new =
             !timing.cold_start_grace && !self.has_heard_all() && self.common_start().is_some();
@@ -247,7 +257,8 @@ impl Nodes {
         self.links().filter(|link| link.pushes).count() >= self.quorum().size()
     }
 
-    /// The hint for commands that are sent now: a little above the latest clock, in microseconds (R8).
+    /// The hint for commands that are sent now: a little above the most advanced clock, in
+    /// microseconds (R8).
     pub(crate) fn hint(&self, now: Time, timing: &Timing) -> u64 {
         let ahead = now.plus(HINT_LEAD);
         let clocks = self.links().map(|link| link.clock.at(ahead, timing.clock_drift_factor));
@@ -263,7 +274,7 @@ impl Nodes {
         self.first.iter().flatten().map(|(incarnation, _)| *incarnation)
     }
 
-    /// The range of times in which the first runs started, if they started together.
+    /// The range of times in which the first incarnations started, if they started together.
     fn common_start(&self) -> Option<(Time, Time)> {
         let earliest =
             self.first_incarnations().map(|incarnation| incarnation.earliest_start).min()?;
@@ -271,9 +282,9 @@ impl Nodes {
         (latest.since(earliest) <= TOGETHER).then_some((earliest, latest))
     }
 
-    /// Whether the client has reached all nodes, or a quorum while the rest failed. A failure counts only if its
-    /// attempt began no earlier than those that reached the quorum: before that, this client's own network may have
-    /// been down.
+    /// Whether the client has reached all nodes, or a quorum while the rest failed. A failure
+    /// counts only if its attempt began no earlier than those that reached the quorum: before that,
+    /// this client's own network may have been down.
     fn has_heard_all(&self) -> bool {
         let attempts = self.first.iter().flatten().map(|(_, attempt)| *attempt);
         let Some(reached) = self.quorum().earliest(attempts) else {
@@ -282,7 +293,8 @@ impl Nodes {
         self.indices().all(|i| self.first[i].is_some() || self.status[i].attempt >= Some(reached))
     }
 
-    /// Whether `incarnation` belongs to a new deployment. A run that follows one that the client has seen never does.
+    /// Whether `incarnation` belongs to a new deployment. It never does if the client has seen an
+    /// earlier incarnation of the node.
     fn is_newly_deployed(&self, index: NodeIndex, incarnation: Incarnation) -> bool {
         let (Some((start, _)), Some((first, _))) = (self.deployed, self.first[index]) else {
             return false;
@@ -302,7 +314,7 @@ mod tests {
         Time::ORIGIN.plus(Duration::from_secs(seconds))
     }
 
-    /// A node whose run `id` started at `start`, reached at 100 s.
+    /// A node whose incarnation `id` started at `start`, reached at 100 s.
     fn up(id: u64, start: u64) -> Status {
         let incarnation = Incarnation {
             id,
@@ -346,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn s5_an_older_run_ends_the_exemption_and_a_later_one_has_no_part_in_it() {
+    fn s5_an_older_incarnation_ends_the_exemption_and_a_later_one_is_not_exempt() {
         let two = || [up(1, 99), up(1, 99), down(Some(100))];
         assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 50)]]), [0; 0]);
         assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 110)]]), [0, 1]);
@@ -371,7 +383,7 @@ mod tests {
     fn s4_a_clock_is_estimated_from_below() {
         let mut clock = NodeClock { micros: 1_000_000, at: at(10) };
         assert_eq!((clock.at(at(11), 0.01), clock.at(at(9), 0.0)), (1_990_000, 0));
-        // A slow answer gives a worse bound, and a quick one a better.
+        // A slow reply gives a worse bound, and a quick one a better.
         clock.learn(2000, at(11), at(12), 0.01);
         assert_eq!(clock.at, at(10));
         clock.learn(3000, at(12), at(12), 0.01);

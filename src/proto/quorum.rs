@@ -10,7 +10,7 @@ pub(crate) type NodeIndex = usize;
 /// At most one value per node. It needs no allocation for the usual numbers of nodes.
 pub(crate) type PerNode<T> = SmallVec<[T; 7]>;
 
-/// How many nodes there are, and so how many make a quorum.
+/// The number of nodes, which determines the size of a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Quorum {
     nodes: usize,

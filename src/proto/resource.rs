@@ -1,7 +1,7 @@
-//! What a caller asks to lock: a name, with the keys that it has on every node.
+//! The name of a lock or semaphore, and the keys that it has on every node.
 //!
-//! All keys of a resource must hash to one cluster slot, and no name may collide with a derived key of another
-//! resource. The constructor refuses names that break this.
+//! All keys of a resource must be in one hash slot, and no name may collide with a derived key of
+//! another resource. The constructor refuses names that break this.
 
 use crate::error::ErrorKind;
 
@@ -13,10 +13,11 @@ const SUFFIXES: [&str; 3] = [":redlock-fifo:queue", ":redlock-fifo:waiters", ":r
 /// Follows the name in the first key of a semaphore, so that a lock of the same name is unrelated.
 pub(crate) const SEMAPHORE: &str = ":redlock-fifo:permits";
 
-/// Follows the prefix in the key that records the term of a replicated server.
+/// Follows the prefix in the key of a replicated server's term record.
 const TERM: &str = ":redlock-fifo:term";
 
-/// A valid name and its four keys. The keys share one allocation, because every request builds its own set.
+/// A valid name and its four keys. The keys share one allocation, because every request builds its
+/// own set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Resource {
     /// The keys, one after the other.
@@ -33,7 +34,7 @@ impl Resource {
         Self::new(prefix, name, "")
     }
 
-    /// The same for a semaphore.
+    /// Like `lock`, but for a semaphore.
     pub(crate) fn semaphore(prefix: &str, name: &str) -> Result<Self, ErrorKind> {
         Self::new(prefix, name, SEMAPHORE)
     }
@@ -88,7 +89,7 @@ impl Resource {
         &self.keys[self.name.0..self.name.1]
     }
 
-    /// Key, queue, waiters, counter: the order in which the scripts take them.
+    /// The keys in the order that the scripts expect: lock, queue, waiters, counter.
     pub(crate) fn keys(&self) -> [&str; 4] {
         let [lock, queue, waiters, counter] = self.ends;
         [0..lock, lock..queue, queue..waiters, waiters..counter].map(|key| &self.keys[key])
@@ -99,19 +100,21 @@ impl Resource {
     }
 }
 
-/// The key that records the term of a replicated server.
+/// The key of a replicated server's term record.
 pub(crate) fn term_key(prefix: &str) -> String {
     format!("{prefix}{TERM}")
 }
 
-/// A key's Redis Cluster hash tag: the text between the first `{` and the next `}`, unless it is empty.
+/// A key's Redis Cluster hash tag: the text between the first `{` and the next `}`, unless it is
+/// empty.
 pub(crate) fn tag(key: &str) -> Option<&str> {
     let (_, rest) = key.split_once('{')?;
     let (tag, _) = rest.split_once('}')?;
     (!tag.is_empty()).then_some(tag)
 }
 
-/// The first key of the lock or semaphore that `key` belongs to, and the index of `key` among its four keys.
+/// The first key of the lock or semaphore that `key` belongs to, and the index of `key` among its
+/// four keys.
 #[cfg(feature = "test-util")]
 pub(crate) fn owner_of(key: &str) -> (&str, usize) {
     let stem = |(index, suffix)| Some((key.strip_suffix(suffix)?, index));
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn derived_keys_share_the_slot_of_the_name() {
+    fn derived_keys_share_the_hash_slot_of_the_name() {
         let plain = Resource::lock("", "invoice:42").expect("valid");
         assert_eq!(plain.keys()[0], "invoice:42");
         assert!(plain.keys()[1..].iter().all(|key| tag(key) == Some("invoice:42")));
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_would_leave_their_slot_or_collide_are_refused() {
+    fn names_that_would_leave_their_hash_slot_or_collide_are_refused() {
         let refused = |name: &str| Resource::lock("", name).expect_err(name).to_string();
         assert!(refused("").contains("empty"));
         for name in ["{", "a{b", "a}b", "a{}b", "}{"] {

@@ -1,11 +1,13 @@
 //! How a request for permits makes sure that they are free (S8).
 //!
-//! A quorum of votes is not enough: with two permits, three nodes could vote for {1, 2}, {2, 3} and {3, 1}. So a request
-//! with a quorum *scans*: it asks all nodes who else has votes. An id is *cleared* once a quorum of one round's lists
-//! lack it, and stays cleared. The request enters when the ids that are not cleared fit into the limit.
+//! A quorum of votes is not enough: with two permits, three nodes could vote for {1, 2}, {2, 3} and
+//! {3, 1}. So a request with a quorum *scans*: every node lists the requests that have its votes.
+//! An id is *cleared* once a quorum of one round's lists lack it, and stays cleared. The request
+//! gets its permits when the ids that are not cleared fit into the limit.
 //!
-//! Of all holders at some moment, take the one whose scan began last. Each of the others has had a quorum since before
-//! then, so one list in any quorum shows it. That holder has therefore counted them all, and they fit.
+//! To see why this is safe, take the holder whose scan began last. Every other holder has had a
+//! quorum since before that scan, so at least one list in any quorum shows it. The last holder has
+//! therefore counted all the others, and together they fit into the limit.
 
 use super::{
     message::{List, Listed},
@@ -40,7 +42,8 @@ impl Scan {
         self.lists.clear();
     }
 
-    /// When the next round is due, once a quorum has answered. `is_complete` says that no more answers are expected.
+    /// When the next round is due, once a quorum has replied. `is_complete` says that no more
+    /// replies are expected.
     pub(crate) fn next_round_at(&self, is_complete: bool) -> Time {
         if is_complete && self.rounds < EAGER_ROUNDS {
             return self.began;
@@ -60,7 +63,7 @@ impl Scan {
         let Some(spare) = self.lists.len().checked_sub(quorum.size()) else {
             return;
         };
-        // A quorum lacks any request that is on no more than the spare lists.
+        // A request that is on at most `spare` lists is missing from a quorum of them.
         let lists = self.lists.iter().map(|(_, list)| &**list);
         let mut suspects = on_at_least(spare + 1, lists);
         if let Some(earlier) = &self.suspects {

@@ -2,8 +2,9 @@
 
 use std::{num::NonZeroU64, time::Duration};
 
-/// An instant, in nanoseconds since its clock's origin. This covers 584 years in half the size of a `Duration`, which
-/// matters because each waiter stores many. The count starts at one, so that an `Option<Time>` is no larger.
+/// An instant, in nanoseconds since its clock's origin. This covers 584 years in half the size of a
+/// `Duration`, which matters because each waiter stores many. The count starts at one, so that an
+/// `Option<Time>` is no larger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Time(NonZeroU64);
 
@@ -29,7 +30,8 @@ impl Time {
         NonZeroU64::new(self.0.get().saturating_sub(nanos(duration))).map_or(Self::ORIGIN, Self)
     }
 
-    /// Rounds down to a multiple of `grid`, so that commands due at about the same time share a batch.
+    /// Rounds down to a multiple of `grid`, so that commands due at about the same time share a
+    /// batch.
     pub(crate) fn aligned(self, grid: Duration) -> Self {
         let (elapsed, grid) = (self.0.get() - 1, nanos(grid).max(1));
         Self(NonZeroU64::MIN.saturating_add(elapsed / grid * grid))

@@ -1,7 +1,8 @@
-//! The durations of the protocol. Those of a request all derive from its *lease period*, *place* and *timeout*.
+//! The durations of the protocol. A request's durations all derive from its *lease period*, *waiter
+//! ttl* and *timeout*.
 //!
-//! As in Redlock (redis.io, "Distributed Locks with Redis"), a vote is trusted for its length minus a drift allowance,
-//! counted from when its command was *sent*.
+//! As in Redlock (redis.io, "Distributed Locks with Redis"), a vote is valid for its ttl minus a
+//! drift allowance, counted from when its command was *sent*.
 
 use std::time::Duration;
 
@@ -21,44 +22,49 @@ pub(crate) const MAX_TTL: Duration = millis(1 << 41);
 /// The longest waiter ttl.
 pub(crate) const MAX_WAITER_TTL: Duration = millis(3_600_000);
 
-/// The shortest time that a node may be given to answer.
+/// The shortest node timeout.
 pub(crate) const MIN_NODE_TIMEOUT: Duration = millis(10);
 
-/// A restart grace must be longer than this. A counter runs [`HINT_LEAD`] ahead of the latest clock, and clocks may
-/// differ by half the grace (R8).
+/// A restart grace must be longer than this. A counter runs [`HINT_LEAD`] ahead of the most
+/// advanced clock, and clocks may differ by half the grace (R8).
 pub(crate) const MIN_GRACE: Duration = HINT_LEAD.saturating_mul(2);
 
-/// The longest the driver sleeps. Timers stop while the machine is suspended, but leases go on expiring. The driver
-/// therefore reads the clock regularly, ends the expired leases, and so wakes the callers of `lost` (S3).
+/// The longest the driver sleeps. Timers stop while the machine is suspended, but leases go on
+/// expiring. The driver therefore reads the clock regularly, ends the expired leases, and so wakes
+/// the callers of `lost` (S3).
 pub(crate) const LONGEST_SLEEP: Duration = millis(1000);
 
-/// Part of every drift allowance: one millisecond for the precision of key expiry, and one for rounding.
+/// Part of every drift allowance: one millisecond for the precision of key expiry, and one for
+/// rounding.
 const GRANULARITY: Duration = millis(2);
 
-/// How far the hint is ahead of the latest clock, so that no node's clock has passed it on arrival (R8).
+/// How far the hint is ahead of the most advanced clock, so that no node's clock has passed it on
+/// arrival (R8).
 pub(crate) const HINT_LEAD: Duration = millis(500);
 
 /// How long a request reuses a hint, so that all nodes get the same one in a round (R8).
 pub(crate) const HINT_LIFE: Duration = millis(100);
 
-/// Servers that certainly started within this time are a new deployment (R5). Uptimes are whole seconds and arrive with
-/// a delay, so each start is only known as a range. All the ranges must fit in.
+/// Servers that certainly started within this time are a new deployment (R5). Uptimes are whole
+/// seconds and arrive with a delay, so each start is only known as a range. All the ranges must fit
+/// within this time.
 pub(crate) const TOGETHER: Duration = millis(5000);
 
-/// How long a request waits for the other nodes' pushes after the first, before it asks.
+/// How long a request waits for the other nodes' pushes after the first, before it queries them.
 pub(crate) const PUSH_WAIT: Duration = millis(10);
 
-/// The shortest interval between renewals or between polls for an expiry, and the shortest vote worth asking for.
+/// The shortest interval between renewals or between polls for an expiry, and the shortest vote
+/// worth requesting.
 pub(crate) const LEAST_INTERVAL: Duration = millis(10);
 
-/// The least pause before a node that failed is asked again, unless the place is too short for it.
+/// The shortest pause before a failed node is retried, unless the waiter ttl is too short for it.
 const LEAST_RETRY: Duration = millis(50);
 
-/// The pauses between the releases to a node that fails double up to this.
+/// The limit of the exponential backoff between releases to a failing node.
 pub(crate) const LONGEST_RETRY: Duration = millis(1000);
 
-/// After a burst of commands to one node, a request pauses this long between them, so that no answer can cause a busy
-/// loop.
+/// After a burst of commands to one node, a request pauses this long between them, so that no reply
+/// can cause a busy loop.
 pub(crate) const PAUSE: Duration = millis(1);
 
 /// The length of such a burst, as the sum of the pauses that it skips.
@@ -67,8 +73,8 @@ pub(crate) const BURST: Duration = millis(32);
 /// A waiter with fewer waiters than this ahead of it is at the front of the queue.
 pub(crate) const FRONT: u64 = 64;
 
-/// Behind the front, a place lasts this long for each further waiter ahead, up to [`LONGEST_FAR_PLACE`]. The keep-alives
-/// of a long queue then cost the same for any ttl (R13).
+/// Behind the front, a place lasts this long for each further waiter ahead, up to
+/// [`LONGEST_FAR_PLACE`]. The keep-alives of a long queue then cost the same for any ttl (R13).
 const PLACE_PER_WAITER: Duration = millis(25);
 const LONGEST_FAR_PLACE: Duration = millis(60_000);
 
@@ -99,7 +105,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// The longest that a vote of `ttl` is trusted at a time. The restart grace outlasts it (R6).
+    /// The lease period: `ttl`, capped at the restart grace so that the grace outlasts every valid
+    /// vote (R6).
     pub(crate) fn period(&self, ttl: Duration) -> Duration {
         if self.restart_grace.is_zero() { ttl } else { ttl.min(self.restart_grace) }
     }
@@ -109,29 +116,30 @@ impl Timing {
         self.fifo_ephemeral_ttl.min(self.period(ttl))
     }
 
-    /// The same for a waiter that has `ahead` waiters in front of it (R13).
+    /// The waiter ttl of a waiter that has `ahead` waiters in front of it (R13).
     pub(crate) fn place_behind(&self, ttl: Duration, ahead: u64) -> Duration {
         self.waiter_ttl(ttl).max(far_place(ahead))
     }
 
-    /// How long a node has to answer a command. Answers that take much more than a third of the validity never leave
-    /// the least validity, so the request would keep its votes without ever taking the lock (L1).
+    /// How long a node has to reply to a command. A reply that takes much more than a third of the
+    /// validity leaves less than `least_validity`, so the request would keep its votes without ever
+    /// taking the lock (L1).
     pub(crate) fn timeout(&self, ttl: Duration) -> Duration {
         self.node_timeout.min(self.period(ttl) / 3).min(self.refresh(ttl) + GRANULARITY)
     }
 
-    /// How long a vote of `ttl` can be trusted after its command was sent.
+    /// How long a vote of `ttl` is valid after its command was sent.
     pub(crate) fn validity(&self, ttl: Duration) -> Duration {
         let period = self.period(ttl);
         period.saturating_sub(self.drift(period))
     }
 
-    /// The shortest ttl whose vote can be trusted for `validity`, if no lease period limits it.
+    /// The shortest ttl whose vote is valid for `validity`, if no lease period limits it.
     pub(crate) fn ttl_for(&self, validity: Duration) -> Duration {
         scaled(validity.saturating_add(GRANULARITY), 1.0 / (1.0 - self.clock_drift_factor))
     }
 
-    /// The least validity that a guard starts with.
+    /// The minimum validity that a guard starts with.
     pub(crate) fn least_validity(&self, ttl: Duration) -> Duration {
         self.validity(ttl) / 2
     }
@@ -146,13 +154,13 @@ impl Timing {
         place.saturating_sub(self.drift(place)) / 3
     }
 
-    /// How often a waiter asks that cannot rely on a push.
+    /// How often a waiter polls when it cannot rely on a push.
     pub(crate) fn poll(&self, ttl: Duration) -> Duration {
         self.fifo_retry_delay.max(PAUSE).min(self.keep_alive(self.waiter_ttl(ttl)))
     }
 
-    /// How often a waiter asks nodes that never push. It asks sooner the nearer its turn is, and less often the longer the
-    /// line has `stood` still.
+    /// How often a waiter polls nodes that never push. It polls more often as its turn nears, and
+    /// less often the longer the queue has `stood` still.
     pub(crate) fn poll_without_pushes(
         &self,
         ttl: Duration,
@@ -164,12 +172,12 @@ impl Timing {
         near.max(self.keep_alive(far_place(position)))
     }
 
-    /// The pause before a node that failed is asked again, by a request whose place lasts for `place`.
+    /// How long a request waits to retry a failed node, if its place lasts for `place`.
     pub(crate) fn retry(&self, place: Duration) -> Duration {
         self.retry_delay.max(LEAST_RETRY).min(self.keep_alive(place) / 2)
     }
 
-    /// How long a try goes on when the nodes disagree (R11).
+    /// The time limit of a try when the nodes disagree (R11).
     pub(crate) fn try_limit(&self) -> Duration {
         self.node_timeout * 2
     }
@@ -184,8 +192,8 @@ impl Timing {
         self.by_a_slow_clock(self.restart_grace)
     }
 
-    /// How far a node's clock may be ahead of a quorum's. After a grace, the other clocks must be above every token that
-    /// came from this one (R8).
+    /// How far a node's clock may be ahead of a quorum's. After a grace, the other clocks must be
+    /// above every token derived from this node's clock (R8).
     pub(crate) fn longest_clock_lead(&self) -> Duration {
         self.restart_grace.saturating_sub(MIN_GRACE).max(TOGETHER)
     }
@@ -213,7 +221,8 @@ fn far_place(ahead: u64) -> Duration {
     (PLACE_PER_WAITER * behind_front).min(LONGEST_FAR_PLACE)
 }
 
-/// `duration * factor`. `Duration::mul_f64` is several times slower, and every answer comes through here.
+/// `duration * factor`. `Duration::mul_f64` is several times slower, and every reply comes through
+/// here.
 pub(crate) fn scaled(duration: Duration, factor: f64) -> Duration {
     Duration::from_nanos((duration.as_secs_f64() * factor * 1e9 + 0.5) as u64)
 }
@@ -244,12 +253,14 @@ pub(crate) fn as_millis(duration: Duration) -> u64 {
     duration.as_secs().saturating_mul(1000).saturating_add(duration.subsec_millis().into())
 }
 
-/// `interval` after `from`, or up to an eighth sooner, so that commands due at about the same time share a batch.
+/// `interval` after `from`, or up to an eighth sooner, so that commands due at about the same time
+/// share a batch.
 pub(crate) fn coalesce(from: Time, interval: Duration) -> Time {
     from.plus(interval).aligned(interval / 8)
 }
 
-/// The next in a series of times whose distances from `start` double, from [`PUSH_WAIT`] on. `last` was the previous one.
+/// The next time after `last` in a backoff that doubles the distance from `start`, beginning at
+/// [`PUSH_WAIT`].
 pub(crate) fn doubling(start: Time, last: Time) -> Time {
     start.max(last).plus(last.since(start).max(PUSH_WAIT))
 }
@@ -267,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_must_leave_time_for_answers_and_be_below_the_servers_clock() {
+    fn a_ttl_must_leave_time_for_replies_and_not_overflow_a_servers_clock() {
         assert_eq!(valid_ttl(Duration::from_micros(100_999)), Ok(MIN_TTL));
         let short = valid_ttl(Duration::from_micros(99_999));
         assert!(short.is_err());

@@ -1,8 +1,9 @@
-//! One request on one node: the call that is open (R1), pushes (R3), and whether the vote counts (R6).
+//! The state of one request on one node: the open call (R1), pushes (R3), and whether the vote
+//! counts (R6).
 //!
-//! Two facts are kept apart. [`Standing`] is what the node has for the request; give-backs and repairs go by it.
-//! [`Validity`] is how long the client counts the vote; quorums go by it. A node in its grace can have a vote that does not
-//! count, and can have forgotten one that still does.
+//! [`Standing`] is what the node stores for the request, and decides give-backs and repairs.
+//! [`Validity`] is how long the client counts the vote, and decides quorums. The two can differ: a
+//! node in its grace can have a vote that is not valid, and can have forgotten one that still is.
 
 use std::time::Duration;
 
@@ -13,31 +14,35 @@ use super::{
 };
 use crate::error::NodeError;
 
-/// What a node has for a request, by its last answer.
+/// What a node stores for a request, according to its last reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Standing {
-    /// The node has not answered since the request began, or since it gave back or came back.
+    /// The node has not replied since the request began, gave its vote back, or returned from
+    /// standing aside.
     #[default]
     Unknown,
-    /// The request has had the vote from `since` on. The node keeps it for `ttl` after the last command.
+    /// The request has had the vote from `since` on. The node keeps it for `ttl` after the last
+    /// command.
     Voted { counter: u64, since: Time, ttl: Duration },
     /// See [`Reply::Waiting`].
     Waiting { number: u64, ahead: Option<u64>, blocked_until: Time, in_front: Option<[List; 2]> },
     /// The request has the vote, but must give it back (R2).
     Outranked,
-    /// The holder's vote is not there.
+    /// The node does not have the holder's vote.
     Gone,
-    /// A release was sent. `must_find` says that only a loss of the lease explains it if the node has nothing.
+    /// A release was sent. If `must_find` is set and the node has nothing to release, the lease was
+    /// lost.
     Releasing { must_find: bool },
-    /// The node has confirmed the release. `was_missing` says that it should have found something, and did not.
+    /// The node has confirmed the release. `was_missing` says that it should have found something,
+    /// and did not.
     Released { was_missing: bool },
 }
 
-/// A vote that counts.
+/// The validity of a vote: how long it counts towards a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Validity {
     pub(crate) until: Time,
-    /// The node's counter when this unbroken trust began, and the highest since then (R9).
+    /// The node's counter when this unbroken validity began, and the highest since then (R9).
     pub(crate) first: u64,
     pub(crate) seen: u64,
 }
@@ -47,9 +52,9 @@ pub(crate) struct Validity {
 pub(crate) struct Sent {
     pub(crate) op: Op,
     pub(crate) at: Time,
-    /// The length of the vote that the command asks for.
+    /// The requested duration of the vote.
     pub(crate) ttl: Duration,
-    /// The length of the place that the command asks for, and its end on the node's clock.
+    /// The requested waiter ttl, and the place's expiry on the node's clock.
     pub(crate) place: Duration,
     pub(crate) expiry: u64,
     /// The request's round at that time.
@@ -66,28 +71,28 @@ pub(crate) struct Sent {
 /// The state of the last call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum Call {
-    /// It was answered, or nothing was sent yet.
+    /// The node has replied, or nothing was sent yet.
     #[default]
     Replied,
     Open,
-    /// It is open, and a push has already said "voted".
+    /// The call is open, and a push has already reported a vote.
     Pushed,
-    /// It got no answer, so the command may run until its deadline.
+    /// The call got no reply, so the command may run until its deadline.
     Lost,
 }
 
-/// One request's dealings with one node.
+/// The state of one request on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Vote {
     pub(crate) standing: Standing,
     validity: Option<Validity>,
     last: Option<Sent>,
     call: Call,
-    /// The round of the last command that was answered, and when the answer came.
+    /// The round of the last command that got a reply, and when that reply arrived.
     pub(crate) replied_round: u32,
     pub(crate) replied_at: Time,
-    /// When the last command was sent that the node answered with a vote or a ticket. What the request knows of the
-    /// line on this node is at least that recent.
+    /// The send time of the last command that returned a vote or a ticket. The request's view of
+    /// this node's queue is at least that recent.
     pub(crate) known_as_of: Time,
     /// The highest expiry that a push may repeat.
     last_near_expiry: u64,
@@ -95,16 +100,16 @@ pub(crate) struct Vote {
     pub(crate) failure: Option<NodeError>,
     /// Whether the last call arrived after its deadline.
     was_late: bool,
-    /// Whether to ask as soon as possible.
+    /// Whether to send the next command as soon as possible.
     pub(crate) is_prompted: bool,
     /// Until when the node may have a vote or a place of the request.
     pub(crate) expires: Time,
-    /// Runs ahead by a [`PAUSE`] with each command, and so limits their rate.
+    /// The rate limiter, which each command advances by a [`PAUSE`].
     pace: Time,
 }
 
 impl Vote {
-    /// The trust in this vote, if it counts at `now`.
+    /// The vote's validity, if the vote is valid at `now`.
     pub(crate) fn validity(&self, now: Time) -> Option<Validity> {
         self.validity.filter(|validity| validity.until > now)
     }
@@ -127,11 +132,12 @@ impl Vote {
         }
     }
 
-    /// The expiry for a place that is to end at `millis`. Its two lowest bits tell the node whether the client listens
-    /// (R4), and whether the place is far from the front (R13).
+    /// The expiry for a place that ends at `millis`. Its two lowest bits tell the node whether the
+    /// client listens (R4), and whether the place is far from the front (R13).
     ///
-    /// A push grants the vote by repeating an expiry, so an expiry near the front is never used twice (R3). No push repeats
-    /// a far one, which lets a place get shorter as its waiter moves up.
+    /// A push grants the vote by repeating an expiry, so an expiry near the front is never used
+    /// twice (R3). No push repeats a far expiry, so the waiter ttl can shrink as the waiter moves
+    /// up.
     pub(crate) fn next_expiry(&mut self, millis: u64, listens: bool, is_far: bool) -> u64 {
         if is_far {
             return millis.next_multiple_of(4) + 2 + u64::from(listens);
@@ -140,7 +146,7 @@ impl Vote {
         self.last_near_expiry + u64::from(listens)
     }
 
-    /// Whether the node's last answer was that the request has no vote.
+    /// Whether the node's last reply was that the request has no vote.
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self.standing, Standing::Waiting { .. } | Standing::Gone)
     }
@@ -162,7 +168,8 @@ impl Vote {
         }
     }
 
-    /// Makes the node due, and forgets its last failure, which says nothing about the next answer.
+    /// Schedules a command to the node at once, and clears the last failure, which says nothing
+    /// about the next reply.
     pub(crate) fn ask_again(&mut self) {
         (self.is_prompted, self.failure) = (true, None);
     }
@@ -179,7 +186,7 @@ impl Vote {
         }
     }
 
-    /// Records a command. Whatever it gives the request on the node is over by `expires`.
+    /// Records a command. Any vote or place that it creates ends by `expires`.
     pub(crate) fn send(&mut self, sent: Sent, expires: Time) {
         match (sent.op, &self.standing) {
             // The first release may have run.
@@ -187,13 +194,14 @@ impl Vote {
                 self.standing = Standing::Releasing { must_find: false };
             }
             (Op::Release, _) => {
-                // A vote that counts may be gone: a restarted node has forgotten it, or it expires on the release's way.
+                // Even a valid vote may be gone: a restarted node may have forgotten it, or it may
+                // expire while the release is in flight.
                 let may_be_gone = |it: Validity| sent.at < sent.grace_end || it.until < sent.ends;
                 let is_excused = self.validity(sent.at).is_some_and(may_be_gone);
                 self.standing = Standing::Releasing { must_find: !is_excused };
                 self.validity = None;
             }
-            // `give_back` has already ended the trust.
+            // `give_back` has already ended the validity.
             (Op::GiveBack, _) | (_, Standing::Releasing { .. } | Standing::Released { .. }) => {
                 self.standing = Standing::Unknown;
             }
@@ -204,7 +212,7 @@ impl Vote {
         self.pace = self.pace.max(sent.at).plus(PAUSE);
     }
 
-    /// Ends the open call with its answer.
+    /// Ends the open call with its reply.
     pub(crate) fn on_reply(&mut self, reply: &Reply, now: Time, timing: &Timing) {
         let Some(last) = self.last else { return };
         let was_pushed = std::mem::take(&mut self.call) == Call::Pushed;
@@ -215,7 +223,7 @@ impl Vote {
         }
         self.standing = match *reply {
             Reply::Voted { counter, .. } => return self.on_voted(counter, last.ttl, now, timing),
-            // The push came later than this answer, and overtook it.
+            // The node sent the push after this reply, but the push overtook it.
             Reply::Waiting { .. } if was_pushed => return,
             Reply::Waiting { number, ahead, blocked_for, ref in_front } => {
                 if ahead.is_none() {
@@ -231,8 +239,9 @@ impl Vote {
                 Standing::Released { was_missing: must_find && !found }
             }
         };
-        // Nobody else counts this node before its grace ends, so a vote that it has forgotten is good until then (R6).
-        // Usually that time is long past, and the trust ends at once.
+        // No other client counts this node before its grace ends, so a vote that the node has
+        // forgotten stays valid until then (R6). Usually the grace is long past, and the validity
+        // ends at once.
         if let Some(validity) = &mut self.validity {
             validity.until = validity.until.min(last.grace_end);
         }
@@ -240,7 +249,8 @@ impl Vote {
 
     /// Records that the open call has failed.
     pub(crate) fn on_error(&mut self, error: NodeError) {
-        // A command that was refused has left nothing to release. A bare `ERR` may be a proxy's timeout, though.
+        // A command that was refused has left nothing to release. A bare `ERR` may be a proxy's
+        // timeout, though.
         let has_not_run = match &error {
             NodeError::Refused(code) => code != "ERR",
             error => *error == NodeError::Late,
@@ -248,14 +258,16 @@ impl Vote {
         if let (true, Some(last)) = (has_not_run, self.last) {
             self.expires = last.expires_before;
         }
-        // A node whose key has never been a lock has nothing to release, and would refuse that for a whole lease period.
+        // If the key has never been a lock, there is nothing to release, and the node would refuse
+        // every retry for a whole lease period.
         let is_release = self.last.is_some_and(|last| last.op == Op::Release);
         if is_release && error == NodeError::NotALock && self.replied_at == Time::ORIGIN {
             self.expires = Time::ORIGIN;
         }
         let is_reply = has_not_run || error == NodeError::NotALock;
         self.call = if is_reply { Call::Replied } else { Call::Lost };
-        // The reading of the node's clock may have been old. The answer has brought a new one.
+        // The reading of the node's clock may have been stale, so retry with the one from this
+        // reply.
         let is_first_late = error == NodeError::Late && !self.was_late;
         self.was_late = error == NodeError::Late;
         if is_first_late {
@@ -265,7 +277,8 @@ impl Vote {
         }
     }
 
-    /// Handles a push that came over the connection `epoch`. A handed vote lasts for `period` (R3).
+    /// Handles a push that came over the connection `epoch`. A vote from a handoff lasts for
+    /// `period` (R3).
     pub(crate) fn on_push(
         &mut self,
         push: Push,
@@ -281,7 +294,8 @@ impl Vote {
                 *ahead = 0;
             }
         }
-        // Any other push concerns an earlier command, and the answer to the last one tells more.
+        // Any other push concerns an earlier command, and the reply to the last command supersedes
+        // it.
         let is_reply = |last: &Sent| (last.expiry, last.epoch) == (push.expiry, epoch);
         let Some(last) = self.last.filter(is_reply) else { return };
         if self.call == Call::Open {
@@ -291,7 +305,7 @@ impl Vote {
         self.on_voted(push.counter, period, now, timing);
     }
 
-    /// Handles the answer "voted" to the last command, for a vote of `ttl`.
+    /// Handles the reply "voted" to the last command, for a vote of `ttl`.
     fn on_voted(&mut self, counter: u64, ttl: Duration, now: Time, timing: &Timing) {
         let Some(last) = self.last else { return };
         let since = match self.standing {
@@ -300,7 +314,7 @@ impl Vote {
             _ => now,
         };
         (self.standing, self.known_as_of) = (Standing::Voted { counter, since, ttl }, last.at);
-        // A vote counts if it continues one that still counts, or if it was asked for after the grace (R6).
+        // A vote is valid if it continues a valid one, or if it was requested after the grace (R6).
         let until = last.at.plus(timing.validity(ttl));
         self.validity = match self.validity(now) {
             Some(Validity { until: old, first, seen }) => {

@@ -1,24 +1,28 @@
--- Runs the commands of one call, in order. A call that arrives after its deadline does nothing (R1, S4).
+-- Runs the commands of one call, in order. A call that arrives after its deadline does nothing (R1,
+-- S4).
 --
 -- KEYS    four for each command; see common.lua. In a cluster, one more follows, which is not used.
 -- ARGV    the deadline, and then these for each command:
 --           name    one of COMMANDS
---           id
---           number  the ticket number, or '' before the request has one
---           floor   the counter is raised to this: the higher of the number and the fencing token (R8)
---           hint    us; the least value of the counter after a ticket or a vote (R8)
---           ttl     ms; how long the vote is to last
---           expiry   when the request's place is to end (R3)
+--           id      the request's holder id
+--           number  the ticket, or '' before the request has one
+--           floor   the counter is raised to this: the higher of the ticket and the token (R8)
+--           hint    in microseconds; the counter's minimum after a ticket or a vote (R8)
+--           ttl     in ms; the duration of the vote
+--           expiry  when the request's place ends (R3)
 --           since   for a permit's scan, a time before the scan began; or else ''
--- answer  {clock, one answer for each command}, or only {clock} after the deadline. An answer is one of these:
+-- reply   {clock, one reply for each command}, or only {clock} after the deadline.
+--         A command's reply is one of these:
 --           {'voted', counter, 1 if the request is outranked or else 0, list}
---           {'waiting', number, waiters ahead, ms until what is in the way expires, list, {earlier waiters}}
---           {'refused', proposed number, ms until what is in the way expires, list}
+--           {'waiting', ticket, waiters ahead, ms blocked, list, {earlier waiters}}
+--           {'refused', proposed ticket, ms blocked, list}
 --           {'gone'} or {'revoked'}
 --           {'released', 1 if the request had a vote or a place or else 0}
 --           {'error', message}; the other commands still run
---         A list names the owners of the votes. It is 0 if there is none, or n for the list of the nth answer.
--- pushes  '<expiry> <counter> <id>' announces a vote (R3). '0 <counter> <id>' prompts the request to ask.
+--         `ms blocked` is the time until whatever blocks the request expires.
+--         `list` names the owners of the votes. 0 means no list, and n means the nth reply's list.
+-- pushes  '<expiry> <counter> <id>' announces a vote (R3).
+--         '0 <counter> <id>' prompts the request to query the node.
 
 local COMMANDS = {
   enqueue = enqueue, try = enqueue, ['give back'] = enqueue, confirm = confirm, repair = confirm, release = release,

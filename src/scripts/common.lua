@@ -1,23 +1,27 @@
--- What the scripts share: the clock, the counter, and the queue. This file only reads the clock and defines functions.
+-- What the scripts share: the clock, the counter, and the queue. This file only reads the clock and
+-- defines functions.
 --
--- The script for requests is common.lua, locks.lua, permits.lua, enqueue.lua, confirm.lua, release.lua and batch.lua,
--- in this order. The operators' scripts, inspect.lua and revoke.lua, each follow the first three.
+-- The script for requests is common.lua, locks.lua, permits.lua, enqueue.lua, confirm.lua,
+-- release.lua and batch.lua, in this order. The operators' scripts, inspect.lua and revoke.lua,
+-- each follow the first three.
 --
 -- A lock or a semaphore has four keys. Numbers are decimal, and times are ms on this node's clock.
 --   key      a lock's plain Redlock key (locks.lua), or a semaphore's totals (permits.lua)
---   queue    sorted set: id -> ticket number
---   waiters  sorted set: id -> its expiry, the time at which its place ends. A shared vote has a negative score
---            instead: minus the time at which the vote ends.
---   counter  the source of ticket numbers and fencing tokens
+--   queue    sorted set: id -> ticket
+--   waiters  sorted set: id -> its expiry, the time at which its place ends. A shared vote has a
+--            negative score instead: minus the time at which the vote ends.
+--   counter  the source of tickets and fencing tokens
 --
--- An id is <uuid>:<client>:<lease period>:<client name>:<unix ms>. A reader's id goes on with ':shared', and a permit's with
--- ':<weight>/<limit>'. The client's channel is 'redlock-fifo:<client>'.
+-- An id is <uuid>:<client>:<lease period>:<client name>:<unix ms>, followed by ':shared' for a
+-- reader and by ':<weight>/<limit>' for a permit. The client's channel is 'redlock-fifo:<client>'.
 --
--- The two lowest bits of an expiry are flags. 1 says that the client listens to its channel on this node (R4). 2 says that
--- the waiter was far from the front, so it seldom asks and must be prompted (R13).
+-- The two lowest bits of an expiry are flags. 1 means that the client listens to its channel on
+-- this node (R4). 2 means that the waiter was far from the front, so it seldom polls and must be
+-- prompted (R13).
 --
--- Redis skips its memory check once a script has written. Whatever keeps an existing lease or place alive therefore
--- begins with a write that needs no memory, so that it still works on a full server (L6, F2).
+-- Redis skips its memory check once a script has written. Whatever keeps an existing lease or place
+-- alive therefore begins with a write that needs no memory, so that it still works on a full
+-- server (L6, F2).
 
 local time = redis.call('TIME')
 local micros = time[1] * 1000000 + time[2]
@@ -25,13 +29,14 @@ local now = math.floor(micros / 1000)
 
 local MINUTE = 60000
 
--- In `waiters`, this prefix and an id mark a lease that an operator has revoked.
+-- In `waiters`, this prefix and an id identify a lease that an operator has revoked.
 local REVOKED = 'revoked:'
 
 -- A whole number as text. Lua's own conversion keeps only 14 digits, and a counter has 16.
 local function digits(number) return string.format('%.0f', number) end
 
--- Reads the state of the four keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages their votes.
+-- Reads the state of the four keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages
+-- their votes.
 local function open(first, kind)
   local key, queue, waiters, counter = unpack(KEYS, first, first + 3)
   local lock = { key = key, queue = queue, waiters = waiters, counter_key = counter, kind = kind, pushes = {} }
@@ -42,7 +47,8 @@ end
 -- A write that changes nothing and needs no memory; see the end of the header.
 local function skip_memory_check(lock) redis.call('ZREM', lock.waiters, '') end
 
--- Makes a sorted set last until `ends` or longer. Giving it twice the time saves the write on most calls.
+-- Makes a sorted set last until `ends` or longer. Giving it twice the time saves the write on most
+-- calls.
 local function keep_until(set, ends)
   local left = math.max(ends - now, 100)
   if redis.call('PTTL', set) <= left then redis.call('PEXPIRE', set, digits(2 * left)) end
@@ -56,8 +62,8 @@ local function read_counter(lock)
   return lock.counter
 end
 
--- Raises the counter to `least` if it is lower, and returns it. The key lasts until the clock is a minute past its
--- value, so a counter that has expired starts again above that value (S2).
+-- Raises the counter to `least` if it is lower, and returns it. The key lasts until the clock is a
+-- minute past its value, so a counter that has expired starts again above that value (S2).
 local function raise_counter(lock, least)
   if least > read_counter(lock) then
     lock.counter = least
@@ -66,7 +72,8 @@ local function raise_counter(lock, least)
   return lock.counter
 end
 
--- Counts a ticket or a vote. The hint is a little ahead of every node's clock, so all nodes reach the same value.
+-- Advances the counter for a ticket or a vote. The hint is a little ahead of every node's clock, so
+-- all nodes reach the same value.
 local function count(lock, hint) return raise_counter(lock, math.max(read_counter(lock) + 1, micros + 1, hint)) end
 
 ---- Shared votes, which readers and permits have
@@ -89,10 +96,12 @@ end
 
 ---- The queue (F1, F2, F3)
 
--- How many more waiters this call may examine. Long queues must not block the server, so later calls do the rest.
+-- How many more waiters this call may examine. Long queues must not block the server, so later
+-- calls do the rest.
 local budget = 1000
 
--- The budget for one queue. Each line gets a minimum, however much the earlier lines of the batch have used.
+-- The budget for one queue. Each queue gets a minimum, however much the earlier queues of the batch
+-- have used.
 local function queue_budget() return math.max(budget, 64) end
 
 local function head_of(lock) return redis.call('ZRANGE', lock.queue, 0, 0)[1] end
@@ -125,21 +134,23 @@ end
 
 local function channel_of(id) return 'redlock-fifo:' .. (string.match(id, '^[%x-]+:(%x+):') or '') end
 
--- Queues a message to the client of `id`. The expiry 0 only prompts it to ask.
+-- Queues a message to the client of `id`. An expiry of 0 only prompts the request to query the
+-- node.
 local function push(lock, id, expiry, counter)
   lock.pushes[#lock.pushes + 1] = { channel_of(id), digits(expiry) .. ' ' .. digits(counter) .. ' ' .. id }
 end
 
--- Whether a waiter's place has ended, or its client no longer listens. PUBLISH would also count pattern subscribers.
--- If the user may not count subscribers, the waiter stays.
+-- Whether a waiter's place has ended, or its client no longer listens. PUBLISH would also count
+-- pattern subscribers. If the user may not count subscribers, the waiter stays.
 local function has_gone(id, expiry)
   return expiry <= now or expiry % 2 == 1 and redis.pcall('PUBSUB', 'NUMSUB', channel_of(id))[2] == 0
 end
 
 local function is_far(expiry) return expiry % 4 >= 2 end
 
--- Serves the queue in order while there is room: each waiter gets a vote of its lease period, and a push. It never skips a
--- waiter that is still there (F1). `caller` gets no push, and counts as there. Returns whether `caller` was served.
+-- Serves the queue in order while there is room: each waiter gets a vote for its lease period, and
+-- a push. It never skips a waiter that is still present (F1). `caller` gets no push, and counts as
+-- present. Returns whether `caller` was served.
 local function hand_off(lock, hint, caller)
   local counter, has_served_caller = nil, false
   for _ = 1, queue_budget() do
@@ -147,7 +158,8 @@ local function hand_off(lock, hint, caller)
     if not head then return has_served_caller end
     local expiry = expiry_of(lock, head)
     if not lock.kind.has_room(lock, head) then
-      -- The first waiter must know that it is, because it polls in case the holder dies (L2).
+      -- The first waiter must learn that it is first, because it polls in case the holder
+      -- dies (L2).
       if is_far(expiry) and head ~= caller then push(lock, head, 0, 0) end
       return has_served_caller
     end
@@ -159,13 +171,14 @@ local function hand_off(lock, hint, caller)
       if head == caller then has_served_caller = true else push(lock, head, is_far(expiry) and 0 or expiry, counter) end
     end
   end
-  -- The budget is used up. The next waiter's own call goes on from here.
+  -- The budget is used up. The next waiter's own call continues the handoff.
   local head = head_of(lock)
   if head then push(lock, head, 0, 0) end
   return has_served_caller
 end
 
--- Stores what has changed, and then publishes. A script that fails is not rolled back, so the order matters.
+-- Stores what has changed, and then publishes. A script that fails is not rolled back, so the order
+-- matters.
 local function close(lock)
   lock.kind.save(lock)
   for _, message in ipairs(lock.pushes) do redis.pcall('PUBLISH', message[1], message[2]) end

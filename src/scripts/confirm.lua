@@ -1,12 +1,12 @@
--- The commands of a holder (R7); batch.lua lists their arguments and answers.
+-- The commands of a holder (R7); batch.lua lists their arguments and replies.
 --
 --   confirm  Prolongs the vote. It never shortens a vote, and never creates one.
 --   repair   The same, but restores the vote on a node that forgot it or gave it to a waiter.
 --
 -- Upholds S2, S4, L5, L6.
 
--- Puts the holder first in the queue, and prompts the requests that have votes. They learn that they are outranked, and give
--- the votes back (R2).
+-- Puts the holder first in the queue, and prompts the requests that have votes. They learn that
+-- they are outranked, and give the votes back (R2).
 local function ask_back(lock, command)
   raise_counter(lock, command.floor)
   keep_place(lock, command.id, 0, command.expiry)
@@ -23,8 +23,8 @@ local function confirm(lock, command)
   if expiry_of(lock, REVOKED .. id) > now then return { 'revoked' } end
   if command.name == 'confirm' then return { 'gone' } end
 
-  -- A reader joins the other readers even if a writer is waiting. A permit may overfill the node; the requests that
-  -- have votes there but no permit then give their votes back.
+  -- A reader joins the other readers even if a writer is waiting. A permit may overfill the node;
+  -- the requests that have votes there but no permit then give their votes back.
   if kind == locks and not locks.has_room(lock, id) then return ask_back(lock, command) end
   remove_place(lock, id)
   count(lock, command.hint)

@@ -1,20 +1,23 @@
--- The commands of a request that is not yet the holder; batch.lua lists their arguments and answers.
+-- The commands of a request that is not yet the holder; batch.lua lists their arguments and
+-- replies.
 --
---   enqueue    Asks for the vote, or else for a place in the queue. This is the first round, the write-back of the agreed
---              number, the keep-alive, and with `since` a permit's scan.
---   try        The same, but a refusal says what is in the way. A lock's first round gets no place (R11).
+--   enqueue    Requests the vote, or else a place in the queue. This is the first round, the
+--              write-back of the agreed ticket, the keep-alive, and with `since` a permit's scan.
+--   try        The same, but a refusal reports what blocks the request. A lock's first round gets
+--              no place (R11).
 --   give back  Removes the request's vote, and then enqueues (R2).
 --
 -- Upholds F1, F2, F3, F4, F5, F7, S4, S7, S8.
 
--- The most earlier waiters that a try for permits is told of.
+-- The maximum number of earlier waiters in the reply to a try for permits.
 local MOST_LISTED = 64
 
--- What a try for a lock is told is in its way. Another client's value may be of any length.
+-- The name under which a try for a lock sees what blocks it. Another client's value may be of any
+-- length.
 local function name_of(owner) return owner and string.sub(owner, 1, 64) or 'a queue' end
 
--- Whether the head of the queue comes before the ticket `number` of `id`. Ties are broken as in a sorted set, by the
--- bytes of the ids; Lua's `<` would use the server's locale.
+-- Whether the head of the queue comes before the ticket `number` of `id`. Ties are broken as in a
+-- sorted set, by the bytes of the ids; Lua's `<` would use the server's locale.
 local function is_behind_head(lock, id, number)
   local head, score = unpack(redis.call('ZRANGE', lock.queue, 0, 0, 'WITHSCORES'))
   if not head then return false end
@@ -26,32 +29,35 @@ local function is_behind_head(lock, id, number)
   return #head < #id
 end
 
--- For each semaphore, the index of the answer in this call that lists its votes.
+-- For each semaphore, the index of the reply in this call that lists its votes.
 local listed_by = {}
 
--- The ids that have a semaphore's votes. A list can be long, so later answers of the call refer to the first.
+-- The ids that have a semaphore's votes. A list can be long, so later replies of the call refer to
+-- the first.
 local function list_votes(lock, command)
   if listed_by[lock.key] then return listed_by[lock.key] end
   listed_by[lock.key] = command.index
   return shared_votes(lock, -1)
 end
 
--- The counter is raised to the clock, which after a grace is above every token that the node has forgotten (R8).
+-- The counter is raised to the clock, which after a grace is above every token that the node has
+-- forgotten (R8).
 local function voted(lock, command, is_outranked, owners)
   return { 'voted', raise_counter(lock, math.max(command.floor, micros)), is_outranked and 1 or 0, owners or 0 }
 end
 
--- The answer to a request that already had the vote.
+-- The reply to a request that already had the vote.
 local function still_voted(lock, command)
   local is_outranked = command.number and is_behind_head(lock, command.id, command.number)
   if lock.kind ~= permits then return voted(lock, command, is_outranked) end
-  -- A vote that lapsed during the scan may be a holder's, so the list would prove nothing. The node forgets a lapse
-  -- after a minute.
+  -- A vote that lapsed during the scan may be a holder's, so the list would prove nothing. The node
+  -- forgets a lapse after a minute.
   local may_list = command.since and math.max(lock.lapsed, now - MINUTE) <= command.since
   return voted(lock, command, is_outranked or lock.used > lock.limit, may_list and list_votes(lock, command))
 end
 
--- The answer to a request that has a place. If there is room for it, the head is in its way, and may be dead (F3).
+-- The reply to a request that has a place. If there is room for it, it is blocked by the head of
+-- the queue, which may be dead (F3).
 local function waiting(lock, command, number)
   local ahead, blocked_for = redis.call('ZRANK', lock.queue, command.id), lock.kind.time_left(lock)
   if lock.kind.has_room(lock, command.id) then
@@ -74,7 +80,7 @@ local function enqueue(lock, command)
   local has_queue = head_of(lock)
   if has_queue then
     drop_ended_places(lock)
-    -- A first round that is sent again keeps the number that it already has.
+    -- A first round that is sent again keeps the ticket that it already has.
     number = number or tonumber(redis.call('ZSCORE', lock.queue, id))
   end
   if not number then

@@ -3,9 +3,9 @@
 -- KEYS    its four keys; see common.lua
 -- ARGV    most          how many shared votes, and how many waiters, to list at most
 --         is_semaphore  1 or 0
--- answer  {clock, {'report', the writer's id or '', its ms left, waiters in all, shared, line}}
+-- reply   {clock, {'report', the writer's id or '', its ms left, waiters in all, shared, queued}}
 --           shared  {id, ms left} for each shared vote, the longest first
---           line    {id, number, ms left of its place} for each waiter, in order
+--           queued  {id, ticket, ms left of its place} for each waiter, in order
 
 local most, is_semaphore = tonumber(ARGV[1]), ARGV[2] == '1'
 local lock = { key = KEYS[1], queue = KEYS[2], waiters = KEYS[3] }

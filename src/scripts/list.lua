@@ -1,13 +1,13 @@
 -- Lists one page of the names that have a holder or waiters. Changes nothing.
 --
--- Names are found by their counters, so a lock is listed only if a client of this crate requested it recently. One call
--- scans about a thousand keys.
+-- Names are found by their counters, so a lock is listed only if a client of this crate requested
+-- it recently. One call scans about a thousand keys.
 --
 -- KEYS    none
--- ARGV    cursor  0 at first, then the one from the last answer
+-- ARGV    cursor  0 at first, then the one from the last reply
 --         prefix  the prefix of the lock keys
---         tag     in a cluster: what every key has in front of that
--- answer  {clock in ms, {'page', the next cursor or '0' at the end, {each lock key}}}
+--         tag     in a cluster: the hash tag that precedes the prefix in every key
+-- reply   {clock in ms, {'page', the next cursor or '0' at the end, {each lock key}}}
 --         {clock in ms, {'forbidden'}} if the user may not run SCAN
 
 local cursor, prefix, tag = ARGV[1], ARGV[2], ARGV[3] or ''

@@ -1,7 +1,9 @@
--- The votes of a lock: one writer, or any number of readers (S1, S6). permits.lua has the same functions.
+-- The votes of a lock: one writer, or any number of readers (S1, S6). permits.lua has the same
+-- functions.
 --
--- The key is a plain Redlock key. Its value is the writer's id, or SHARED while readers have votes. It then expires
--- with the longest of their votes, so that a writer or a plain `SET NX` finds it taken.
+-- The key is a plain Redlock key. Its value is the writer's id, or SHARED while readers have votes.
+-- In that case the key expires with the longest of their votes, so that a writer or a plain
+-- `SET NX` finds it taken.
 
 local SHARED = 'redlock-fifo:shared'
 

@@ -1,11 +1,14 @@
--- The votes of a semaphore: shared votes with weights (S8). locks.lua has the same functions, and describes them.
+-- The votes of a semaphore: shared votes with weights (S8). locks.lua has the same functions, and
+-- describes them.
 --
 -- The key holds four numbers:
 --   used    the weight of all votes
---   limit   that of the last request served
+--   limit   the limit of the last request served
 --   lapsed  the latest end of a vote that expired instead of being released
 --   ends    the latest end of any vote
--- It lasts until a minute after `ends`, and `waiters` lasts longer, so no vote vanishes without lowering `used`.
+--
+-- The key lasts until a minute after `ends`, and `waiters` lasts longer, so no vote vanishes
+-- without lowering `used`.
 
 local permits = {}
 
@@ -70,5 +73,6 @@ function permits.save(lock)
   keep_until(lock.waiters, ends + 1000)
 end
 
--- The functions that manage the votes of `id`. Looking for the slash is much cheaper than a match that fails.
+-- The functions that manage the votes of `id`. Looking for the slash is much cheaper than a match
+-- that fails.
 local function kind_of(id) return string.find(id, '/', 1, true) and weight_and_limit(id) and permits or locks end

@@ -1,5 +1,5 @@
--- The command `release`: removes a request's vote or place, and passes the lock on. batch.lua lists its arguments and
--- answers.
+-- The command `release`: removes a request's vote or place, and passes the lock on. batch.lua lists
+-- its arguments and replies.
 --
 -- Upholds S4, C1, C3.
 

@@ -1,13 +1,14 @@
--- Takes a vote away from one holder, and from nobody else.
+-- Revokes the vote of one holder, and no other vote.
 --
--- Either deletes the vote, or gives the rest of it to a placeholder. The placeholder keeps the lock taken until the
--- holder must have noticed (S1). A mark tells the holder what happened, and keeps it from repairing the vote.
+-- Either deletes the vote, or gives the rest of it to a placeholder. The placeholder keeps the lock
+-- taken until the holder must have noticed (S1). An entry in `waiters` reports the revocation to
+-- the holder, and keeps it from repairing the vote.
 --
 -- KEYS    the four keys of the lock or semaphore; see common.lua
--- ARGV    id            the holder's, or SHARED for all readers
+-- ARGV    id            the holder's id, or SHARED for all readers
 --         at_once       1 to delete the vote
 --         is_semaphore  1 or 0
--- answer  {clock, {'released', 1 if the holder had this node's vote or else 0}}
+-- reply   {clock, {'released', 1 if the holder had this node's vote or else 0}}
 
 local PLACEHOLDER = 'taken away'
 

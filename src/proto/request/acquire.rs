@@ -29,12 +29,13 @@ impl Wait {
     pub(crate) const ONE_ATTEMPT: Self = Self::AtMost(Duration::ZERO);
 }
 
-/// The one limit on a wait, whatever is in the way.
+/// The time limit of a wait, regardless of what blocks the request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limit {
     pub(crate) wait: Wait,
     pub(crate) since: Time,
-    /// Whether the call as a whole is a single attempt. A call for several names begins with tries even if it is not.
+    /// Whether the call as a whole is a single attempt. A call for several names begins with tries
+    /// even if it is not.
     pub(crate) is_attempt: bool,
 }
 
@@ -55,8 +56,9 @@ impl Limit {
 }
 
 impl Request {
-    /// Makes the request the holder if its turn has come, and returns the fencing token. Without `hold`, no guard gets the
-    /// lease yet. A try fails with `TimedOut` if another request is in its way.
+    /// Makes the request the holder if its turn has come, and returns the fencing token. Without
+    /// `hold`, no guard gets the lease yet. A try fails with `TimedOut` if another request blocks
+    /// it.
     pub(crate) fn poll_acquire(
         &mut self,
         limit: Limit,
@@ -71,7 +73,7 @@ impl Request {
         let is_over = end <= cx.now;
         let is_fatal = |error: &NodeError| self.is_try || is_over || error.is_lasting();
         let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
-        // A try says that the lock is taken only if it has seen another request.
+        // A try reports that the lock is taken only if it has seen another request.
         let is_unknown = is_over && self.is_try && !self.has_seen_rival_since(Time::ORIGIN);
         Step::Ready(Err(match self.ended() {
             Some(End::NotFree) => self.timed_out(limit, cx),
@@ -84,7 +86,8 @@ impl Request {
         }))
     }
 
-    /// Whether a quorum has recorded the ticket. Fails if `most` waiters or more are ahead, or too few nodes answer.
+    /// Whether a quorum has recorded the ticket. Fails if `most` waiters or more are ahead, or too
+    /// few nodes reply.
     pub(crate) fn poll_enqueue(&mut self, limit: Limit, most: u64, cx: Cx<'_>) -> Polled<()> {
         self.attend(cx.now);
         let (end, tally) = (self.gives_up_at(limit, cx), self.record_tally(cx));
@@ -100,7 +103,7 @@ impl Request {
         })
     }
 
-    /// Makes the request ask as often as the first waiter does.
+    /// Makes the request poll as often as the first waiter does.
     pub(crate) fn follow(&mut self) {
         self.is_followed = true;
     }
@@ -110,15 +113,16 @@ impl Request {
         self.is_foremost = true;
     }
 
-    /// Notes that the caller is polled. A request that stood aside for lack of that comes back with its number (C4).
+    /// Notes that the caller is polling. A request that stood aside because it was not polled
+    /// rejoins the queue with its ticket (C4).
     fn attend(&mut self, now: Time) {
         if self.phase == Phase::Aside(Aside::Unpolled) {
             (self.phase, self.moved) = (WAITING, now);
         }
     }
 
-    /// Makes the request the holder if its turn has come, and returns the fencing token. Without `hold`, no guard gets the
-    /// lease yet, and it is renewed until then.
+    /// Makes the request the holder if its turn has come, and returns the fencing token. Without
+    /// `hold`, no guard gets the lease yet, and it is renewed until then.
     fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
         let token = self.fresh_grant(cx)?;
         let (now, ttl) = (cx.now, self.ttl);
@@ -139,7 +143,8 @@ impl Request {
         }
         for vote in &mut self.votes {
             vote.is_prompted &= !matches!(vote.standing, Standing::Waiting { .. });
-            // A holder gives nothing back, but must ask before it counts that vote again.
+            // A holder gives nothing back, but must query the node before it counts that vote
+            // again.
             if vote.standing == Standing::Outranked {
                 vote.standing = Standing::Unknown;
             }
@@ -148,20 +153,23 @@ impl Request {
         Some(token)
     }
 
-    /// The fencing token, if the request may become the holder: a quorum of its votes count and have the token (R9).
+    /// The fencing token, if the request may become the holder: a quorum of its votes are valid and
+    /// have the token (R9).
     pub(super) fn grant(&self, now: Time) -> Option<u64> {
         let Phase::Waiting { scan, .. } = &self.phase else { return None };
         let has_room = || scan.as_ref().is_some_and(|scan| scan.has_room(self.listed()));
         self.token(now).filter(|_| !self.needs_scan() || has_room())
     }
 
-    /// Like `grant`, but only while half of the validity is left. After a pause, the next answers bring that back.
+    /// Like `grant`, but only while half of the validity is left. After a pause, the next replies
+    /// restore the validity.
     pub(super) fn fresh_grant(&self, cx: Cx<'_>) -> Option<u64> {
         let least = cx.now.plus(cx.timing.least_validity(self.ttl));
         self.grant(cx.now).filter(|_| self.valid_until(cx.now) >= Some(least))
     }
 
-    /// The lowest value that a quorum's counters have reached, and had not passed when their votes began to count (R9).
+    /// The lowest value that a quorum's counters have reached, and had not passed when their votes
+    /// became valid (R9).
     fn token(&self, now: Time) -> Option<u64> {
         let is_agreed = |token: &u64| {
             let has_it =
@@ -171,8 +179,9 @@ impl Request {
         self.valid(now).map(|validity| validity.first).filter(is_agreed).min()
     }
 
-    /// What every command raises the node's counter to (R8). If a quorum of votes has no token, that is the highest of
-    /// their counters: any quorum can agree on it, whichever node fails meanwhile.
+    /// The value to which every command raises the node's counter (R8). If a quorum of votes has no
+    /// common token, this is the highest of their counters: any quorum can agree on it, whichever
+    /// node fails meanwhile.
     pub(super) fn floor(&self, now: Time) -> u64 {
         let highest =
             || self.valid_until(now).and(self.valid(now).map(|validity| validity.first).max());
@@ -183,7 +192,8 @@ impl Request {
         self.number.max(token).unwrap_or(0)
     }
 
-    /// Once a quorum has recorded the ticket, how many waiters that quorum shows ahead of it (F1, R10).
+    /// Once a quorum has recorded the ticket, how many waiters that quorum shows ahead of it (F1,
+    /// R10).
     pub(crate) fn recorded(&self) -> Option<u64> {
         self.quorum().reached(
             self.votes.iter().filter(|vote| self.is_recorded(vote)).filter_map(Vote::ahead),
@@ -238,16 +248,18 @@ impl Request {
         self.stalls_at(without_moving, cx).min(time_limit.deadline())
     }
 
-    /// When the request will have waited for `without_moving` at one position. A try has a limit of its own (R11).
+    /// When the request will have waited for `without_moving` at one position. A try has a limit of
+    /// its own (R11).
     ///
-    /// What the request knows of the queue may be older than its limit. On reaching the limit it therefore asks all nodes
-    /// again, and gives up if their answers show that it is still stuck (R2). Without a quorum, it gives up once the
-    /// outage itself has lasted as long as the limit.
+    /// The request's view of the queue may be stale. At its time limit the request therefore
+    /// queries all nodes again, and gives up if their replies show that it is still stuck (R2).
+    /// Without a quorum, it gives up once the outage itself has lasted as long as the limit.
     fn stalls_at(&mut self, without_moving: Duration, cx: Cx<'_>) -> Time {
         let Cx { now, nodes, timing, driver_ran } = cx;
         self.note_outage(cx);
         let limit = if self.is_try { timing.try_limit() } else { without_moving };
-        // A waiter sits out a grace. A try does not wait for a rival that does so.
+        // A grace does not count against a waiter's time limit. It does count for a try, which must
+        // not wait behind such a waiter.
         let paused_until = if self.is_try { Time::ORIGIN } else { nodes.paused_until() };
         let end = self.moved.max(paused_until).plus(limit);
         if now < end {
@@ -260,7 +272,7 @@ impl Request {
         match self.outage {
             _ if self.is_stuck() => end,
             Some((began, seen)) if seen >= now.min(began.plus(limit)) => began.plus(limit),
-            // The answers will come or time out, provided that the driver runs.
+            // The replies will come or time out, provided that the driver runs.
             _ => self
                 .checked
                 .unwrap_or(now)
@@ -269,23 +281,24 @@ impl Request {
         }
     }
 
-    /// Records whether the request is without a quorum. An outage ends when a quorum has answered.
+    /// Records whether the request is without a quorum. An outage ends when a quorum has replied.
     pub(super) fn note_outage(&mut self, cx: Cx<'_>) {
         let known_as_of = self.known_as_of();
         self.outage = self.outage.filter(|(began, _)| *began >= known_as_of);
         if self.is_cut_off(cx) {
-            // A silent node is found out only after a timeout.
+            // A silent node is detected only after a timeout.
             let noticed = cx.now.minus(cx.timing.timeout(self.ttl)).max(known_as_of);
             self.outage = Some((self.outage.map_or(noticed, |(began, _)| began), cx.now));
         }
     }
 
-    /// Whether a quorum has answered since the request reached its limit, and another request is still in the way.
+    /// Whether a quorum has replied since the request reached its limit, and another request still
+    /// blocks it.
     pub(super) fn is_stuck(&self) -> bool {
         self.checked.is_some_and(|at| self.known_as_of() >= at && self.has_seen_rival_since(at))
     }
 
-    /// Whether an answer to a command sent at `time` or later has shown another request in the way.
+    /// Whether a reply to a command sent at `time` or later has shown another request in the way.
     fn has_seen_rival_since(&self, time: Time) -> bool {
         let shows_rival = |vote: &Vote| vote.is_denied() && vote.known_as_of >= time;
         self.votes.iter().any(shows_rival)
@@ -302,7 +315,7 @@ impl Request {
         ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(limit.since) }.into()
     }
 
-    /// The time left on whatever is in the way, as the nodes last reported it.
+    /// The time left on whatever blocks the request, as the nodes last reported it.
     fn blocked_for(&self, now: Time) -> Option<Duration> {
         let left = self.votes.iter().filter_map(|vote| match vote.standing {
             Standing::Waiting { blocked_until, .. } => Some(blocked_until.since(now)),

@@ -26,7 +26,7 @@ impl Request {
             Ok(reply) => self.on_answer(node, reply, cx),
             Err(error) => self.votes[node].on_error(error),
         }
-        // A connection that fails again and again may be back each time before the caller looks.
+        // A flapping connection may be up again each time the caller polls.
         if self.checked.is_some() {
             self.note_outage(cx);
         }
@@ -40,7 +40,8 @@ impl Request {
         self.handle_timeout(cx);
     }
 
-    /// The node has a new connection. It may have restarted, or dropped the request's place (R4, R7).
+    /// The node has a new connection. It may have restarted, or dropped the request's place (R4,
+    /// R7).
     pub(crate) fn handle_reconnect(&mut self, node: NodeIndex) {
         self.votes[node].ask_again();
     }
@@ -102,7 +103,7 @@ impl Request {
         self.events.push(EventKind::Split);
     }
 
-    /// A node has told the holder that it has no vote (R7).
+    /// Handles a node's reply that the holder has no vote there (R7).
     fn on_denial(&mut self, was_deleted: bool, cx: Cx<'_>) {
         let forgotten = self.count(|vote| vote.is_denied() && vote.validity(cx.now).is_some());
         if self.valid_until(cx.now).is_none() || forgotten >= self.quorum().size() {
@@ -116,8 +117,8 @@ impl Request {
         }
     }
 
-    /// Reports a renewal once a quorum has answered. Each answer may advance the validity slightly, so only an advance
-    /// of half an interval counts.
+    /// Reports a renewal once a quorum has replied. Each reply may advance the validity slightly,
+    /// so only an advance of half an interval counts.
     fn note_renewal(&mut self, before: Option<Time>, cx: Cx<'_>) {
         let after = self.valid_until(cx.now);
         let (Phase::Held(lease), Some(before), Some(after)) = (&mut self.phase, before, after)
@@ -149,8 +150,8 @@ impl Request {
         }
     }
 
-    /// Takes the highest proposal as the ticket, once a quorum has made one. Any later request gets a higher number,
-    /// because its quorum includes a node whose counter has reached ours (F1).
+    /// Takes the highest proposal as the ticket, once a quorum has made one. Any later request gets
+    /// a higher ticket, because its quorum includes a node whose counter has reached ours (F1).
     fn agree(&mut self, cx: Cx<'_>) {
         let proposals = self.votes.iter().filter_map(|vote| match vote.standing {
             Standing::Voted { counter: number, .. } | Standing::Waiting { number, .. } => {
@@ -162,7 +163,7 @@ impl Request {
             return;
         }
         self.number = proposals.max();
-        // The time in the client's own queues does not count as waiting (L1).
+        // Time spent in the driver's send queues does not count as waiting (L1).
         let sent = self.votes.iter().filter_map(|vote| Some(vote.last()?.at));
         self.moved = self.quorum().earliest(sent).unwrap_or(cx.now);
         if cx.nodes.quorum_grace_end() > Some(cx.now) && !cx.nodes.is_starting(cx.now, cx.timing) {
@@ -175,7 +176,8 @@ impl Request {
         }
     }
 
-    /// Notes how many waiters are ahead: the smallest number that a quorum of the nodes does not exceed.
+    /// Notes how many waiters are ahead: the smallest number that a quorum of the nodes does not
+    /// exceed.
     fn move_up(&mut self, now: Time) {
         let has_to_wait = || !self.is_try && self.votes.iter().any(Vote::is_denied);
         if self.number.is_none() || self.position.is_none() && !has_to_wait() {
@@ -192,7 +194,8 @@ impl Request {
         }
     }
 
-    /// Begins, continues or abandons the scan of a request for permits. On a single node, a vote is the permit.
+    /// Begins, continues or abandons the scan of a request for permits. On a single node, a vote is
+    /// the permit.
     fn advance_scan(&mut self, cx: Cx<'_>) {
         let Phase::Waiting { scan, .. } = &self.phase else { return };
         let has_quorum = self.needs_scan() && self.valid_until(cx.now).is_some();
@@ -211,13 +214,15 @@ impl Request {
         }
     }
 
-    /// When the next round of a scan is due; `None` if the scan has passed, or a quorum has yet to answer.
+    /// When the next round of a scan is due; `None` if the scan has passed, or a quorum has yet to
+    /// reply.
     pub(super) fn next_scan(&self, scan: &Scan, cx: Cx<'_>) -> Option<Time> {
         let answered = self.count(|vote| vote.replied_round == self.round);
         if answered < self.quorum().size() || scan.has_room(self.listed()) {
             return None;
         }
-        // Near nodes may answer without lists. A new round would discard the distant lists that are still needed.
+        // Nearby nodes may reply without lists. A new round would discard the lists of distant
+        // nodes, which are still needed.
         let is_complete = answered + self.failing(cx) >= self.votes.len();
         if !is_complete && scan.lists() < self.quorum().size() {
             return None;
@@ -225,7 +230,8 @@ impl Request {
         Some(scan.next_round_at(is_complete).min(scan.began.plus(cx.timing.poll(self.ttl))))
     }
 
-    /// Whether the nodes agree on what is in the way of a try, and that leaves no room (R11).
+    /// Whether the nodes agree on the requests ahead of a try, and those leave no room for
+    /// it (R11).
     fn is_blocked(&self) -> bool {
         let lists = self.votes.iter().filter_map(|vote| match &vote.standing {
             Standing::Waiting { in_front, .. } => in_front.as_ref(),
@@ -238,7 +244,8 @@ impl Request {
         }
     }
 
-    /// If too many nodes are failing, when the waiter will have had no answer from a quorum for a whole place (R2).
+    /// If too many nodes are failing, when the waiter will have had no reply from a quorum for a
+    /// whole waiter ttl (R2).
     pub(super) fn cut_off_at(&self, cx: Cx<'_>) -> Option<Time> {
         if !self.is_cut_off(cx) {
             return None;

@@ -13,7 +13,8 @@ use crate::{
 };
 
 impl Request {
-    /// Whether a quorum has confirmed the lease in `round` or later. Nodes that fail are asked again until `gives_up`.
+    /// Whether a quorum has confirmed the lease in `round` or later. Failed nodes are retried until
+    /// `gives_up`.
     pub(crate) fn poll_confirm(&self, round: u32, gives_up: Time, cx: Cx<'_>) -> Polled<()> {
         let lease_end = self.poll_timeout(cx).unwrap_or(Time::NEVER);
         Step::Ready(match (self.ended(), self.verdict(round, cx)) {
@@ -27,7 +28,8 @@ impl Request {
         })
     }
 
-    /// Gives the lease to a guard, whose options apply from `now` on. Returns false if the request is not the holder.
+    /// Gives the lease to a guard, whose options apply from `now` on. Returns false if the request
+    /// is not the holder.
     pub(crate) fn hold(&mut self, hold: Hold, now: Time) -> bool {
         let Phase::Held(lease) = &mut self.phase else { return false };
         (lease.has_guard, lease.renews) = (true, hold.auto_extend);
@@ -36,7 +38,8 @@ impl Request {
         true
     }
 
-    /// Makes the lease last at least `ttl` from now (R7). Returns the round whose confirmation [`poll_confirm`](Self::poll_confirm) awaits.
+    /// Makes the lease last at least `ttl` from now (R7). Returns the round to pass to
+    /// [`poll_confirm`](Self::poll_confirm).
     pub(crate) fn extend(&mut self, ttl: Duration, now: Time) -> u32 {
         if let Phase::Held(lease) = &mut self.phase {
             lease.ttl = ttl.max(self.ttl);
@@ -51,7 +54,8 @@ impl Request {
         }
     }
 
-    /// Raises the fencing token. Once a quorum has confirmed the returned round, later leases get higher ones (R8, R9).
+    /// Raises the fencing token. Once a quorum has confirmed the returned round, later leases get
+    /// higher ones (R8, R9).
     pub(crate) fn raise_token(&mut self, token: u64) -> u32 {
         if let Phase::Held(lease) = &mut self.phase {
             lease.token = lease.token.max(token);
@@ -59,15 +63,15 @@ impl Request {
         self.ask_all()
     }
 
-    /// Asks all nodes anew, and returns the new round.
+    /// Queries all nodes again, and returns the new round.
     pub(crate) fn ask_all(&mut self) -> u32 {
         self.votes.iter_mut().for_each(Vote::ask_again);
         self.round = self.round.saturating_add(1);
         self.round
     }
 
-    /// Ends a lease from outside, while its work may be running. A release would cut short the validity that its
-    /// guard reported.
+    /// Ends a lease whose work may still be running, and leaves its votes to expire. A release
+    /// would cut short the validity that the guard reported.
     pub(crate) fn let_expire(&mut self, why: LeaseLost, cx: Cx<'_>) {
         if matches!(self.phase, Phase::Held(_)) {
             self.lose(why, cx);
@@ -76,13 +80,14 @@ impl Request {
         }
     }
 
-    /// How much longer the lease can be trusted; `None` unless the request is the holder.
+    /// How much longer the lease is valid; `None` unless the request is the holder.
     pub(crate) fn validity(&self, now: Time) -> Option<Duration> {
         let Phase::Held(lease) = &self.phase else { return None };
         Some(self.lease_end(lease, now).since(now))
     }
 
-    /// Whether a quorum has confirmed the lease in `round` or later; `None` while that is open.
+    /// Whether a quorum has confirmed the lease in `round` or later; `None` while that is
+    /// undecided.
     pub(super) fn verdict(&self, round: u32, cx: Cx<'_>) -> Option<Result<(), Tally>> {
         let Phase::Held(lease) = &self.phase else { return None };
         let tally = self.tally(cx, |node, vote| match self.failure(node, cx) {
@@ -104,7 +109,8 @@ impl Request {
         if tally.agreed >= self.quorum().size() {
             return Some(Ok(()));
         }
-        // Wait for the last answers even if no quorum is left, since they may show that the lease is lost.
+        // Wait for the last replies even if no quorum is left, since they may show that the lease
+        // is lost.
         let is_over = self.is_cut_off(cx) || tally.open.is_empty();
         is_over.then_some(Err(tally))
     }
@@ -122,7 +128,7 @@ impl Request {
 }
 
 impl LeaseState {
-    /// How long a vote that is asked for now is to last (R7).
+    /// The ttl to request for a vote now (R7).
     pub(super) fn wanted(&self, cx: Cx<'_>) -> Duration {
         let renewal = if self.renews { self.ttl } else { Duration::ZERO };
         let wanted = self.keep_until.since(cx.now).max(renewal);
@@ -131,7 +137,7 @@ impl LeaseState {
     }
 }
 
-/// The round in which a node last confirmed a vote that counts and is long enough.
+/// The round in which a node last confirmed a valid vote with a long enough ttl.
 fn confirmed_in(vote: &Vote, lease: &LeaseState, cx: Cx<'_>) -> Option<u32> {
     let is_whole = matches!(vote.standing, Standing::Voted { ttl, .. } if ttl >= lease.wanted(cx));
     (is_whole && vote.validity(cx.now).is_some()).then_some(vote.replied_round)

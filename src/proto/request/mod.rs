@@ -4,12 +4,13 @@
 //!            ┌─────── Aside ◀──┐ cut off (R2), or granted and not polled (C4)
 //!            ▼                 │
 //!   new ─▶ Waiting ────────────┘
-//!            │  take: a quorum of votes counts (R6) and has the token (R9)
+//!            │  take: a quorum of votes is valid (R6) and has the token (R9)
 //!            ▼
 //!          Held ─▶ Ended       any phase can end; an ended request only releases
 //! ```
 //!
-//! It does no I/O. As in quinn-proto, events go in through `handle_*` methods, and results come out of `poll_*` methods:
+//! A request does no I/O. As in quinn-proto, events go in through `handle_*` methods, and results
+//! come out of `poll_*` methods:
 //!
 //! | module | used by | methods |
 //! |---|---|---|
@@ -19,15 +20,18 @@
 //! | [`hold`] | a guard | `extend`, `poll_confirm` |
 //! | [`release`] | both | `end`, `poll_release` |
 //!
-//! [`Request::due`] derives from the state when each node is to be asked next, so there is no plan that could go stale.
+//! [`Request::due`] computes the time of each node's next command from the state, so there is no
+//! schedule that could go stale.
 //!
 //! Invariants:
 //!
-//! - At most one call is open to each node, and nothing is sent while an unanswered command may still run (R1).
+//! - At most one call is open to each node, and nothing is sent while an unanswered command may
+//!   still run (R1).
 //! - A vote stops counting before the command that removes it is sent (R1).
-//! - Time is applied before each answer or push, so a lease or a scan that had a gap is over (R7).
+//! - Time is applied before each reply or push, so a lease or a scan that had a gap is over (R7).
 //! - A request in the phase `Held` never gives a vote back, and never returns to `Waiting`.
-//! - Whatever a request had on a node is released there, or has expired, before the request is finished (C1).
+//! - Whatever a request had on a node is released there, or has expired, before the request is
+//!   finished (C1).
 
 mod acquire;
 mod handle;
@@ -59,10 +63,10 @@ use crate::{
 
 pub(crate) const AT_ONCE: Time = Time::ORIGIN;
 
-/// The number with which a holder stands in the queue for a vote that it lacks.
+/// The ticket with which a holder queues for a vote that it lacks.
 const REPAIR_TICKET: u64 = 0;
 
-/// What a request knows of the world.
+/// The context that the driver passes to a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cx<'a> {
     pub(crate) now: Time,
@@ -78,21 +82,21 @@ pub(crate) struct Request {
     resource: Arc<Resource>,
     id: HolderId,
     ttl: Duration,
-    /// Whether this is a try, which ends as soon as something is surely in its way (R11).
+    /// Whether this is a try, which ends as soon as it is certainly blocked (R11).
     is_try: bool,
     phase: Phase,
     votes: Box<[Vote]>,
     /// The ticket: the highest number that a quorum proposed (Skeen's total order).
     number: Option<u64>,
-    /// Rises whenever all nodes are asked anew. It tells their answers from older ones.
+    /// Rises whenever all nodes are queried again, to distinguish their new replies from older
+    /// ones.
     round: u32,
     /// The hint that the present commands carry, and when it was taken (R8).
     hint: Option<(u64, Time)>,
     /// When the request was made, and when it last moved up in the queue or ended.
     made: Time,
     moved: Time,
-    /// When the request last found its time limit reached, and asked all nodes again. See
-    /// `stalls_at`.
+    /// When the request last reached its time limit and queried all nodes again. See `stalls_at`.
     checked: Option<Time>,
     /// When the request last lost its quorum, and when it was last seen to be without one.
     outage: Option<(Time, Time)>,
@@ -107,12 +111,13 @@ pub(crate) struct Request {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Phase {
-    /// The request asks for votes, and has a place wherever it has none. `granted` is when its turn came.
+    /// The request collects votes, and queues on each node whose vote it lacks. `granted` is when
+    /// its turn came.
     Waiting {
         granted: Option<Time>,
         scan: Option<Box<Scan>>,
     },
-    /// The request keeps its number but releases everything, so that it blocks nobody.
+    /// The request keeps its ticket but releases everything, so that it blocks nobody.
     Aside(Aside),
     /// The caller has the guard.
     Held(Box<LeaseState>),
@@ -124,9 +129,9 @@ const WAITING: Phase = Phase::Waiting { granted: None, scan: None };
 /// Why a request stands aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Aside {
-    /// It comes back when a quorum answers again.
+    /// The request rejoins the queue when a quorum replies again.
     CutOff,
-    /// It comes back when it is polled.
+    /// The request rejoins the queue when its caller polls it.
     Unpolled,
 }
 
@@ -135,13 +140,13 @@ enum Aside {
 pub(crate) enum End {
     /// Its owner has released it, left, or dropped it.
     Done,
-    /// It was a try, and another request was in its way.
+    /// The request was a try, and another request blocked it.
     NotFree,
     ShutDown,
     Lost(LeaseLost),
 }
 
-/// How a lease is to be held.
+/// The options for holding a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hold {
     pub(crate) auto_extend: bool,
@@ -153,16 +158,16 @@ pub(crate) struct Hold {
 struct LeaseState {
     token: u64,
     since: Time,
-    /// The length that renewals ask for. The lease period follows it.
+    /// The ttl that renewals request. The lease period derives from it.
     ttl: Duration,
     renews: bool,
     /// Whether a guard has the lease. If not, its call is still waiting for other names (R12).
     has_guard: bool,
-    /// Until when the nodes are to keep the lease if it is not renewed again.
+    /// Until when the nodes must keep the lease if it is not renewed again.
     keep_until: Time,
     /// When `max_hold` ends the lease.
     max_hold_end: Option<Time>,
-    /// Set when somebody has deleted a vote: the round that a quorum must confirm before any repair (R7).
+    /// Set when a vote was deleted: the round that a quorum must confirm before any repair (R7).
     doubt: Option<u32>,
     /// The end of the validity after the last renewal.
     renewed_until: Time,
@@ -189,12 +194,12 @@ impl From<ErrorKind> for CallFailure {
     }
 }
 
-/// How the nodes have answered some question.
+/// The nodes' replies to an operation that needs a quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) agreed: usize,
     pub(crate) failures: Vec<(NodeIndex, NodeError)>,
-    /// The nodes that may still answer.
+    /// The nodes that may still reply.
     pub(crate) open: Vec<NodeIndex>,
 }
 
@@ -209,14 +214,15 @@ enum Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outlook {
     stage: Stage,
-    /// How many nodes are failing, and how many of them for good.
+    /// How many nodes are failing, and how many of those permanently.
     failing: usize,
     refusing: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// `heard` counts the nodes that have answered a try. `position` is known only to a caller that follows it.
+    /// `heard` counts the nodes that have replied to a try. `position` is known only to a caller
+    /// that follows it.
     Waiting {
         can_take: bool,
         is_recorded: bool,
@@ -295,7 +301,7 @@ impl Request {
         if let End::Lost(why) = self.ended()? { Some(why) } else { None }
     }
 
-    /// Whether the request has neither got its guard nor ended.
+    /// Whether the request is still waiting: it is not the holder and has not ended.
     pub(crate) fn waits(&self) -> bool {
         matches!(self.phase, Phase::Waiting { .. } | Phase::Aside(_))
     }
@@ -313,7 +319,8 @@ impl Request {
         self.votes[node].validity(now).is_some()
     }
 
-    /// Whether at most a bare quorum is known to have the lease, so that one more fault could end it.
+    /// Whether at most a bare quorum is known to have the lease, so that one more fault could end
+    /// it.
     pub(crate) fn is_on_bare_quorum(&self, cx: Cx<'_>) -> bool {
         let stands =
             |node: &NodeIndex| self.counts(*node, cx.now) && !self.votes[*node].is_denied();
@@ -369,7 +376,7 @@ impl Request {
         self.votes.iter().filter_map(move |vote| vote.validity(now))
     }
 
-    /// Until when a quorum of the votes counts; `None` if none does at `now`.
+    /// Until when a quorum of the votes is valid; `None` if there is no such quorum at `now`.
     fn valid_until(&self, now: Time) -> Option<Time> {
         self.quorum().reached(self.valid(now).map(|validity| validity.until))
     }
@@ -383,7 +390,8 @@ impl Request {
         self.votes.iter().filter_map(since).min()
     }
 
-    /// Why a node is of no use at present: it has no connection, a waiter avoids its clock, or the last call failed.
+    /// Why a node is currently unusable: it has no connection, a waiter avoids its clock, or the
+    /// last call failed.
     fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a NodeError> {
         let clock = cx.nodes.clock_error(node).filter(|_| self.waits());
         cx.nodes.link(node).err().or(clock).or(self.votes[node].failure.as_ref())

@@ -12,8 +12,8 @@ use crate::{
 };
 
 impl Request {
-    /// Ends the request, and tells whether a quorum has confirmed the release. The result is false if too many nodes no
-    /// longer had the lease.
+    /// Ends the request, and reports whether a quorum has confirmed the release. The result is
+    /// false if too many nodes no longer had the lease.
     pub(crate) fn poll_release(&mut self, cx: Cx<'_>) -> Polled<bool> {
         self.end(End::Done, cx);
         match (self.loss(), self.release_outcome(cx)) {
@@ -23,7 +23,7 @@ impl Request {
         }
     }
 
-    /// Ends the request, unless it has ended. From now on it only releases.
+    /// Ends the request if it has not ended yet. From then on it sends only releases.
     pub(crate) fn end(&mut self, end: End, cx: Cx<'_>) {
         let (now, position) = (cx.now, self.position);
         let event = match (&self.phase, end) {
@@ -66,7 +66,8 @@ impl Request {
         self.events.push(EventKind::LostUnnoticed { token });
     }
 
-    /// Whether the request has ended and blocks nobody: a quorum has confirmed the release, or everything has expired.
+    /// Whether the request has ended and blocks nobody: a quorum has confirmed the release, or
+    /// everything has expired.
     pub(crate) fn blocks_nobody(&self, cx: Cx<'_>) -> bool {
         self.is_finished(cx.now)
             || self.ended().is_some() && self.release_tally(cx).agreed >= self.quorum().size()
@@ -81,7 +82,7 @@ impl Request {
         self.end(End::Lost(why), cx);
     }
 
-    /// How the release of an ended request has turned out; `None` while that is open.
+    /// The outcome of an ended request's release; `None` while it is undecided.
     pub(super) fn release_outcome(&self, cx: Cx<'_>) -> Option<Result<bool, Tally>> {
         let (tally, quorum) = (self.release_tally(cx), self.quorum());
         let missing = self.count(|vote| vote.standing == Standing::Released { was_missing: true });

@@ -13,8 +13,8 @@ use crate::proto::{
     vote::{Sent, Standing, Vote},
 };
 
-/// What the next command to a node is for, which decides how soon it is sent. The times say when the lease or the place
-/// would end without it.
+/// The purpose of the next command to a node, which decides how soon it is sent. The times say when
+/// the lease or the place would end without the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
     Renewal(Time),
@@ -51,7 +51,8 @@ impl Request {
             _ => self.hint.insert((nodes.hint(now, timing), now)).0,
         };
         let (floor, vote) = (self.floor(now), &mut self.votes[node]);
-        // No drift allowance here: after an idle time, it could use up a short place before the command arrives (F2).
+        // No drift allowance here: after an idle time, it could use up a short place before the
+        // command arrives (F2).
         let place_end = link.clock.at(now.plus(place), 0.0) / 1000;
         let expiry = vote.next_expiry(place_end, link.pushes, place > timing.waiter_ttl(self.ttl));
         let ends = now.plus(timing.by_a_slow_clock(timeout));
@@ -109,7 +110,7 @@ impl Request {
             Phase::Waiting { .. } if cx.nodes.clock_error(node).is_some() => None,
             Phase::Waiting { .. } => Some(self.waiter_due(node, cx)),
             Phase::Held(lease) => self.holder_due(lease, node, cx),
-            // These releases also find out when the nodes answer again (R2).
+            // These releases also detect when the nodes reply again (R2).
             Phase::Aside(Aside::CutOff) if !vote.is_released() => Some(AT_ONCE),
             Phase::Aside(_) | Phase::Ended(_) => Some(AT_ONCE).filter(|_| cx.now < vote.expires),
         }?;
@@ -137,7 +138,7 @@ impl Request {
             }
         };
         match vote.standing {
-            // Write the agreed number back.
+            // Write the agreed ticket back.
             Standing::Waiting { number, ahead, .. }
                 if self.number.is_some_and(|own| own != number || ahead.is_none()) =>
             {
@@ -147,8 +148,9 @@ impl Request {
                 doubling(self.moved, last.at).min(keep_alive)
             }
             Standing::Waiting { .. } => {
-                // A push may be lost, so a waiter polls when its turn may have come. After the first push it lets the
-                // others arrive, because a new command would make them stale (R3).
+                // A push may be lost, so a waiter polls when its turn may have come. After the
+                // first push it lets the others arrive, because a new command would make them
+                // stale (R3).
                 let polls = self.position == Some(0) || self.is_followed || !cx.nodes.pushes();
                 let next_poll = match self.first_vote() {
                     Some(since) => since.max(last.at).plus(poll),
@@ -157,9 +159,10 @@ impl Request {
                 };
                 next_poll.min(keep_alive).min(self.when_unblocked(vote))
             }
-            // Carry the number or the token to a counter that is behind (R9).
+            // Carry the ticket or the token to a counter that is behind (R9).
             Standing::Voted { counter, .. } if counter < self.floor(cx.now) => AT_ONCE,
-            // The other votes may have gone to an earlier waiter, which this node can tell (L3).
+            // The other votes may have gone to an earlier waiter, and this node's reply would show
+            // that (L3).
             Standing::Voted { since, .. } if self.may_be_split(cx) => {
                 let split = doubling(since, last.at).min(since.max(last.at).plus(poll));
                 split.min(keep_alive).min(when_counted(vote, node, cx))
@@ -169,8 +172,9 @@ impl Request {
         }
     }
 
-    /// When to ask a node because what is in the way expires. An expiry runs no script, so it sends no push (L2, F3).
-    /// Behind the front, only each client's foremost waiter does this, since all those ahead of it may be dead (R13).
+    /// When to query a node because whatever blocks the request expires. An expiry runs no script,
+    /// so it sends no push (L2, F3). Behind the front, only each client's foremost waiter does
+    /// this, since all those ahead of it may be dead (R13).
     fn when_unblocked(&self, vote: &Vote) -> Time {
         match vote.standing {
             Standing::Waiting { blocked_until, ahead, .. }
@@ -182,7 +186,7 @@ impl Request {
         }
     }
 
-    /// Whether the request lacks a quorum, and not just because answers are still on their way.
+    /// Whether the request lacks a quorum, and not just because replies are still on their way.
     fn may_be_split(&self, cx: Cx<'_>) -> bool {
         self.valid_until(cx.now).is_none() && self.count(Vote::is_denied) + self.failing(cx) > 0
     }
@@ -222,26 +226,28 @@ impl Request {
         }
     }
 
-    /// How long the request's place on a node is to last. The place of a waiter far from the front lasts longer (R13).
+    /// How long the request's place on a node lasts. A waiter far from the front has a longer
+    /// waiter ttl (R13).
     fn place(&self, node: NodeIndex, cx: Cx<'_>) -> Duration {
         let ahead = self.votes[node].ahead().filter(|_| self.waits());
         cx.timing.place_behind(self.ttl, ahead.unwrap_or(0))
     }
 
-    /// A waiter that has moved up since its `last` command refreshes as for its new, shorter place.
+    /// The waiter ttl that times the next keep-alive. It shrinks if the waiter has moved up since
+    /// its `last` command.
     fn shorter_place(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
         last.place.min(self.place(node, cx))
     }
 
-    /// Whether the request has ended, but its release to a node has to wait for an open call. A node that is failing
-    /// holds no new request back (R1).
+    /// Whether the request has ended, but its release to a node has to wait for an open call. A
+    /// failing node does not delay new requests (R1).
     pub(crate) fn release_waits(&self, node: NodeIndex) -> bool {
         let vote = &self.votes[node];
         self.ended().is_some() && vote.is_open() && !vote.is_releasing() && vote.failure.is_none()
     }
 }
 
-/// When to ask a node again whose vote does not count: at the end of its grace (R6).
+/// When to query a node again if its vote is not valid, which is at the end of its grace (R6).
 fn when_counted(vote: &Vote, node: NodeIndex, cx: Cx<'_>) -> Time {
     if vote.validity(cx.now).is_some() { Time::NEVER } else { cx.nodes.grace_end(node) }
 }
