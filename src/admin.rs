@@ -1,4 +1,4 @@
-//! Looking at locks from outside: who holds them, who waits, and revoking a lease. Start at [`Admin`].
+//! Lists, inspects and revokes the locks of all clients. Start at [`Admin`].
 
 // These calls bypass the driver, because they do not concern the client's own requests.
 
@@ -34,11 +34,12 @@ use crate::{
     telemetry,
 };
 
-/// The calls that look at other clients' locks. Returned by [`FifoRedlock::admin`](crate::FifoRedlock::admin).
+/// Inspects and revokes the locks of any client. Returned by
+/// [`FifoRedlock::admin`](crate::FifoRedlock::admin).
 ///
-/// Each call asks all nodes, and waits for a hung one at most `node_timeout`. On a client that is still making its first
-/// connections, it first waits for them, for at most `connect_timeout`. A name covers both the lock and the semaphore of
-/// that name.
+/// Each call queries all nodes, and waits at most `node_timeout` for a hung one. If the client is
+/// still making its first connections, the call waits for them for at most `connect_timeout`. A
+/// name covers both the lock and the semaphore of that name.
 ///
 /// # Examples
 ///
@@ -63,14 +64,15 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Returns the names that are locked or waited for on any node that answers, sorted.
+    /// Returns the names that are locked or waited for on any node that replies, sorted.
     ///
-    /// Only names under this client's `key_prefix` are listed, without the prefix. Each node scans all its keys (`SCAN`)
-    /// in steps of about a millisecond, so keep this off hot paths.
+    /// Only names under this client's `key_prefix` are listed, without the prefix. Each node scans
+    /// all its keys (`SCAN`) in steps of about a millisecond, so keep this off hot paths.
     ///
-    /// A name is found by its counter, which is kept for a minute after the last request or renewal. Locks of other
-    /// Redlock clients may be missing, because those clients create no counter. A held lock may be missing if its
-    /// holder has died, or if its renewals are more than a minute apart, which the default `restart_grace` prevents.
+    /// A name is found by its counter, which is kept for a minute after the last request or
+    /// renewal. Locks of other Redlock clients may be missing, because those clients create no
+    /// counter. A held lock may be missing if its holder has died, or if its renewals are more than
+    /// a minute apart, which the default `restart_grace` prevents.
     ///
     /// # Cancel safety
     ///
@@ -78,7 +80,8 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoQuorum`] if too few nodes answered, or let the user run `SCAN`. [`ErrorKind::Stopped`].
+    /// [`ErrorKind::NoQuorum`] if too few nodes replied, or allowed the user to run `SCAN`.
+    /// [`ErrorKind::Stopped`].
     pub async fn list(&self) -> Result<Vec<String>, Error> {
         // The scan runs in a separate task, which stops once this `Arc` is dropped.
         let caller = Arc::new(());
@@ -98,7 +101,8 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoQuorum`] if too few nodes answered. [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
+    /// [`ErrorKind::NoQuorum`] if too few nodes replied. [`ErrorKind::Stopped`] and
+    /// [`ErrorKind::InvalidArgument`].
     pub async fn inspect(&self, name: &str) -> Result<Inspection, Error> {
         let (table, prefix) =
             (&self.client.partition_of(name).table, &self.client.table.settings.key_prefix);
@@ -109,12 +113,13 @@ impl Admin {
         both.await.map_err(|kind| kind.for_name(name))
     }
 
-    /// Returns a stream of the holders of `name`: the present ones, then again after each change. Followers use this to
-    /// find the leader.
+    /// Returns a stream of the holders of `name`: the present ones, then again after each change.
+    /// Followers use this to find the leader.
     ///
-    /// While it is polled, the stream inspects the lock every `fifo_retry_delay` (200 ms), so it may skip a short lease.
-    /// An item tells who held the lock a moment ago; only a guard proves that a lock is held. If too few nodes answer,
-    /// the stream yields one error and goes on. It ends after a shutdown, and after any other error.
+    /// While it is polled, the stream inspects the lock every `fifo_retry_delay` (200 ms), so it
+    /// may skip a short lease. An item shows who held the lock a moment ago; only a guard proves
+    /// that a lock is held. If too few nodes reply, the stream yields one error and continues. It
+    /// ends after a shutdown, and after any other error.
     ///
     /// # Examples
     ///
@@ -141,12 +146,13 @@ impl Admin {
         Holders(stream::unfold(Some(watcher), next).fuse().boxed())
     }
 
-    /// Ends the lease of the holder `id`, as [`inspect`](Self::inspect) reported it. Returns whether that has ended a
-    /// lease: false means that `id` did not hold `name`, or no longer did.
+    /// Ends the lease of the holder `id`, as [`inspect`](Self::inspect) reported it. Returns false
+    /// if `id` did not hold `name` at that time.
     ///
     /// Each node compares the id first, so a newer lease is left alone. The holder sees
-    /// [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. `handoff` decides when the next in the queue
-    /// may have the lock. This cannot remove a waiter from the queue, or another Redlock client's value that is not UTF-8.
+    /// [`LeaseLost::Revoked`](crate::LeaseLost::Revoked) at its next renewal. `handoff` decides
+    /// when the next waiter may get the lock. This cannot remove a waiter from the queue, or
+    /// another Redlock client's value that is not UTF-8.
     ///
     /// # Cancel safety
     ///
@@ -154,7 +160,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoQuorum`] if too few nodes answered to tell; the lease may or may not survive.
+    /// [`ErrorKind::NoQuorum`] if too few nodes replied; the lease may or may not survive.
     /// [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples
@@ -203,14 +209,16 @@ impl fmt::Debug for Admin {
     }
 }
 
-/// When the next in the queue may have a lock whose lease is [revoked](Admin::revoke).
+/// When the next waiter may get a lock whose lease is [revoked](Admin::revoke).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Handoff {
-    /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next renewal, so there is never
-    /// a second holder. Until the ttl ends, [`Admin::inspect`] shows a [placeholder](Request::is_revoked).
+    /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next
+    /// renewal, so there is never a second holder. Until the ttl ends, [`Admin::inspect`] shows a
+    /// [placeholder](RequestInfo::is_revoked).
     AfterTtl,
-    /// At once. If the old holder is still alive, it keeps working beside the new one until its next renewal fails, for
-    /// up to a third of its ttl. Use this for holders that are known to be dead.
+    /// At once. If the old holder is still alive, it keeps working beside the new one until its
+    /// next renewal fails, for up to a third of its ttl. Use this for holders that are known to be
+    /// dead.
     Now,
 }
 
@@ -236,7 +244,7 @@ impl fmt::Debug for Holders {
 struct Watcher {
     admin: Admin,
     name: String,
-    /// What the last item said; `None` before the first.
+    /// The last item that was yielded; `None` before the first.
     last: Option<Seen>,
 }
 
@@ -285,10 +293,11 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    /// The exclusive holder, the readers, or the holders of permits; the oldest request first. Empty if the lock is free.
+    /// The exclusive holder, the readers, or the holders of permits; the oldest request first.
+    /// Empty if the lock is free.
     ///
-    /// Each node lists at most 1,000. Among the holders of permits may be a request that has most of its votes and is
-    /// about to enter.
+    /// Each node lists at most 1,000. For a semaphore, the list may include a request that has most
+    /// of its votes and is about to get its permits.
     pub fn holders(&self) -> &[RequestInfo] {
         &self.holders
     }
@@ -303,8 +312,8 @@ impl Inspection {
         self.queue_length
     }
 
-    /// Each node's name and its own view, in which the holders are the requests that have its vote. A node's view has no
-    /// nodes.
+    /// Each node's name and its own view, in which the holders are the requests that have its vote.
+    /// A node's view has no nodes.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, Result<&Self, &NodeError>)> {
         self.nodes.iter().map(|(node, view)| (node.as_str(), view.as_ref()))
     }
@@ -319,7 +328,7 @@ impl Inspection {
                 number: 0,
                 remaining,
             }));
-            // Number 0 is not a waiter: it is the holder, in the queue for a vote that the node forgot.
+            // Ticket 0 is not a waiter but the holder, queued to regain a vote that the node lost.
             let (listed, queued) =
                 (queue.len(), queue.into_iter().filter(|(_, number, _)| *number > 0));
             view.waiters.extend(queued.map(|(id, number, remaining)| RequestInfo {
@@ -368,20 +377,20 @@ impl Inspection {
 #[derive(Clone, PartialEq, Eq)]
 pub struct RequestInfo {
     id: String,
-    /// A waiter's ticket number.
+    /// A waiter's ticket.
     number: u64,
     remaining: Duration,
 }
 
 impl RequestInfo {
-    /// The id of the request, which [`revoke`](Admin::revoke) takes. For an exclusive holder, this is the value of the
-    /// lock's key.
+    /// The id of the request, which [`revoke`](Admin::revoke) takes. For an exclusive holder, this
+    /// is the value of the lock's key.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The [`client_name`](crate::Builder::client_name) of the client that asked; `None` if another Redlock client wrote
-    /// the key.
+    /// The [`client_name`](crate::Builder::client_name) of the requesting client; `None` if another
+    /// Redlock client wrote the key.
     pub fn client_name(&self) -> Option<&str> {
         Some(Origin::of(&self.id)?.client_name)
     }
@@ -406,7 +415,8 @@ impl RequestInfo {
         self.remaining
     }
 
-    /// Whether this is no holder, but the placeholder that keeps the lock closed after [`Handoff::AfterTtl`].
+    /// Whether this is the placeholder that keeps the lock closed after [`Handoff::AfterTtl`],
+    /// rather than a real holder.
     pub fn is_revoked(&self) -> bool {
         self.id.starts_with(id::TAKEN_AWAY)
     }
@@ -448,7 +458,7 @@ fn mode_of(id: &str) -> Mode {
     }
 }
 
-/// Merges the reports of all nodes on `resources`, which have one name.
+/// Merges the reports of all nodes on `resources`, which share one name.
 pub(crate) async fn inspect(
     table: &Arc<Table>,
     resources: &[Resource],
@@ -463,7 +473,7 @@ pub(crate) async fn inspect(
     Ok(Inspection::merge(table.quorum(), views.collect()))
 }
 
-/// Like [`ask_all`], but fails if fewer than a quorum of the nodes answer.
+/// Like [`ask_all`], but fails if fewer than a quorum of the nodes reply.
 async fn ask_quorum<T, F>(
     table: &Arc<Table>,
     ask: impl Fn(Asked) -> F,
@@ -479,8 +489,8 @@ where
     }
 }
 
-/// Runs `ask` on all nodes concurrently. A separate task does so, because the calls must not time out while the caller
-/// goes unpolled.
+/// Runs `ask` on all nodes concurrently. The calls run in a separate task, so that they do not time
+/// out while the caller is not polled.
 async fn ask_all<T, F>(
     table: &Arc<Table>,
     ask: impl Fn(Asked) -> F,

@@ -1,7 +1,7 @@
 //! Every error the crate returns.
 //!
-//! No error holds a password, nor does its `Debug`: nodes are named by address, and only the code of a server's error is
-//! kept.
+//! No error contains a password, even in its `Debug` output: nodes are named by address, and only
+//! the code of a server's error is kept.
 
 use std::{fmt, time::Duration};
 
@@ -37,16 +37,18 @@ impl Error {
         &self.kind
     }
 
-    /// The name of the lock or semaphore; `None` if the call was not about one. For a request of several names, this is
-    /// the name that failed.
+    /// The name of the lock or semaphore; `None` if the call was not about one. For a request of
+    /// several names, this is the name that failed.
     pub fn name(&self) -> Option<&str> {
         self.name.as_deref()
     }
 
-    /// Whether the same call may succeed later, without a change to the program or the servers' setup.
+    /// Whether the same call may succeed later, without a change to the program or the servers'
+    /// setup.
     ///
-    /// This is true if the lock was busy or nodes were away. It is false for a wrong password or argument, and after a
-    /// shutdown. It is also false for a lost lease: that lease does not come back, and its work may be half done.
+    /// This is true if the lock was busy or nodes were unreachable. It is false for a wrong
+    /// password or argument, and after a shutdown. It is also false for a lost lease: that lease
+    /// does not come back, and its work may be half done.
     pub fn is_retryable(&self) -> bool {
         match &self.kind {
             ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,
@@ -60,7 +62,8 @@ impl Error {
         }
     }
 
-    /// Whether a node led to a server that cannot be used. That may pass, as while sentinels are being reconfigured.
+    /// Whether a node's address led to an unusable server. That may be temporary, for example while
+    /// sentinels are being reconfigured.
     pub(crate) fn is_unsuitable_server(&self) -> bool {
         let ErrorKind::NoQuorum { failures, .. } = &self.kind else { return false };
         failures.iter().any(|(_, error)| {
@@ -84,29 +87,32 @@ impl From<ErrorKind> for Error {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The request gave up before its turn, and lost its place in the queue. By default this happens after 12 s without
-    /// moving forward; see [`wait_timeout`](crate::LockRequest::wait_timeout) and
+    /// The request gave up before its turn, and lost its place in the queue. By default this
+    /// happens after 12 s without moving forward; see
+    /// [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
     #[error("timed out after {waited:.1?} {}; see wait_timeout and wait_forever", waiting(*position, *holder_ttl))]
     #[non_exhaustive]
     TimedOut {
         /// How many waiters were still ahead, as last reported by the nodes.
         position: u64,
-        /// The time left on the lease that was in the way, as last reported; `None` if no node reported one. For a
-        /// reader blocked by a waiting writer, this is at most the time left on that writer's place.
+        /// The time left on the lease that was in the way, as last reported; `None` if no node
+        /// reported one. For a reader blocked by a waiting writer, this is at most the time left on
+        /// that writer's place.
         holder_ttl: Option<Duration>,
         /// How long ago the request was made.
         waited: Duration,
     },
-    /// [`enqueue`](crate::LockRequest::enqueue) found `fifo_queue_length` waiters ahead, and left the queue.
+    /// [`enqueue`](crate::LockRequest::enqueue) found `fifo_queue_length` waiters ahead, and left
+    /// the queue.
     #[error("the queue is full, with {waiting} waiting; see fifo_queue_length")]
     #[non_exhaustive]
     QueueFull {
         /// How many waiters were ahead.
         waiting: u64,
     },
-    /// Too few nodes answered to decide the outcome. A lease keeps the time that it has left, and a release goes on in
-    /// the background.
+    /// Too few nodes replied to decide the outcome. A lease keeps the time that it has left, and a
+    /// release goes on in the background.
     #[error("no quorum: {answered} of {nodes} nodes agreed, {needed} needed{}", causes(failures))]
     #[non_exhaustive]
     NoQuorum {
@@ -114,19 +120,22 @@ pub enum ErrorKind {
         nodes: usize,
         /// How many nodes make a quorum.
         needed: usize,
-        /// How many nodes had given an answer that counts. The client stops waiting once no quorum is left.
+        /// How many nodes had sent a reply that counts. The client stops waiting once a quorum is
+        /// impossible.
         answered: usize,
-        /// The nodes that had failed by then, each with its cause. A node's name is its address, without credentials.
+        /// The nodes that had failed by then, each with its cause. A node's name is its address,
+        /// without credentials.
         failures: Vec<(String, NodeError)>,
     },
-    /// The lease had ended, so work under it may have overlapped another holder's. It does not come back.
+    /// The lease had ended, so work under it may have overlapped another holder's. It does not come
+    /// back.
     #[error("the lease was lost: {0}")]
     Lost(LeaseLost),
     /// [`shutdown`](crate::FifoRedlock::shutdown) was called.
     #[error("the client is shut down")]
     ShutDown,
-    /// The client's background task has ended, usually with the runtime on which the client was made. Leases and places
-    /// expire on their own. Make a new client, on a runtime that lasts.
+    /// The client's background task has ended, usually with the runtime on which the client was
+    /// made. Leases and places expire on their own. Create a new client on a long-lived runtime.
     #[error("the client has stopped: its runtime has ended, or its background task has panicked")]
     Stopped,
     /// An argument was refused before anything was sent. The text says why.
@@ -152,7 +161,8 @@ pub enum LeaseLost {
     /// The lease ran out before it was extended.
     #[error("it ran out before it was extended")]
     Expired,
-    /// Fewer than a quorum of the nodes still have the lease: keys were deleted, or servers lost their data.
+    /// Fewer than a quorum of the nodes still have the lease: keys were deleted, or servers lost
+    /// their data.
     #[error("a quorum of the nodes no longer has it")]
     QuorumLost,
     /// An operator called [`revoke`](crate::admin::Admin::revoke).
@@ -169,7 +179,8 @@ pub enum LeaseLost {
     Released,
 }
 
-/// [`shutdown`](crate::FifoRedlock::shutdown) reached its limit with locks still held, or their release unconfirmed.
+/// [`shutdown`](crate::FifoRedlock::shutdown) reached its limit with locks still held, or their
+/// release unconfirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the shutdown ended before these locks were released; they will expire: {names:?}")]
 pub struct StillHeld {
@@ -187,8 +198,8 @@ impl StillHeld {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
-    /// A setting is out of its range or contradicts another. This includes the list of `nodes`; a URL is never quoted,
-    /// as it may hold a password.
+    /// A setting is out of its range or contradicts another. This includes the list of `nodes`; a
+    /// URL is never quoted, as it may hold a password.
     #[error("setting `{setting}` {reason}")]
     #[non_exhaustive]
     InvalidSetting {
@@ -197,7 +208,7 @@ pub enum BuildError {
         /// What is wrong with the value.
         reason: String,
     },
-    /// A server answered, but cannot be used as a node.
+    /// A server replied, but cannot be used as a node.
     #[error("node {node} cannot be used: {problem}")]
     #[non_exhaustive]
     WrongServer {
@@ -226,7 +237,7 @@ impl BuildError {
     }
 }
 
-/// Why one node cannot vote, or gave no usable answer.
+/// Why one node cannot vote, or sent no usable reply.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
@@ -236,28 +247,29 @@ pub enum NodeError {
     /// The host is up, but no server listens at the address.
     #[error("connection refused")]
     ConnectionRefused,
-    /// The address leads to a replica. That may pass, because a failover may be under way.
+    /// The address leads to a replica. That may be temporary, because a failover may be under way.
     #[error("the server is a replica, not the primary")]
     Replica,
-    /// No answer within `node_timeout`.
+    /// The node did not reply within `node_timeout`.
     #[error("no reply in time")]
     TimedOut,
     /// The connection broke with the request in flight. The request may have run.
     #[error("the connection broke")]
     Broken,
-    /// The server answered with this error code, such as `OOM` when it is out of memory.
+    /// The server replied with this error code, such as `OOM` when it is out of memory.
     #[error("the server refuses commands with {0}{meaning}", meaning = meaning(.0))]
     Refused(String),
-    /// The lock's key, or a key that the crate keeps beside it, has no expiry or the wrong type. So it belongs to
-    /// another application. Use [`key_prefix`](crate::Builder::key_prefix) to keep the names apart.
+    /// The lock's key, or a key that the crate keeps beside it, has no expiry or the wrong type. So
+    /// it belongs to another application. Use [`key_prefix`](crate::Builder::key_prefix) to keep
+    /// the names apart.
     #[error(
         "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another application (set key_prefix)"
     )]
     NotALock,
-    /// The node answered, but does not have the lease.
+    /// The node replied, but does not have the lease.
     #[error("no longer has the lease")]
     NoLease,
-    /// The answer is not one that the crate's scripts give.
+    /// The reply is not one that the crate's scripts return.
     #[error("the reply was not understood")]
     Garbled,
     /// The request reached the node after its deadline and was not carried out.
@@ -270,8 +282,9 @@ pub enum NodeError {
         /// The time until the node's vote counts again.
         left: Duration,
     },
-    /// The node has a new primary, which may lack the old one's leases. Its vote counts once those must have ended. The
-    /// pause begins when a client first reaches the new primary, however long ago it was promoted.
+    /// The node has a new primary, which may lack the old one's leases. Its vote counts once those
+    /// must have ended. The pause begins when a client first reaches the new primary, however long
+    /// ago it was promoted.
     #[error(
         "failover: locks resume in {left:.1?}, when the former primary's leases must have ended"
     )]
@@ -280,8 +293,9 @@ pub enum NodeError {
         /// The time until the node's vote counts again, at the most.
         left: Duration,
     },
-    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more. Only holders use the
-    /// node, because fencing tokens would follow its clock, and fall once it is corrected.
+    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more. Only
+    /// holders use the node, because new fencing tokens would follow its clock, and decrease once
+    /// the clock is corrected.
     #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]
     ClockAhead,
     /// The server cannot be a node until somebody changes the setup.
@@ -295,12 +309,12 @@ impl NodeError {
         Self::Refused("READONLY".to_owned())
     }
 
-    /// Whether the server says that another one has its keys now.
+    /// Whether the server reports that its keys have moved to another server.
     pub(crate) fn is_deposed(&self) -> bool {
         matches!(self, Self::Refused(code) if code == "READONLY" || code == "MOVED")
     }
 
-    /// Whether asking again cannot help until somebody changes the setup.
+    /// Whether a retry cannot help until somebody changes the setup.
     pub(crate) fn is_lasting(&self) -> bool {
         match self {
             Self::WrongServer(_) | Self::NotALock => true,
@@ -320,16 +334,19 @@ pub enum WrongServer {
     /// The user lacks permission to run this command.
     #[error("the user lacks permission for `{0}`")]
     MissingRights(String),
-    /// The TLS handshake failed for this reason, such as a certificate that is untrusted, expired or for another host.
+    /// The TLS handshake failed for this reason, such as a certificate that is untrusted, expired
+    /// or for another host.
     #[error("the TLS handshake failed: {0}")]
     Tls(String),
     /// The server is in a cluster, where a supplied connection cannot be used.
     #[error("the server is part of a cluster (pass its URL instead of a connection)")]
     InCluster,
-    /// The address is that of a load balancer, so clients could each get the lock from another server.
+    /// The address is that of a load balancer, so clients could each get the lock from another
+    /// server.
     #[error("the address leads to several servers")]
     SeveralServers,
-    /// The server is unsuitable for this reason: it is not Redis, is too old, lacks a command, and the like.
+    /// The server is unsuitable for this reason: it is not Redis, is too old, lacks a command, and
+    /// the like.
     #[error("{0}")]
     Unsupported(String),
 }

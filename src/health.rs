@@ -1,4 +1,5 @@
-//! Whether locks can be had now. A report is built from what the client already knows, without I/O.
+//! Reports whether locks can be acquired now. A report is built from what the client already knows,
+//! without I/O.
 
 use std::fmt;
 
@@ -7,21 +8,23 @@ use crate::{
     proto::quorum::Quorum,
 };
 
-/// Whether a client can get locks now, and if not, why. Returned by [`FifoRedlock::health`](crate::FifoRedlock::health).
+/// Whether a client can get locks now, and if not, why. Returned by
+/// [`FifoRedlock::health`](crate::FifoRedlock::health).
 ///
-/// `Display` gives one queue with the verdict and the state of each node. It holds no credentials.
+/// `Display` prints one line with the verdict and the state of each node. It holds no credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
     /// Why the client itself takes no requests.
     pub(crate) closed: Option<ErrorKind>,
-    /// The nodes of one partition after those of another.
+    /// The nodes, grouped by partition.
     pub(crate) nodes: Vec<NodeHealth>,
     pub(crate) nodes_per_partition: usize,
 }
 
 impl Health {
-    /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is not shut down. With
-    /// several [`partitions`](crate::Builder::partitions), this must hold for each partition that the client has used.
+    /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is
+    /// not shut down. With several [`partitions`](crate::Builder::partitions), this must hold for
+    /// each partition that the client has used.
     ///
     /// This does not check that the user may access the locks' keys; `redlock-fifo doctor` does.
     pub fn is_ready(&self) -> bool {
@@ -32,8 +35,8 @@ impl Health {
         self.closed.is_none() && self.nodes.chunks(self.nodes_per_partition).all(has_quorum)
     }
 
-    /// The state of each node, in the order in which the nodes were given. With several partitions, each partition that the client
-    /// has used counts as nodes of its own.
+    /// The state of each node, in the order in which the nodes were given. With several partitions,
+    /// the nodes are listed once for each partition that the client has used.
     pub fn nodes(&self) -> &[NodeHealth] {
         &self.nodes
     }
@@ -66,14 +69,17 @@ impl NodeHealth {
 
     /// Why the node cannot vote; `None` if it can.
     ///
-    /// The node is away ([`Down`](NodeError::Down)), has restarted ([`RestartGrace`](NodeError::RestartGrace)), has a
-    /// new primary ([`Failover`](NodeError::Failover)), refuses writes or is out of memory ([`Refused`](NodeError::Refused)), or is set up wrongly
+    /// The node is unreachable ([`Down`](NodeError::Down)), has restarted
+    /// ([`RestartGrace`](NodeError::RestartGrace)), has a new primary
+    /// ([`Failover`](NodeError::Failover)), refuses writes or is out of memory
+    /// ([`Refused`](NodeError::Refused)), or is set up wrongly
     /// ([`WrongServer`](NodeError::WrongServer), [`ClockAhead`](NodeError::ClockAhead)).
     pub fn problem(&self) -> Option<&NodeError> {
         self.problem.as_ref()
     }
 
-    /// Whether the node is connected but cannot notify waiters. They poll it instead, so handoffs are slower.
+    /// Whether the node is connected but cannot notify waiters. They poll it instead, so handoffs
+    /// are slower.
     pub fn is_polled(&self) -> bool {
         self.is_polled
     }

@@ -33,33 +33,38 @@
 //! | to start while Redis is down | [`connect_lazy`](Builder::connect_lazy), and [`health`](FifoRedlock::health) for `/healthz` |
 //! | to stop on SIGTERM | [`shutdown`](FifoRedlock::shutdown) |
 //!
-//! By default, a request gives up after 12 s at the same position in the queue. If the holder may work for longer, add
-//! [`.wait_forever()`](LockRequest::wait_forever) or [`.wait_timeout(d)`](LockRequest::wait_timeout) to the request.
-//! Guards renew themselves, so the ttl need not cover the job. The ttl is how long a crashed holder blocks others.
+//! By default, a request gives up after 12 s at the same position in the queue. If the holder may
+//! work for longer, add [`.wait_forever()`](LockRequest::wait_forever) or
+//! [`.wait_timeout(d)`](LockRequest::wait_timeout) to the request. Guards renew themselves, so the
+//! ttl need not cover the job. The ttl is how long a crashed holder blocks others.
 //!
-//! Start with the [recipes](docs::recipes). The [manual](docs) also covers settings, monitoring and troubleshooting.
+//! Start with the [recipes](docs::recipes). The [manual](docs) also covers settings, monitoring and
+//! troubleshooting.
 //!
 //! # What it promises
 //!
-//! - A lock has one exclusive holder or any number of readers, provided clocks drift by at most 1 % and you stop when
-//!   the lease is [lost](LockGuard::lost). [`run`](LockRequest::run) stops the work for you.
-//! - Each exclusive holder gets a higher [fencing token](LockGuard::fencing_token), so a store can reject late writes.
-//! - Requests are served in the order in which they arrived, however many wait. A waiter whose process has ended
-//!   usually delays nobody.
+//! - A lock has one exclusive holder or any number of readers, provided clocks drift by at most 1 %
+//!   and you stop when the lease is [lost](LockGuard::lost). [`run`](LockRequest::run) stops the
+//!   work for you.
+//! - Each exclusive holder gets a higher [fencing token](LockGuard::fencing_token), so a store can
+//!   reject late writes.
+//! - Requests are served in the order in which they arrived, however many wait. A waiter whose
+//!   process has ended usually delays nobody.
 //! - A lease is extended in the background until its guard is dropped, and is reported
 //!   [lost](LockGuard::lost) before anyone else can get it.
 //! - A cancelled wait leaves nothing behind. A [`Ticket`] keeps its place across cancelled waits.
-//! - A failover of a managed primary, Sentinel or a cluster causes no second holder, under the conditions in
-//!   [*Which Redis?*](docs::which_redis)
+//! - A failover of a managed primary, Sentinel or a cluster causes no second holder, under the
+//!   conditions in [*Which Redis?*](docs::which_redis)
 //! - Locking continues while a minority of the nodes hangs or is down.
 //!
 //! Each promise has a number and tests; see the [guarantees](docs::guarantees).
 //!
 //! # Limits
 //!
-//! A process that is paused between a check and a write can write after its lease has ended, so let the store compare
-//! fencing tokens. If a majority of the nodes restarts at once, it forgets who holds the lock. Not supported:
-//! re-entrance, upgrading a reader to a writer, priorities, and blocking calls.
+//! A process that is paused between a check and a write can write after its lease has ended, so let
+//! the store compare fencing tokens. If a majority of the nodes restarts at once, it forgets who
+//! holds the lock. Not supported: re-entrance, upgrading a reader to a writer, priorities, and
+//! blocking calls.
 //!
 //! # Features
 //!
@@ -68,15 +73,16 @@
 //! - `cli` builds `redlock-fifo`, a [tool for operators](docs::operating).
 //! - `metrics` reports [metrics](docs::monitoring) through the `metrics` facade.
 //! - `serde` adds `Config`, which reads the settings from a file or the environment.
-//! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C compiler.
+//! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C
+//!   compiler.
 //! - `tls` enables [`rediss://` URLs](docs::settings#tls), using rustls.
 //!
 //! # Runtimes
 //!
-//! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled, and I/O for real
-//! servers. After that runtime has ended, every call that needs the nodes fails with [`ErrorKind::Stopped`]. The client's
-//! futures may be polled on any Tokio runtime that has time enabled. Like `tokio::time::sleep`, they panic outside of
-//! one.
+//! A client lives on the Tokio runtime on which it was connected. That runtime needs time enabled,
+//! and I/O for real servers. After that runtime has ended, every call that needs the nodes fails
+//! with [`ErrorKind::Stopped`]. The client's futures may be polled on any Tokio runtime that has
+//! time enabled. Like `tokio::time::sleep`, they panic outside of one.
 
 // Shows on docs.rs which items need a feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -112,13 +118,14 @@ pub use lock::ticket::{Positions, Ticket};
 #[doc(hidden)]
 pub use node::probe;
 
-// `links.md` precedes each page because the first definition of a link wins. It replaces the file links at the end of
-// the page, which are for reading the repository.
+// `links.md` precedes each page because the first definition of a link wins. It replaces the file
+// links at the end of the page, which are for reading the repository.
 #[doc = include_str!("docs/links.md")]
 #[doc = include_str!("docs/README.md")]
 pub mod docs {
     #[doc = include_str!("docs/links.md")]
-    // The code on this page and on `monitoring` is a copy of programs in `examples`, and is compiled there.
+    // The code on this page and on `monitoring` is a copy of programs in `examples`, and is
+    // compiled there.
     #[cfg_attr(not(doctest), doc = include_str!("docs/recipes.md"))]
     pub mod recipes {}
     #[doc = include_str!("docs/links.md")]

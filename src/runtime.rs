@@ -1,7 +1,8 @@
-//! The only sources of time, randomness and tasks. The simulation replaces them, so that a run replays exactly.
+//! The only sources of time, randomness and tasks. The simulation replaces them, so that a run
+//! replays exactly.
 //!
-//! Real nodes are timed by a clock that keeps running while the machine sleeps, because leases do so, too: closing a
-//! laptop must not make a lease look younger than it is (S3).
+//! Real nodes are timed by a clock that keeps running while the machine sleeps, because leases keep
+//! expiring, too: closing a laptop must not make a lease look younger than it is (S3).
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -52,7 +53,8 @@ impl Clock {
     ///
     /// Timers stop while the machine is suspended, so a suspend prolongs the sleep.
     pub(crate) async fn sleep_until(&self, deadline: Time) {
-        // The timer and this clock may differ slightly, and a caller must not wake before its deadline.
+        // The timer and this clock may differ slightly, and a caller must not wake before its
+        // deadline.
         while self.now() < deadline {
             sleep(deadline.since(self.now())).await;
         }
@@ -68,7 +70,8 @@ impl Clock {
     }
 }
 
-/// The start of the memory nodes' wall clock, in 2023. It is fixed so that runs under a paused clock are reproducible.
+/// The start of the memory nodes' wall clock, in 2023. It is fixed so that runs under a paused
+/// clock are reproducible.
 #[cfg(feature = "test-util")]
 pub(crate) const MEMORY_EPOCH_MILLIS: u64 = 1_700_000_000_000;
 
@@ -83,8 +86,8 @@ fn unix_millis() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, as_millis)
 }
 
-/// How long before this machine's boot the clock's origin lies. A server may have been up for longer than this machine,
-/// and its start time must not be clamped to the boot.
+/// How long before this machine's boot the clock's origin lies. A server may have been up for
+/// longer than this machine, and its start time must not be clamped to the boot.
 const BEFORE_BOOT: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -93,7 +96,8 @@ fn boot_time() -> Duration {
     BEFORE_BOOT + Duration::try_from(at).unwrap_or_default()
 }
 
-/// Other platforms use std's monotonic clock. As documented, it may stop during a suspend on macOS and Windows.
+/// Other platforms use std's monotonic clock. As documented, it may stop during a suspend on macOS
+/// and Windows.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 #[allow(clippy::disallowed_methods)]
 fn boot_time() -> Duration {
@@ -102,8 +106,9 @@ fn boot_time() -> Duration {
     BEFORE_BOOT + ORIGIN.get_or_init(Instant::now).elapsed()
 }
 
-/// A source of random bits. Every call draws from the operating system, so forked processes never share an id. The uuid
-/// crate does not guarantee that, because any crate in the build can switch it to a userspace generator.
+/// A source of random bits. Every call draws from the operating system, so forked processes never
+/// share an id. The uuid crate does not guarantee that, because any crate in the build can switch
+/// it to a userspace generator.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Rng;
 

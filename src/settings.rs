@@ -14,7 +14,7 @@ use crate::{
 /// The longest name of a client, in bytes.
 const MAX_CLIENT_NAME: usize = 128;
 
-/// The most partitions of a client. Each has a connection to every node.
+/// The maximum number of partitions of a client. Each has a connection to every node.
 const MOST_PARTITIONS: usize = 256;
 
 /// Every setting of a client. The builder documents them for users.
@@ -40,7 +40,8 @@ pub(crate) struct Settings {
     pub(crate) tls: TlsSettings,
 }
 
-/// The trusted authorities and the client certificate, in PEM form. They are parsed only if a node uses TLS.
+/// The trusted authorities and the client certificate, in PEM form. They are parsed only if a node
+/// uses TLS.
 #[cfg(feature = "tls")]
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
@@ -150,8 +151,8 @@ impl Settings {
         Ok(())
     }
 
-    /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll takes `retry_delay`
-    /// plus `fifo_retry_delay`.
+    /// How long a waiter waits without moving forward; `None` means forever. As in Python, a poll
+    /// takes `retry_delay` plus `fifo_retry_delay`.
     pub(crate) fn stall_timeout(&self) -> Option<Duration> {
         self.fifo_retry_count.map(|polls| self.python_poll().saturating_mul(polls))
     }

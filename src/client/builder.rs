@@ -1,4 +1,4 @@
-//! The builder: nodes, settings, connect.
+//! The builder, which collects nodes and settings, and connects.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -26,8 +26,9 @@ use crate::{
 
 /// Builds a [`FifoRedlock`] from nodes and settings.
 ///
-/// The settings have the names, defaults and meaning of the Python project `redlock-fifo` where that has
-/// them. To read them from a file, see `Config` (feature `serde`). Each `connect` makes a client of its own.
+/// Settings that also exist in the Python project `redlock-fifo` have the same names, defaults and
+/// meaning. To read them from a file, see `Config` (feature `serde`). Each `connect` creates a
+/// separate client.
 ///
 /// # Examples
 ///
@@ -69,9 +70,10 @@ impl Builder {
     /// | a local server | `redis+unix:///path` |
     ///
     /// Percent-encode special characters in passwords, and a `+` in `sentinel_password`.
-    /// Replication and cluster mode are detected; see [*Which Redis?*](crate::docs::which_redis). `rediss` in place of
-    /// `redis` means TLS, with the feature `tls`, and the server's certificate is always verified. The connection speaks
-    /// RESP3, unless the URL says `?protocol=resp2`; then the node is polled, as it cannot push.
+    /// Replication and cluster mode are detected; see [*Which Redis?*](crate::docs::which_redis).
+    /// `rediss` in place of `redis` means TLS, with the feature `tls`, and the server's certificate
+    /// is always verified. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then
+    /// the node is polled, as it cannot push.
     ///
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
     pub fn nodes(mut self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
@@ -90,11 +92,13 @@ impl Builder {
         self
     }
 
-    /// Adds a node that is reached through a `ConnectionManager` of yours. Prefer [`nodes`](Self::nodes) if you have a URL.
+    /// Adds a node that is reached through your own `ConnectionManager`. Prefer
+    /// [`nodes`](Self::nodes) if you have a URL.
     ///
-    /// Every safety promise holds for such a node. A manager reconnects silently, so the client sends `INFO server`
-    /// with each call to detect a restart. The node cannot push, so waiters poll it. The client
-    /// cannot replace a manager's hung connection, or follow an address that moves while the old server is running.
+    /// Every safety promise holds for such a node. A manager reconnects silently, so the client
+    /// sends `INFO server` with each call to detect a restart. The node cannot push, so waiters
+    /// poll it. The client cannot replace a manager's hung connection, or follow an address that
+    /// moves while the old server is running.
     ///
     /// A server is refused if it has replicas, is in a cluster, or reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
@@ -117,8 +121,8 @@ impl Builder {
         self
     }
 
-    /// How many attempts [`try_lock`](FifoRedlock::try_lock) makes when too few nodes answer. A request that waits asks
-    /// again until its limit ends.
+    /// How many attempts [`try_lock`](FifoRedlock::try_lock) makes when too few nodes reply. A
+    /// waiting request keeps retrying until its time limit.
     ///
     /// Defaults to 1, as in Python, because a caller that retries anyway wants the error at once.
     pub fn retry_count(mut self, attempts: u32) -> Self {
@@ -126,7 +130,7 @@ impl Builder {
         self
     }
 
-    /// The pause between the attempts of `retry_count`, and before a node that failed is asked again.
+    /// The pause between the attempts of `retry_count`, and before a failed node is retried.
     ///
     /// Defaults to 200 ms, as in Python.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
@@ -134,60 +138,66 @@ impl Builder {
         self
     }
 
-    /// How many consecutive polls without progress make a waiter give up; `None` means never. A poll counts as
-    /// `retry_delay` plus `fifo_retry_delay`, as in Python.
+    /// How many consecutive polls without progress make a waiter give up; `None` means never. A
+    /// poll counts as `retry_delay` plus `fifo_retry_delay`, as in Python.
     ///
-    /// Defaults to 30, as in Python, which makes 12 s. If a holder may work for longer, set `None` here, or
-    /// [`LockRequest::wait_forever`](crate::LockRequest::wait_forever) on the request.
+    /// Defaults to 30, as in Python, which makes 12 s. If a holder may work for longer, set `None`
+    /// here, or [`LockRequest::wait_forever`](crate::LockRequest::wait_forever) on the request.
     pub fn fifo_retry_count(mut self, polls: impl Into<Option<u32>>) -> Self {
         self.settings.fifo_retry_count = polls.into();
         self
     }
 
-    /// How long a request waits in total, even if the queue is moving. Round trips to the nodes count, and so does a
-    /// restart grace. Zero means one attempt, as in [`try_lock`](crate::FifoRedlock::try_lock).
+    /// How long a request waits in total, even if the queue is moving. Round trips to the nodes
+    /// count, and so does a restart grace. Zero means one attempt, as in
+    /// [`try_lock`](crate::FifoRedlock::try_lock).
     ///
-    /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A request can override
-    /// this with [`LockRequest::wait_timeout`](crate::LockRequest::wait_timeout).
+    /// Defaults to none, so `fifo_retry_count` decides when a waiter gives up, as in Python. A
+    /// request can override this with
+    /// [`LockRequest::wait_timeout`](crate::LockRequest::wait_timeout).
     pub fn wait_timeout(mut self, limit: Duration) -> Self {
         self.settings.wait_timeout = Some(limit);
         self
     }
 
-    /// How often the first waiter polls the nodes, in case its notification is lost. Zero means as often as possible.
+    /// How often the first waiter polls the nodes, in case its notification is lost. Zero means as
+    /// often as possible.
     ///
-    /// Defaults to 200 ms, as in Python. Servers that push pass the turn on at once, whatever this setting is.
+    /// Defaults to 200 ms, as in Python. With servers that push, the handoff is immediate, whatever
+    /// this setting is.
     pub fn fifo_retry_delay(mut self, delay: Duration) -> Self {
         self.settings.timing.fifo_retry_delay = delay;
         self
     }
 
-    /// How many waiters [`enqueue`](crate::LockRequest::enqueue) accepts ahead of it; `None` means any number.
+    /// How many waiters [`enqueue`](crate::LockRequest::enqueue) accepts ahead of it; `None` means
+    /// any number.
     ///
-    /// Defaults to 64, as in Python. Beyond that, `enqueue` fails with `QueueFull`, as `try_send` does on a full channel.
-    /// [`lock`](FifoRedlock::lock) takes a place and waits, however long the queue is.
+    /// Defaults to 64, as in Python. Beyond that, `enqueue` fails with `QueueFull`, as `try_send`
+    /// does on a full channel. [`lock`](FifoRedlock::lock) takes a place and waits, however long
+    /// the queue is.
     pub fn fifo_queue_length(mut self, waiters: impl Into<Option<u32>>) -> Self {
         self.settings.fifo_queue_length = waiters.into();
         self
     }
 
-    /// How long a node keeps a silent waiter's place, from 100 ms to an hour. If a request's ttl is shorter, that ttl
-    /// applies instead.
+    /// The waiter ttl: how long a node keeps a silent waiter's place, from 100 ms to an hour. If a
+    /// request's ttl is shorter, that ttl applies instead.
     ///
-    /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it is back. A dead
-    /// waiter's place is gone after this time, so it can cause no delay later. Far back in a long queue, a place lasts
-    /// longer, up to a minute.
+    /// Defaults to 5 s, as in Python. A client that is cut off for longer lets others pass until it
+    /// is back. A dead waiter's place is gone after this time, so it can cause no delay later. Far
+    /// back in a long queue, a place lasts longer, up to a minute.
     #[doc(alias = "fifo_ephemeral_ttl_ms")]
     pub fn fifo_ephemeral_ttl(mut self, ttl: Duration) -> Self {
         self.settings.timing.fifo_ephemeral_ttl = ttl;
         self
     }
 
-    /// How long one node may take to answer, at least 10 ms. The timeout is capped at about a third of a request's ttl. The
-    /// time counts from when the command is sent.
+    /// How long one node may take to reply, at least 10 ms. The timeout is capped at about a third
+    /// of a request's ttl. The time counts from when the command is sent.
     ///
-    /// Defaults to 500 ms, because that is far above any healthy answer. A slow node is not waited for when the
-    /// others make a quorum.
+    /// Defaults to 500 ms, because that is far above any healthy round trip. The client does not
+    /// wait for a slow node when the others make a quorum.
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
         self.settings.timing.node_timeout = timeout;
         self
@@ -195,7 +205,8 @@ impl Builder {
 
     /// How long [`connect`](Self::connect) keeps trying to reach a quorum of the nodes.
     ///
-    /// Defaults to 10 s, which outlasts a server's restart and a resolver's retry after a lost packet.
+    /// Defaults to 10 s, which outlasts a server's restart and a resolver's retry after a lost
+    /// packet.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
         self.settings.connect_timeout = limit;
         self
@@ -211,25 +222,28 @@ impl Builder {
 
     /// The prefix of all keys. A brace in it must belong to a whole `{hash tag}`.
     ///
-    /// Defaults to none, so that this crate and other Redlock clients exclude each other under the same names.
+    /// Defaults to none, so that this crate and other Redlock clients exclude each other under the
+    /// same names.
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.key_prefix = prefix.into();
         self
     }
 
-    /// How long a server's vote is ignored after a restart or an unplanned failover: zero, or above one second. Use the
-    /// same value in all clients. A lease with a longer ttl is trusted for this long at a time, so a longer outage ends the lease.
+    /// How long a server's vote is ignored after a restart or an unplanned failover: zero, or above
+    /// one second. Use the same value in all clients. This also caps the lease period: whatever the
+    /// ttl, a lease is valid for at most this long after each renewal, so a longer outage ends it.
     ///
-    /// Defaults to 30 s, which covers the usual ttls. Zero turns the grace off. That is safe only for servers
-    /// that have no replicas and lose nothing in a crash (`appendfsync always`).
+    /// Defaults to 30 s, which covers the usual ttls. Zero turns the grace off. That is safe only
+    /// for servers that have no replicas and lose nothing in a crash (`appendfsync always`).
     pub fn restart_grace(mut self, grace: Duration) -> Self {
         self.settings.timing.restart_grace = grace;
         self
     }
 
-    /// How long a service's address may still lead to the old primary after it has first led to the new one: the time to
-    /// live of its DNS record, and any caching on top. In a cluster, this is the time for the news to spread. Use the same
-    /// value in all clients. It adds to the pause after an unplanned failover; Sentinel does not need it.
+    /// How long a service's address may still lead to the old primary after it has first led to the
+    /// new one: the time to live of its DNS record, and any caching on top. In a cluster, this is
+    /// the time for all members to learn of the failover. Use the same value in all clients. It
+    /// adds to the pause after an unplanned failover; Sentinel does not need it.
     ///
     /// Defaults to 5 s, because managed services publish records that last about that long.
     pub fn address_lag(mut self, lag: Duration) -> Self {
@@ -237,10 +251,12 @@ impl Builder {
         self
     }
 
-    /// Over how many hash slots of a cluster the names are spread, from 1 to 256. Use a multiple of the number of shards.
-    /// Each partition has a connection of its own, which is opened when it is first used.
+    /// The number of partitions, from 1 to 256. Each is one hash slot of a cluster, and the names
+    /// are spread over them. Use a multiple of the number of shards. Each partition has a
+    /// connection of its own, which is opened when it is first used.
     ///
-    /// **All clients must use the same number**, or they do not exclude each other. To change it, stop them all.
+    /// **All clients must use the same number**, or they do not exclude each other. To change it,
+    /// stop them all.
     ///
     /// Defaults to 1, because one shard is enough for most services.
     pub fn partitions(mut self, partitions: usize) -> Self {
@@ -248,11 +264,13 @@ impl Builder {
         self
     }
 
-    /// Whether servers that all started together also wait for `restart_grace` before their votes count. This concerns
-    /// only the first servers that a client sees: after a restart that it has witnessed, a client always waits.
+    /// Whether servers that all started together also wait for `restart_grace` before their votes
+    /// count. This concerns only the first servers that a client sees: after a restart that it has
+    /// witnessed, a client always waits.
     ///
-    /// Defaults to false, because a new deployment looks like that and should be usable at once. A power failure
-    /// that loses all leases looks the same: if that is the greater risk for you, set this to true.
+    /// Defaults to false, because a new deployment looks like that and should be usable at once. A
+    /// power failure that loses all leases looks the same: if that is the greater risk for you, set
+    /// this to true.
     pub fn cold_start_grace(mut self, cold: bool) -> Self {
         self.settings.timing.cold_start_grace = cold;
         self
@@ -260,19 +278,19 @@ impl Builder {
 
     /// The longest that one guard may hold the lock; `None` means as long as the guard lives.
     ///
-    /// Defaults to none, because only you know how long the work may take. The setting bounds the harm of a
-    /// forgotten guard, or of work that hangs.
+    /// Defaults to none, because only you know how long the work may take. The setting bounds the
+    /// harm of a forgotten guard, or of work that hangs.
     pub fn max_hold(mut self, max_hold: impl Into<Option<Duration>>) -> Self {
         self.settings.max_hold = max_hold.into();
         self
     }
 
-    /// Sets a callback that returns the current user name and password, for passwords that rotate. An empty name
-    /// selects the user in the URL. The callback runs for each new connection and must not block or panic: keep the
-    /// password in memory, and refresh it elsewhere.
+    /// Sets a callback that returns the current user name and password, for passwords that rotate.
+    /// An empty name selects the user in the URL. The callback runs for each new connection and
+    /// must not block or panic: keep the password in memory, and refresh it elsewhere.
     ///
-    /// Defaults to the credentials in each node's URL. See [`settings`](crate::docs::settings) for how to change a password
-    /// without losing a lease.
+    /// Defaults to the credentials in each node's URL. See [`settings`](crate::docs::settings) for
+    /// how to change a password without losing a lease.
     pub fn credentials(
         mut self,
         credentials: impl Fn() -> (String, String) + Send + Sync + 'static,
@@ -281,30 +299,33 @@ impl Builder {
         self
     }
 
-    /// The certificate authorities, one or more in PEM form, that the certificate of a `rediss://` server
-    /// must come from. No others are trusted then. Needs the feature `tls`.
+    /// The certificate authorities, one or more in PEM form, that the certificate of a `rediss://`
+    /// server must come from. No others are trusted then. Needs the feature `tls`.
     ///
-    /// Defaults to those that the platform trusts (on Linux, the files that OpenSSL would read; they can
-    /// be named in `SSL_CERT_FILE`), because certificates of a public authority need no setup.
+    /// Defaults to those that the platform trusts (on Linux, the files that OpenSSL would read;
+    /// they can be named in `SSL_CERT_FILE`), because certificates of a public authority need no
+    /// setup.
     ///
-    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the value is not a certificate, or if no
-    /// node has a `rediss://` URL.
+    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the value is not a
+    /// certificate, or if no node has a `rediss://` URL.
     #[cfg(feature = "tls")]
     pub fn tls_ca_pem(mut self, authorities: impl Into<Vec<u8>>) -> Self {
         self.settings.tls.ca = Some(authorities.into());
         self
     }
 
-    /// Sets a callback that returns this client's certificate for `rediss://` servers, with the certificates that link it
-    /// to its authority, and its private key (PKCS #8, PKCS #1 or SEC 1), both in PEM form. The callback runs for each new
-    /// connection, so certificates can rotate; it must not block or panic. Needs the feature `tls`.
+    /// Sets a callback that returns this client's certificate for `rediss://` servers, with the
+    /// certificates that link it to its authority, and its private key (PKCS #8, PKCS #1 or SEC 1),
+    /// both in PEM form. The callback runs for each new connection, so certificates can rotate; it
+    /// must not block or panic. Needs the feature `tls`.
     ///
-    /// Defaults to none, because only servers with `tls-auth-clients yes` ask for a certificate. That is the
-    /// default of Redis.
+    /// Defaults to none, because only servers with `tls-auth-clients yes` ask for a certificate.
+    /// That is the default of Redis.
     ///
-    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the first certificate or key is invalid, if
-    /// they do not match, or if no node has a `rediss://` URL. If a later one is invalid, the node counts as down until
-    /// `identity` gives a valid one. The key never appears in errors, `Debug` output or logs.
+    /// [`connect`](Self::connect) fails with [`BuildError::InvalidSetting`] if the first
+    /// certificate or key is invalid, if they do not match, or if no node has a `rediss://` URL. If
+    /// a later one is invalid, the node counts as down until `identity` gives a valid one. The key
+    /// never appears in errors, `Debug` output or logs.
     #[cfg(feature = "tls")]
     pub fn tls_client_pem(
         mut self,
@@ -316,10 +337,12 @@ impl Builder {
 
     /// Connects, and returns once a quorum of the nodes has completed the handshake.
     ///
-    /// This keeps trying for `connect_timeout`. Once it has a quorum, it waits up to `node_timeout` for the other nodes, to
-    /// detect unsuitable servers. If the servers have only just started, it waits until the other nodes have answered or
-    /// failed, to tell a new deployment from a restart. It does not wait for a failover's pause. The present Tokio runtime will run the client's background task.
-    /// After that runtime ends, calls fail with [`ErrorKind::Stopped`](crate::ErrorKind::Stopped).
+    /// This keeps trying for `connect_timeout`. Once it has a quorum, it waits up to `node_timeout`
+    /// for the other nodes, to detect unsuitable servers. If the servers have only just started, it
+    /// waits until the other nodes have replied or failed, to distinguish a new deployment from a
+    /// restart. It does not wait for a failover's pause. The current Tokio runtime will run the
+    /// client's background task. After that runtime ends, calls fail with
+    /// [`ErrorKind::Stopped`](crate::ErrorKind::Stopped).
     ///
     /// # Cancel safety
     ///
@@ -327,8 +350,9 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`BuildError::InvalidSetting`] before any I/O. [`BuildError::WrongServer`] as soon as a server turns out to be
-    /// unsuitable or refuses the password. [`BuildError::Unreachable`] when the time is over.
+    /// [`BuildError::InvalidSetting`] before any I/O. [`BuildError::WrongServer`] as soon as a
+    /// server turns out to be unsuitable or refuses the password. [`BuildError::Unreachable`] after
+    /// `connect_timeout`.
     ///
     /// # Panics
     ///
@@ -340,11 +364,11 @@ impl Builder {
         Ok(self.client(first, roster))
     }
 
-    /// Returns a client at once, which connects in the background and keeps trying. A service can thus start while Redis
-    /// is down.
+    /// Returns a client at once, which connects in the background and keeps trying. A service can
+    /// thus start while Redis is down.
     ///
-    /// Requests wait for the nodes within their limit. A wrong server or password shows later: in
-    /// [`health`](FifoRedlock::health), in the errors of requests, and once in the log.
+    /// Requests wait for the nodes up to their time limit. A wrong server or password shows later:
+    /// in [`health`](FifoRedlock::health), in the errors of requests, and once in the log.
     ///
     /// # Errors
     ///
@@ -369,7 +393,8 @@ impl Builder {
         Ok(self.start())
     }
 
-    /// For `redlock-fifo doctor`: the name that a client would give its connections, and a probe of each node in each partition.
+    /// For `redlock-fifo doctor`: the name that a client would give its connections, and a probe of
+    /// each node in each partition.
     #[cfg(feature = "cli")]
     #[doc(hidden)]
     pub async fn probe(self) -> Result<(String, Vec<crate::node::probe::Probe>), BuildError> {
@@ -411,17 +436,18 @@ impl Builder {
         Ok(())
     }
 
-    /// Makes the client, whatever the state of the nodes.
+    /// Creates the client, whatever the state of the nodes.
     pub(crate) fn start(self) -> FifoRedlock {
         let roster = Arc::default();
         let first = self.open(0, &roster).start_lazily();
         self.client(first, roster)
     }
 
-    /// The client whose first partition has the driver `first`, and the `roster`.
+    /// Creates the client from the driver and the roster of its first partition.
     fn client(self, first: Driver, roster: Arc<Roster>) -> FifoRedlock {
         let first_table = first.table.clone();
-        // A partition that knew nothing would take a server for a new deployment that this client has seen restart (S5).
+        // A new partition inherits what the first one knows. Otherwise it could mistake a server
+        // that this client has seen restart for a new deployment (S5).
         let open = move |partition| {
             let mut known = first_table.known();
             let opened = self.open(partition, &Arc::new(roster.for_another_partition()));
@@ -499,8 +525,8 @@ impl Opened {
         self.nodes.iter().map(|node| node.status()).collect()
     }
 
-    /// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other nodes. It waits longer
-    /// if they decide whether the quorum is in its grace (R5).
+    /// Waits until a quorum has completed the handshake, then up to `node_timeout` for the other
+    /// nodes. Waits longer if their replies decide whether the restart grace applies (R5).
     async fn greet(self) -> Result<Driver, BuildError> {
         let Context { clock, settings, inbox, .. } = &self.context;
         let (mut known, since) = (Nodes::new(self.status(), &settings.timing), clock.now());

@@ -9,10 +9,12 @@ use serde::{
 
 use crate::client::builder::Builder;
 
-/// A client's settings, in a form that `serde` can read. Turn it into a [`Builder`] with `Builder::from`.
+/// A client's settings, in a form that `serde` can read. Turn it into a [`Builder`] with
+/// `Builder::from`.
 ///
-/// The keys are named after the builder's methods, and have the same defaults. Only `nodes` is required. An unknown key
-/// is an error, so that a typo does not go unnoticed. The values are validated when the builder connects.
+/// The keys are named after the builder's methods, and have the same defaults. Only `nodes` is
+/// required. An unknown key is an error, so that a typo does not go unnoticed. The values are
+/// validated when the builder connects.
 ///
 /// | key | value |
 /// |---|---|
@@ -24,8 +26,8 @@ use crate::client::builder::Builder;
 /// | `partitions`, `retry_count`, `clock_drift_factor` | a number |
 /// | `cold_start_grace` | `true` or `false` |
 ///
-/// Neither `Debug` nor this type's errors show a password, and the type cannot be serialized. Some parsers quote the
-/// faulty line of a file in their own errors, though.
+/// Neither `Debug` nor this type's errors show a password, and the type cannot be serialized. Some
+/// parsers quote the faulty line of a file in their own errors, though.
 ///
 /// # Examples
 ///
@@ -54,7 +56,7 @@ impl<'de> Deserialize<'de> for Config {
     }
 }
 
-/// Reads the keys. A derived visitor would quote a URL that stands in their place.
+/// Reads the keys. A derived visitor would quote a URL that was given instead of a table.
 struct TableVisitor;
 
 impl<'de> Visitor<'de> for TableVisitor {

@@ -21,8 +21,8 @@ use crate::{
 
 /// A client of the lock: cheap to clone, shared by all tasks of a service.
 ///
-/// It keeps one connection to each node, and one task that keeps all its tickets and leases; with several
-/// [`partitions`](Builder::partitions), it does so for each partition.
+/// It keeps one connection to each node, and one task that keeps all its tickets and leases; with
+/// several [`partitions`](Builder::partitions), it does so for each partition.
 ///
 /// # Examples
 ///
@@ -48,12 +48,13 @@ pub struct FifoRedlock {
 impl FifoRedlock {
     /// Connects to Redis or Valkey, with all settings at their defaults.
     ///
-    /// Each URL is one node: a server or a managed service, with or without replicas; a Sentinel service; or a cluster (see
-    /// [`Builder::nodes`]). One is enough. Three independent nodes survive the failure of one without a pause.
+    /// Each URL is one node: a server or a managed service, with or without replicas; a Sentinel
+    /// service; or a cluster (see [`Builder::nodes`]). One is enough. Three independent nodes
+    /// survive the failure of one without a pause.
     ///
-    /// Returns once a quorum
-    /// of the nodes is connected, and tries for up to 10 s. The client connects to the other nodes when they are back.
-    /// For a service that must start while Redis is down, use [`Builder::connect_lazy`].
+    /// Returns once a quorum of the nodes is connected, and tries for up to 10 s. The client
+    /// connects to the other nodes when they are back. For a service that must start while Redis is
+    /// down, use [`Builder::connect_lazy`].
     ///
     /// # Cancel safety
     ///
@@ -61,7 +62,8 @@ impl FifoRedlock {
     ///
     /// # Errors
     ///
-    /// [`BuildError`] if no quorum could be reached, or if one of the servers is not fit to be a node.
+    /// [`BuildError`] if no quorum could be reached, or if one of the servers cannot be used as a
+    /// node.
     ///
     /// # Examples
     ///
@@ -79,15 +81,17 @@ impl FifoRedlock {
         Self::builder().nodes(urls).connect().await
     }
 
-    /// Asks for the lock `name`, in order of arrival. Await the returned request to get the guard.
+    /// Requests the lock `name`, in order of arrival. Await the returned request to get the guard.
     ///
-    /// `ttl` is how long the lease lasts if nothing extends it, in whole milliseconds, at least 100. The guard extends
-    /// the lease at least three times per ttl. A short ttl frees the lock sooner after a crash; a long one tolerates
-    /// longer pauses, up to `restart_grace`. 10 s suits most jobs. The order is decided when a quorum of the nodes
-    /// records the request, not when this is called.
+    /// `ttl` is how long the lease lasts if nothing extends it, in whole milliseconds, at
+    /// least 100. The guard extends the lease at least three times per ttl. A short ttl frees the
+    /// lock sooner after a crash; a long one tolerates longer pauses, up to `restart_grace`. 10 s
+    /// suits most jobs. The order is decided when a quorum of the nodes records the request, not
+    /// when this is called.
     ///
-    /// With the default settings the request gives up after 12 s without moving forward. If a holder may work for
-    /// longer, set [`LockRequest::wait_forever`] or [`LockRequest::wait_timeout`].
+    /// With the default settings the request gives up after 12 s without moving forward. If a
+    /// holder may work for longer, set [`LockRequest::wait_forever`] or
+    /// [`LockRequest::wait_timeout`].
     ///
     /// # Examples
     ///
@@ -112,8 +116,8 @@ impl FifoRedlock {
         LockRequest::new(self.client.clone(), vec![name.into()], Kind::Exclusive, ttl)
     }
 
-    /// Takes the lock if it is free and nobody waits for it; returns `None` if not. This is short for
-    /// [`lock`](Self::lock)[`.try_acquire()`](LockRequest::try_acquire).
+    /// Takes the lock if it is free and nobody waits for it; returns `None` if not. This is short
+    /// for [`lock`](Self::lock)[`.try_acquire()`](LockRequest::try_acquire).
     ///
     /// # Cancel safety
     ///
@@ -145,16 +149,18 @@ impl FifoRedlock {
         self.lock(name, ttl).try_acquire().await
     }
 
-    /// Asks for the locks on all `names` at once. Await the returned request to get one guard for all of them.
+    /// Requests the locks on all `names` at once. Await the returned request to get one guard for
+    /// all of them.
     ///
-    /// You get all or none. The order of the names does not matter, nor do duplicates. Callers that want some of the same names cannot
-    /// deadlock, unless a task that already has a guard waits for a name that sorts before the one it holds. The
-    /// request first tries all names at once. If one is taken, it keeps the names that sort before that one, waits
-    /// for it, and then tries the rest again.
+    /// You get all or none. The order of the names does not matter, nor do duplicates. Callers that
+    /// want some of the same names cannot deadlock, unless a task that already has a guard waits
+    /// for a name that sorts before the one it holds. The request first tries all names at once. If
+    /// one is taken, it keeps the names that sort before that one, waits for it, and then tries the
+    /// rest again.
     ///
-    /// `ttl`, and for how long the request waits, are as for [`lock`](Self::lock). The 12 s without moving forward
+    /// `ttl` and the time limit work as in [`lock`](Self::lock). The 12 s without moving forward
     /// apply to each name in turn. A request without any name is refused. The guard has one
-    /// [fencing token](LockGuard::fencing_token), which is good for each of the names.
+    /// [fencing token](LockGuard::fencing_token), which is valid for each of the names.
     ///
     /// # Examples
     ///
@@ -183,11 +189,11 @@ impl FifoRedlock {
         LockRequest::new(self.client.clone(), names, Kind::Exclusive, ttl)
     }
 
-    /// A semaphore: at most `permits` holders at a time, across all processes. Nothing is sent until you ask for a
-    /// permit.
+    /// A semaphore: at most `permits` holders at a time, across all processes. Nothing is sent
+    /// until you request a permit.
     ///
-    /// Semaphores and locks have separate names: a lock of the same name is unrelated. There can be up to 1,000
-    /// permits.
+    /// Semaphores and locks have separate names: a lock of the same name is unrelated. There can be
+    /// up to 1,000 permits.
     ///
     /// # Examples
     ///
@@ -207,10 +213,12 @@ impl FifoRedlock {
         Semaphore::new(self.client.clone(), name.into(), permits)
     }
 
-    /// Whether locks can be had now, and the state of each node. This does no I/O, so a health check can call it often.
+    /// Whether locks can be acquired now, and the state of each node. This does no I/O, so a health
+    /// check can call it often.
     ///
-    /// The client checks each node every 2 s, also while it is idle. A node that has closed its connection shows at once,
-    /// one that refuses writes within 2 s, and one that hangs within about 6 s. All recover by themselves.
+    /// The client checks each node every 2 s, also while it is idle. A node that has closed its
+    /// connection shows at once, one that refuses writes within 2 s, and one that hangs within
+    /// about 6 s. All recover by themselves.
     ///
     /// # Examples
     ///
@@ -228,26 +236,28 @@ impl FifoRedlock {
         self.client.health()
     }
 
-    /// Shuts this client and all its clones down, and gives the work under its locks up to `limit` to finish. Await this
-    /// before the process ends, so that its locks are free at once.
+    /// Shuts this client and all its clones down, and gives the work under its locks up to `limit`
+    /// to finish. Await this before the process ends, so that its locks are free at once.
     ///
-    /// Waiting and new requests fail with [`ErrorKind::ShutDown`](crate::ErrorKind::ShutDown). Guards are renewed as
-    /// before. The work of [`run`](LockRequest::run), [`lead`](LockRequest::lead) and
-    /// [`while_held`](LockGuard::while_held) can still take further locks, so that it can finish. That does not extend to
-    /// a task that the work spawns, or to code that merely holds a guard.
+    /// Waiting and new requests fail with [`ErrorKind::ShutDown`](crate::ErrorKind::ShutDown).
+    /// Guards are renewed as before. The work of [`run`](LockRequest::run),
+    /// [`lead`](LockRequest::lead) and [`while_held`](LockGuard::while_held) can still take further
+    /// locks, so that it can finish. That does not extend to a task that the work spawns, or to
+    /// code that merely holds a guard.
     ///
-    /// Returns once all guards are gone and a quorum of the nodes has confirmed each release. Within `limit`, it waits
-    /// up to two `node_timeout`s more for the other nodes.
+    /// Returns once all guards are gone and a quorum of the nodes has confirmed each release.
+    /// Within `limit`, it waits up to two `node_timeout`s more for the other nodes.
     ///
     /// # Cancel safety
     ///
-    /// If this future is dropped, the client stays shut down and the clean-up goes on, but `limit` no longer applies.
+    /// If this future is dropped, the client stays shut down and the clean-up goes on, but `limit`
+    /// no longer applies.
     ///
     /// # Errors
     ///
     /// [`StillHeld`] if `limit` ends first. Guards that are still held then report
-    /// [`LeaseLost::ShutDown`](crate::LeaseLost::ShutDown). Their locks are not released, since the work may still be
-    /// running: they expire within their ttl.
+    /// [`LeaseLost::ShutDown`](crate::LeaseLost::ShutDown). Their locks are not released, since the
+    /// work may still be running: they expire within their ttl.
     ///
     /// # Examples
     ///

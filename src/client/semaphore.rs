@@ -1,4 +1,5 @@
-//! The handle of a semaphore. A permit is a shared vote with a weight; see [`scan`](crate::proto::scan).
+//! The handle of a semaphore. A permit is a shared vote with a weight; see
+//! [`scan`](crate::proto::scan).
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -10,17 +11,18 @@ use crate::{
     proto::id::Kind,
 };
 
-/// A semaphore that processes share: it has a fixed number of permits. Returned by
+/// A distributed semaphore with a fixed number of permits. Returned by
 /// [`FifoRedlock::semaphore`](crate::FifoRedlock::semaphore).
 ///
-/// Permits are given in the order in which they were asked for. If a process dies, its permits are free again when
-/// their ttl has run out.
+/// Permits are granted in the order in which they were requested. If a process dies, its permits
+/// are free again when their ttl has run out.
 ///
-/// All clients must use the same number of permits; nothing checks this. If they differ, each request is served by its
-/// own number, so the total never exceeds the largest. A request with a smaller one blocks the waiters behind it.
+/// All clients must use the same number of permits; nothing checks this. If they differ, each
+/// request is checked against its own client's total, so the permits in use never exceed the
+/// largest total. A request with a smaller total blocks the waiters behind it.
 ///
-/// If a permit is lost, `run` stops your work. A request that the work has already sent elsewhere may still be in
-/// flight when the next holder begins.
+/// If a permit is lost, `run` stops your work. A request that the work has already sent elsewhere
+/// may still be in flight when the next holder begins.
 ///
 /// # Examples
 ///
@@ -50,20 +52,23 @@ impl Semaphore {
         Self { client, name, permits }
     }
 
-    /// Asks for a permit, in order of arrival. Await the returned request to get its guard.
+    /// Requests a permit, in order of arrival. Await the returned request to get its guard.
     ///
-    /// `ttl` is how long the permit lasts if this process dies. See [`FifoRedlock::lock`](crate::FifoRedlock::lock) for
-    /// how to choose it, and for how long the request waits. [`try_acquire`](LockRequest::try_acquire) returns `None` if no
-    /// permit is free. [`enqueue`](LockRequest::enqueue) returns a ticket that reports its position in the queue.
+    /// `ttl` is how long the permit lasts if this process dies. See
+    /// [`FifoRedlock::lock`](crate::FifoRedlock::lock) for how to choose it, and for how long the
+    /// request waits. [`try_acquire`](LockRequest::try_acquire) returns `None` if no permit is
+    /// free. [`enqueue`](LockRequest::enqueue) returns a ticket that reports its position in the
+    /// queue.
     pub fn acquire(&self, ttl: Duration) -> LockRequest {
         self.acquire_many(1, ttl)
     }
 
-    /// Asks for several permits at once; otherwise like [`acquire`](Self::acquire).
+    /// Requests several permits at once; otherwise like [`acquire`](Self::acquire).
     ///
-    /// The request gets all of them or none, so two jobs that each need most of the permits cannot block each other.
-    /// Later requests wait behind it, even if there is room for them, so it does not starve. It fails with
-    /// [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) if `permits` is zero, or more than the semaphore has.
+    /// The request gets all of them or none, so two jobs that each need most of the permits cannot
+    /// block each other. Later requests wait behind it, even if there is room for them, so it does
+    /// not starve. It fails with [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument)
+    /// if `permits` is zero, or more than the semaphore has.
     ///
     /// # Examples
     ///
@@ -84,8 +89,9 @@ impl Semaphore {
         LockRequest::new(self.client.clone(), vec![self.name.clone()], kind, ttl)
     }
 
-    /// How many permits are currently free. Other callers may have taken them by the time this returns. The count
-    /// ignores waiters and restart graces, so a free permit may not be yours at once.
+    /// How many permits are currently free. Other callers may have taken them by the time this
+    /// returns. The count ignores waiters and restart graces, so a free permit may not be yours at
+    /// once.
     ///
     /// # Cancel safety
     ///
@@ -93,8 +99,9 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Those of [`inspect`](crate::admin::Admin::inspect), and [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) for a name or a
-    /// number of permits that [`acquire`](Self::acquire) refuses.
+    /// Those of [`inspect`](crate::admin::Admin::inspect), and
+    /// [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) for a name or a number of
+    /// permits that [`acquire`](Self::acquire) refuses.
     pub async fn available(&self) -> Result<u32, Error> {
         let table = &self.client.partition_of(&self.name).table;
         let kind = Kind::Permit { weight: 1, limit: self.permits };

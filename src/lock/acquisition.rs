@@ -1,12 +1,13 @@
-//! One call on its way to a guard, for one name or for several (R12).
+//! Acquires one name or several for a single call (R12).
 //!
-//! For several names, the call tries them all at once. It keeps the leases that sort before the first name that was
-//! taken, releases the others, waits for that name, and tries the rest again. It thus never waits for a name while it
-//! holds a later one, so no cycle of waiters can form (L7). In the end it raises every name's counter to the highest of
-//! the tokens, so that one token serves them all (S2).
+//! For several names, the call tries them all at once. It keeps the leases that sort before the
+//! first name that was taken, releases the others, waits for that name, and tries the rest again.
+//! It thus never waits for a name while it holds a later one, so no cycle of waiters can form (L7).
+//! Finally it raises every name's counter to the highest of the tokens, so that one token serves
+//! them all (S2).
 //!
-//! All state is in the [`Acquisition`], so a future that works on it can be dropped and recreated (C2). Dropping the
-//! acquisition gives up its places and leases (C5).
+//! All state is in the [`Acquisition`], so a future that works on it can be dropped and recreated
+//! (C2). Dropping the acquisition gives up its places and leases (C5).
 
 use std::{
     collections::VecDeque,
@@ -40,14 +41,16 @@ pub(crate) struct Acquisition {
     limit: Limit,
     /// The leases of the first names, each with its token.
     held: Vec<(Entry, u64)>,
-    /// The requests for the names after those. There are several only while they are tries.
+    /// The requests for the next names. There are several only while the call tries names without
+    /// queueing.
     asked: VecDeque<Entry>,
-    /// How many names the call tries at once. A name that is taken halves this, so that many contended names cost no
-    /// more than a few commands each.
+    /// How many names the call tries at once. A name that is taken halves this, so that many
+    /// contended names cost no more than a few commands each.
     window: usize,
     /// How many leases the call had when it last sent tries, and when that was.
     last_tries: (usize, Time),
-    /// The rounds that raise the tokens of those leases, once they have begun; `None` for a token that is high enough.
+    /// The rounds that raise the tokens of those leases, once they have begun; `None` for a token
+    /// that is high enough.
     rounds: Vec<Option<u32>>,
     /// When the call first had to start again.
     first_restart: Option<Time>,
@@ -96,7 +99,8 @@ impl Acquisition {
         self.asked.front()
     }
 
-    /// Waits for the guard. A single attempt fails with `TimedOut` if another request is in its way.
+    /// Waits for the guard. A single attempt fails with `TimedOut` if another request is in its
+    /// way.
     pub(crate) async fn guard(&mut self) -> Result<LockGuard, Error> {
         if let [resource] = &self.resources[..] {
             if self.asked.is_empty() {
@@ -144,7 +148,8 @@ impl Acquisition {
             }
             self.held.clear();
             self.rounds.clear();
-            // The new requests start their limits afresh, so the call itself must count how long it has had to restart.
+            // Each new request starts its own time limit, so the call itself must limit the time
+            // spent on restarts.
             let now = self.clock().now();
             if self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
                 return Err(self.out_of_time());
@@ -172,7 +177,8 @@ impl Acquisition {
                     if is_try && self.asked.is_empty() {
                         self.window = self.window.saturating_mul(2);
                     }
-                    // A ticket that does not wait has got its first name, and tries the others.
+                    // A ticket that does not wait now has its first name, so it goes on to try the
+                    // others.
                     if self.limit.wait == Wait::ONE_ATTEMPT {
                         self.limit = self.options.limit();
                     }
@@ -184,7 +190,8 @@ impl Acquisition {
         Ok(())
     }
 
-    /// Releases the open tries after the first of them has failed with `error`. Returns the error if it ends the call.
+    /// Releases the pending tries after the first of them has failed with `error`. Returns the
+    /// error if it ends the call.
     async fn give_up_tries(&mut self, error: Error) -> Result<(), Error> {
         self.asked.clear();
         self.window = self.window.div_ceil(2);
@@ -195,8 +202,9 @@ impl Acquisition {
             ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !self.limit.is_attempt => {
                 self.ask_next()
             }
-            // A simultaneous attempt may have got this name but not an earlier one. It learns that about as quickly as
-            // we did, and then lets go. Without a second try, both attempts would fail (L3).
+            // A simultaneous attempt may have got this name but not an earlier one. That attempt
+            // finds out about as quickly as we did, and then releases the name. Without a second
+            // try, both attempts would fail (L3).
             ErrorKind::TimedOut { .. } if held_before < self.held.len() && is_short => {
                 self.clock().sleep_until(now.plus(pause)).await;
                 Ok(())
@@ -210,8 +218,9 @@ impl Acquisition {
         Ok(())
     }
 
-    /// The highest of the names' tokens, once a quorum has recorded it for each name. Later leases of every name then get
-    /// higher ones (R9). Free locks usually have equal tokens, and need no round for this.
+    /// Returns the highest of the names' tokens, once a quorum has recorded it for each name. Later
+    /// leases of every name then get higher ones (R9). Free locks usually have equal tokens, and
+    /// need no round for this.
     ///
     /// Returns `None` if a lease is missing or lost.
     async fn common_token(&mut self) -> Result<Option<u64>, Error> {
@@ -245,7 +254,8 @@ impl Acquisition {
         }
     }
 
-    /// The error of a call whose time has ended with nobody in its way. For an attempt, `TimedOut` would mean "taken".
+    /// The error of a call that ran out of time although no other request blocked it. A single
+    /// attempt cannot use `TimedOut`, which there means that the lock is taken.
     fn out_of_time(&self) -> Error {
         let waited = self.clock().now().since(self.limit.since);
         self.options.error(match self.limit.is_attempt {
@@ -259,7 +269,8 @@ impl Acquisition {
     }
 }
 
-/// A task that releases the leases of the earlier names if the call stays unpolled for a waiter ttl (C4).
+/// A task that releases the leases of the earlier names if the call stays unpolled for a waiter ttl
+/// (C4).
 struct Watchdog {
     attendance: Arc<Attendance>,
     _task: Owned,
@@ -300,7 +311,7 @@ impl Attendance {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Awaits `work`, and notes each poll.
+    /// Awaits `work`, and records the time of each poll.
     async fn attend<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let mut work = poll_fn(|cx| {
@@ -321,7 +332,7 @@ impl Attendance {
         loop {
             let (now, end) = (self.clock.now(), self.lock().polled.plus(self.patience));
             if end <= now {
-                // A release runs subscribers, so it must not happen under the mutex.
+                // A release calls `tracing` subscribers, so it must not happen under the mutex.
                 let leases = std::mem::take(&mut self.lock().leases);
                 leases.iter().for_each(Watch::withdraw);
             }

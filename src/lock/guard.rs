@@ -1,9 +1,10 @@
 //! The guard, which owns a lease, and [`Lease`], which only watches it.
 //!
-//! A guard has one request for each of its names. Dropping it ends them and leaves the release to the driver: no waiting,
-//! no spawning, no panic (C3). While the guard lives, the driver renews the lease. When renewals fail until the validity
-//! is over, or a quorum of the nodes says that it no longer has the lease, the lease is lost and stays lost. The driver
-//! also runs manual extensions and checks; the future that waits for them has its own timer (S3).
+//! A guard has one request for each of its names. Dropping it ends them and leaves the release to
+//! the driver: no waiting, no spawning, no panic (C3). While the guard lives, the driver renews the
+//! lease. When renewals fail until the validity is over, or a quorum of the nodes says that it no
+//! longer has the lease, the lease is lost and stays lost. The driver also runs manual extensions
+//! and checks; the future that waits for them has its own timer (S3).
 
 use std::{
     fmt,
@@ -32,22 +33,25 @@ tokio::task_local! {
     static UNDER_LEASE: ();
 }
 
-/// Whether the caller is work that runs under a lease. A shutdown still serves its requests, so that it can finish.
+/// Whether the caller is work that runs under a lease. A shutdown still serves its requests, so
+/// that it can finish.
 pub(crate) fn is_under_lease() -> bool {
     UNDER_LEASE.try_with(|()| ()).is_ok()
 }
 
-/// A held lock, several locks, or permits of a semaphore. The lease is extended in the background until the guard is
-/// dropped or released.
+/// A held lock, several locks, or permits of a semaphore. The lease is extended in the background
+/// until the guard is dropped or released.
 ///
-/// No method takes `&mut self`, so a guard can be shared, and it can be moved to another task. Dropping the guard
-/// releases the lock in the background; [`release`](Self::release) waits for the nodes to confirm. A guard of several
-/// names acts on all of them. It is lost as soon as one of them is, and then renews none.
+/// No method takes `&mut self`, so a guard can be shared, and it can be moved to another task.
+/// Dropping the guard releases the lock in the background; [`release`](Self::release) waits for the
+/// nodes to confirm. A guard of several names acts on all of them. It is lost as soon as one of
+/// them is, and then renews none.
 ///
-/// A guard is a lease, not a mutex: if the process stops for longer than the ttl, the nodes give the lock to the next
-/// in the queue. The guard knows this from its own clock before any node gives the lock away, and [`run`](Self::run) and
-/// [`while_held`](Self::while_held) stop your work then. No check can stop a pause between the check and a write; that
-/// is what the [`fencing_token`](Self::fencing_token) is for.
+/// A guard is a lease, not a mutex: if the process stops for longer than the ttl, the nodes give
+/// the lock to the next waiter. The guard knows this from its own clock before any node gives the
+/// lock away, and [`run`](Self::run) and [`while_held`](Self::while_held) stop your work then. No
+/// check can stop a pause between the check and a write; that is what the
+/// [`fencing_token`](Self::fencing_token) is for.
 ///
 /// # Examples
 ///
@@ -79,35 +83,39 @@ impl LockGuard {
         }
     }
 
-    /// The name that is locked, as it was given. For several names, this is the first in sorted order.
+    /// The name that is locked, as it was given. For several names, this is the first in sorted
+    /// order.
     pub fn name(&self) -> &str {
         self.entries.first().map_or("", Entry::name)
     }
 
-    /// A number that rises with every lease of the name, below 2^53. A guard of several names has one token, which is
-    /// good for each of them.
+    /// A number that rises with every lease of the name, below 2^53. A guard of several names has
+    /// one token, which is valid for each of them.
     ///
-    /// Send the token with every write, and have the store refuse a write whose token is below one that it has seen.
-    /// Then a holder that was paused past its lease can do no harm. If a write depends on what was read under the lock,
-    /// send the token with the read, too, and have the store remember it; otherwise a late write gets in between the
-    /// next holder's read and write. Tokens keep rising across restarts and failovers, under the
+    /// Send the token with every write, and have the store refuse a write whose token is below one
+    /// that it has seen. Then a holder that was paused past its lease can do no harm. If a write
+    /// depends on what was read under the lock, send the token with the read, too, and have the
+    /// store remember it; otherwise a late write gets in between the next holder's read and write.
+    /// Tokens keep rising across restarts and failovers, under the
     /// [assumptions](crate::docs::guarantees#assumptions), but they are not consecutive.
     ///
-    /// [Readers](crate::LockRequest::shared) hold a lock together, so a store should refuse a reader only if its token
-    /// is below that of a writer. The same goes for permits: a store must not refuse one for its lower token.
+    /// [Readers](crate::LockRequest::shared) hold a lock together, so a store should refuse a
+    /// reader only if its token is below that of a writer. The same goes for permits: a store must
+    /// not refuse one for its lower token.
     pub fn fencing_token(&self) -> u64 {
         self.lease.token
     }
 
-    /// Whether the lease can still be trusted.
+    /// Whether the lease is still valid.
     ///
-    /// This reads only the local clock, and turns false before any node may give the lock away. It does not detect data
-    /// that the nodes lost since the last extension; [`verify`](Self::verify) does.
+    /// This reads only the local clock, and turns false before any node may give the lock away. It
+    /// does not detect data that the nodes lost since the last extension; [`verify`](Self::verify)
+    /// does.
     pub fn is_held(&self) -> bool {
         self.lease.is_held()
     }
 
-    /// How much longer the lease can be trusted if nothing extends it; zero once it is lost.
+    /// How much longer the lease stays valid if nothing extends it; zero once it is lost.
     ///
     /// This reads only the local clock. It is never more than `restart_grace`, unless that is zero.
     #[doc(alias = "validity")]
@@ -117,18 +125,20 @@ impl LockGuard {
 
     /// Completes with the reason when the lease is lost.
     ///
-    /// The future owns what it needs, so it can be moved into another task. It uses a timer of the runtime that polls
-    /// it, so it completes in time even if the client's own runtime is blocked or has ended. If the guard is released
-    /// or dropped first, the future completes with [`LeaseLost::Released`].
+    /// The future owns what it needs, so it can be moved into another task. It uses a timer of the
+    /// runtime that polls it, so it completes in time even if the client's own runtime is blocked
+    /// or has ended. If the guard is released or dropped first, the future completes with
+    /// [`LeaseLost::Released`].
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: a lost lease stays lost, so a new future gives the same answer, and so does this one if it is
-    /// polled again.
+    /// Cancel safe: a lost lease stays lost, so a new future returns the same reason, and so does
+    /// this one if it is polled again.
     ///
     /// # Panics
     ///
-    /// The future panics if it has to wait outside a Tokio runtime with time enabled, as `tokio::time::sleep` does.
+    /// The future panics if it has to wait outside a Tokio runtime with time enabled, as
+    /// `tokio::time::sleep` does.
     pub fn lost(&self) -> Lost {
         self.lease.lost()
     }
@@ -171,10 +181,12 @@ impl LockGuard {
         Ok(value)
     }
 
-    /// Runs `work`, and drops it at its next await when the lease is lost. The lock is not released.
+    /// Runs `work`, and drops it at its next await when the lease is lost. The lock is not
+    /// released.
     ///
-    /// Use this for several steps under one guard, or to get both the work's value and the outcome of the
-    /// [`release`](Self::release). Tasks that `work` has spawned are not stopped; give them a [`Lease`].
+    /// Use this for several steps under one guard, or to get both the work's value and the outcome
+    /// of the [`release`](Self::release). Tasks that `work` has spawned are not stopped; give them
+    /// a [`Lease`].
     ///
     /// # Cancel safety
     ///
@@ -182,8 +194,8 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the lease ended before the work did. That includes work that blocked past the lease's
-    /// end and then returned.
+    /// [`ErrorKind::Lost`] if the lease ended before the work did. That includes work that blocked
+    /// past the lease's end and then returned.
     pub async fn while_held<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         tokio::select! {
             biased;
@@ -192,7 +204,8 @@ impl LockGuard {
         }
     }
 
-    /// Asks the nodes whether a quorum of them still has the lease. This is an ordinary renewal, made early.
+    /// Checks that a quorum of the nodes still has the lease. This is an ordinary renewal, made
+    /// early.
     ///
     /// # Cancel safety
     ///
@@ -200,8 +213,9 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the lease has ended, or a quorum no longer has it. [`ErrorKind::NoQuorum`] if too few
-    /// nodes answered to tell; the lease lives on for what it has left. [`ErrorKind::Stopped`].
+    /// [`ErrorKind::Lost`] if the lease has ended, or a quorum no longer has it.
+    /// [`ErrorKind::NoQuorum`] if too few nodes replied; the lease keeps its remaining time.
+    /// [`ErrorKind::Stopped`].
     #[doc(alias = "is_valid")]
     pub async fn verify(&self) -> Result<(), Error> {
         self.on_all(|entry| {
@@ -211,17 +225,17 @@ impl LockGuard {
         .await
     }
 
-    /// Makes the lease last at least `ttl` from now. Later renewals ask for `ttl` or for the lock's own ttl, whichever
-    /// is longer.
+    /// Makes the lease last at least `ttl` from now. Later renewals request `ttl` or the lock's own
+    /// ttl, whichever is longer.
     ///
-    /// This never shortens the lease, and never extends it beyond a `max_hold`. `ttl` is taken in whole milliseconds.
-    /// The lease can be trusted for `ttl` less the drift (`clock_drift_factor` of it plus two milliseconds), and for
-    /// at most `restart_grace` at a time.
+    /// This never shortens the lease, and never extends it beyond a `max_hold`. `ttl` is taken in
+    /// whole milliseconds. The lease is valid for `ttl` less the drift (`clock_drift_factor` of it
+    /// plus two milliseconds), and for at most `restart_grace` at a time.
     ///
     /// # Cancel safety
     ///
-    /// If this future is dropped after its first poll, the extension is still carried out in the background, on all
-    /// nodes. Call again to learn the outcome.
+    /// If this future is dropped after its first poll, the extension is still carried out in the
+    /// background, on all nodes. Call again to learn the outcome.
     ///
     /// # Errors
     ///
@@ -236,8 +250,8 @@ impl LockGuard {
         .await
     }
 
-    /// Starts or stops extending the lease in the background. Once stopped, the lease runs out unless you
-    /// [`extend`](Self::extend) it. A lost lease stays lost.
+    /// Starts or stops extending the lease in the background. Once stopped, the lease runs out
+    /// unless you [`extend`](Self::extend) it. A lost lease stays lost.
     #[doc(alias("start_autoextend", "stop_autoextend"))]
     pub fn set_auto_extend(&self, auto_extend: bool) {
         let auto_extend = auto_extend && self.is_held();
@@ -248,8 +262,8 @@ impl LockGuard {
 
     /// Releases the lock, and waits until a quorum of the nodes has confirmed.
     ///
-    /// The release itself hands the lock to the next in the queue. On nodes that fail or are slow, the release goes on in
-    /// the background, until each has confirmed or the lease has run out there.
+    /// The release itself hands the lock to the next waiter. On nodes that fail or are slow, the
+    /// release goes on in the background, until each has confirmed or the lease has run out there.
     ///
     /// # Cancel safety
     ///
@@ -257,8 +271,9 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the lease had ended before: the work may have overlapped another holder's.
-    /// [`ErrorKind::NoQuorum`] if too few nodes confirmed. [`ErrorKind::Stopped`]; the lease then runs out by itself.
+    /// [`ErrorKind::Lost`] if the lease had ended before: the work may have overlapped another
+    /// holder's. [`ErrorKind::NoQuorum`] if too few nodes confirmed. [`ErrorKind::Stopped`]; the
+    /// lease then runs out by itself.
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
         self.on_all(|entry| async {
@@ -307,9 +322,9 @@ impl fmt::Debug for LockGuard {
 
 /// A view of a lease: it watches the lock, but does not keep it.
 ///
-/// The work of [`run`](crate::LockRequest::run) and [`lead`](crate::LockRequest::lead) gets one, and so does a caller of
-/// [`LockGuard::lease`]. It is cheap to clone, and can be sent to other tasks and threads. Once the guard is gone, the
-/// lease counts as lost.
+/// The work of [`run`](crate::LockRequest::run) and [`lead`](crate::LockRequest::lead) gets one,
+/// and so does a caller of [`LockGuard::lease`]. It is cheap to clone, and can be sent to other
+/// tasks and threads. Once the guard is gone, the lease counts as lost.
 ///
 /// # Examples
 ///
@@ -346,12 +361,12 @@ impl Lease {
         self.token
     }
 
-    /// Whether the lease can still be trusted; see [`LockGuard::is_held`].
+    /// Whether the lease is still valid; see [`LockGuard::is_held`].
     pub fn is_held(&self) -> bool {
         !self.remaining().is_zero()
     }
 
-    /// How much longer the lease can be trusted if nothing extends it; see [`LockGuard::remaining`].
+    /// How much longer the lease stays valid if nothing extends it; see [`LockGuard::remaining`].
     pub fn remaining(&self) -> Duration {
         self.watches.iter().map(Watch::remaining).min().unwrap_or_default()
     }
@@ -375,9 +390,10 @@ impl fmt::Debug for Lease {
 #[must_use = "futures do nothing unless polled"]
 pub struct Lost {
     watches: Arc<[Watch]>,
-    /// These wake the caller. A timer fires late if the runtime stalls, so each poll also reads the clock (S3).
+    /// These wake the caller. A timer fires late if the runtime stalls, so each poll also reads the
+    /// clock (S3).
     ends: Pin<Box<dyn Future<Output = LeaseLost> + Send + Sync>>,
-    /// Until when no lease can run out, or why one has ended.
+    /// The time until which all leases are valid, or the reason why one has ended.
     valid_until: Result<Time, LeaseLost>,
 }
 

@@ -1,4 +1,4 @@
-//! What a call asks for. The options are validated here, and become a request in the driver's table.
+//! The options of a call. They are validated here, and become a request in the driver's table.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,8 @@ use crate::{
     telemetry,
 };
 
-/// The most permits of a semaphore. A scan lists all holders, so its cost grows with their number.
+/// The maximum number of permits of a semaphore. A scan lists all holders, so its cost grows with
+/// their number.
 const MOST_PERMITS: u32 = 1000;
 
 /// The longest label, in bytes. Every command of the request carries it.
@@ -51,8 +52,8 @@ impl Options {
         self.wait.unwrap_or_else(usual)
     }
 
-    /// The limit of a wait that begins now. A single attempt does not wait in the queue, so it needs one only in case the
-    /// driver is blocked.
+    /// The time limit of a wait that begins now. A single attempt does not queue, so it needs a
+    /// limit only in case the driver is blocked.
     pub(crate) fn limit(&self) -> Limit {
         let (table, is_attempt) = (&self.client.table, self.wait() == Wait::ONE_ATTEMPT);
         let wait = if is_attempt {
@@ -96,7 +97,7 @@ impl Options {
         partition.request(resource, self.is_nested, request)
     }
 
-    /// If the call is a single attempt, gives a client that has only just been made the time to connect.
+    /// If the call is a single attempt, waits for a new client to make its first connections.
     pub(crate) async fn wait_for_start(&self) {
         if self.wait() == Wait::ONE_ATTEMPT {
             let partitions: Vec<_> =
@@ -107,8 +108,9 @@ impl Options {
         }
     }
 
-    /// Polls a request until it is ready. A call that does not wait makes up to `retry_count` attempts, as long as too few
-    /// nodes answer. They all use the same request, because a new one would take the votes of the last for a rival's.
+    /// Polls a request until it is ready. A call that does not wait makes up to `retry_count`
+    /// attempts, as long as too few nodes reply. All attempts use the same request, because a new
+    /// one would mistake the previous attempt's votes for a rival's.
     pub(crate) async fn attempts<T>(
         &self,
         entry: &Entry,
@@ -128,7 +130,7 @@ impl Options {
         entry.wait(&poll).await
     }
 
-    /// The span of a public call with these options.
+    /// The `tracing` span of a public call with these options.
     pub(crate) fn trace(&self, method: &'static str) -> telemetry::CallSpan {
         let table = &self.client.table;
         telemetry::CallSpan::new(method, &self.names, self.kind, table.limits.clone(), table.clock)
@@ -142,7 +144,7 @@ impl Options {
     }
 }
 
-/// Validates a name, and the permits that are asked of it.
+/// Validates a name, and the number of permits requested.
 pub(crate) fn resource(prefix: &str, name: &str, kind: Kind) -> Result<Resource, Error> {
     let resource = match kind {
         Kind::Permit { limit, .. } if !(1..=MOST_PERMITS).contains(&limit) => {

@@ -23,7 +23,8 @@ use crate::{
 };
 
 /// A request for a lock, for several locks or for permits, with its options. Returned by
-/// [`FifoRedlock::lock`](crate::FifoRedlock::lock), [`FifoRedlock::lock_all`](crate::FifoRedlock::lock_all) and
+/// [`FifoRedlock::lock`](crate::FifoRedlock::lock),
+/// [`FifoRedlock::lock_all`](crate::FifoRedlock::lock_all) and
 /// [`Semaphore::acquire`](crate::Semaphore::acquire).
 ///
 /// | to | end it with |
@@ -34,11 +35,12 @@ use crate::{
 /// | take a place in the queue now, and wait later | [`enqueue`](Self::enqueue) |
 /// | run work as the leader, again after each lost lease | [`lead`](Self::lead) |
 ///
-/// Nothing is sent and no place is taken before the first poll. After that poll, setters have no effect, and the other
-/// ways to end it fail. The future owns what it needs, so you can spawn it or join it. You can also poll it as
-/// `&mut lock` in each turn of a loop, and it keeps its place in the queue. When its turn comes, poll it within one
-/// `fifo_ephemeral_ttl`, or within the ttl if that is shorter. Otherwise the turn passes to the next request, and this
-/// request is first again once it is polled.
+/// Nothing is sent and no place is taken before the first poll. After that poll, setters have no
+/// effect, and the other ways to end it fail. The future owns what it needs, so you can spawn it or
+/// join it. You can also poll it as `&mut lock` in each turn of a loop, and it keeps its place in
+/// the queue. When its turn comes, poll it within one `fifo_ephemeral_ttl`, or within the ttl if
+/// that is shorter. Otherwise the turn passes to the next request, and this request is first again
+/// once it is polled.
 ///
 /// # Cancel safety
 ///
@@ -47,9 +49,9 @@ use crate::{
 ///
 /// # Errors
 ///
-/// - [`ErrorKind::TimedOut`] when the time to wait is over.
-/// - [`ErrorKind::NoQuorum`] if too few nodes could vote by then, or at once if a majority refuses the password, the
-///   user's rights or the key.
+/// - [`ErrorKind::TimedOut`] when the time limit is reached.
+/// - [`ErrorKind::NoQuorum`] if too few nodes could vote by then, or at once if a majority refuses
+///   the password, the user's rights or the key.
 /// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
 ///
 /// # Examples
@@ -81,18 +83,20 @@ impl LockRequest {
         Self { options: Some(Options::new(client, names, kind, ttl)), running: None }
     }
 
-    /// Waits for at most `limit` in total, even if the queue is moving. The round trips to the nodes count, and so does a
-    /// restart grace. A limit below one round trip therefore fails even on a free lock. Zero is different: it means one
-    /// attempt, as in [`try_acquire`](Self::try_acquire).
+    /// Waits for at most `limit` in total, even if the queue is moving. The round trips to the
+    /// nodes count, and so does a restart grace. A limit below one round trip therefore fails even
+    /// on a free lock. Zero is different: it means one attempt, as in
+    /// [`try_acquire`](Self::try_acquire).
     ///
-    /// Defaults to the builder's `wait_timeout`, if that is set. Otherwise the builder's `fifo_retry_count` decides:
-    /// the request gives up after 12 s without moving forward, as in Python.
+    /// Defaults to the builder's `wait_timeout`, if that is set. Otherwise the builder's
+    /// `fifo_retry_count` decides: the request gives up after 12 s without moving forward, as in
+    /// Python.
     pub fn wait_timeout(self, limit: Duration) -> Self {
         self.set(|options| options.wait = Some(Wait::AtMost(limit)))
     }
 
-    /// Waits as long as it takes. Use this if a holder may work for minutes. The request also waits for nodes
-    /// that are away.
+    /// Waits as long as it takes. Use this if a holder may work for minutes. The request also waits
+    /// for unreachable nodes.
     pub fn wait_forever(self) -> Self {
         self.set(|options| options.wait = Some(Wait::FOREVER))
     }
@@ -106,32 +110,36 @@ impl LockRequest {
 
     /// Ends the lease after `max_hold`, even if the guard is still held; `None` means never.
     ///
-    /// Defaults to the builder's `max_hold`, which defaults to none, because only you know how long the work may
-    /// take.
+    /// Defaults to the builder's `max_hold`, which defaults to none, because only you know how long
+    /// the work may take.
     pub fn max_hold(self, max_hold: impl Into<Option<Duration>>) -> Self {
         self.set(|options| options.hold.max_hold = max_hold.into())
     }
 
-    /// Text that other clients see with this request in [`inspect`](crate::admin::Admin::inspect) and
-    /// [`watch`](crate::admin::Admin::watch), such as a job id or the leader's address. It may have 1 to 256 bytes, and
-    /// no control characters. It also appears in the log, so it must not be a secret.
+    /// Text that other clients see with this request in [`inspect`](crate::admin::Admin::inspect)
+    /// and [`watch`](crate::admin::Admin::watch), such as a job id or the leader's address. It may
+    /// have 1 to 256 bytes, and no control characters. It also appears in the log, so it must not
+    /// be a secret.
     ///
     /// Defaults to none.
     pub fn label(self, label: impl Into<String>) -> Self {
         self.set(|options| options.label = Some(label.into()))
     }
 
-    /// Asks for a shared lease, the read half of a read/write lock. Any number of readers can hold the lock together,
-    /// but never beside an exclusive holder. Permits are shared by nature, so this does not change a request for them.
+    /// Requests a shared lease, the read half of a read/write lock. Any number of readers can hold
+    /// the lock together, but never beside an exclusive holder. Permits are shared by nature, so
+    /// this does not change a request for them.
     ///
-    /// Readers and writers wait in one queue, so neither can starve the other. A reader that arrives behind a waiting
-    /// writer waits for that writer, and readers that stand next to each other are admitted together.
+    /// Readers and writers wait in one queue, so neither can starve the other. A reader that
+    /// arrives behind a waiting writer waits for that writer, and consecutive readers are admitted
+    /// together.
     ///
-    /// A task that holds a shared guard must not wait for the same lock again. An exclusive request would wait for the
-    /// task's own guard, and so would a shared one once a writer has got in the queue between the two.
+    /// A task that holds a shared guard must not wait for the same lock again. An exclusive request
+    /// would wait for the task's own guard, and so would a shared one once a writer has queued
+    /// between the two.
     ///
-    /// A reader's [fencing token](LockGuard::fencing_token) is above those of all earlier writers, and below those of
-    /// all later ones. Readers may have equal tokens.
+    /// A reader's [fencing token](LockGuard::fencing_token) is above those of all earlier writers,
+    /// and below those of all later ones. Readers may have equal tokens.
     ///
     /// # Examples
     ///
@@ -158,15 +166,16 @@ impl LockRequest {
         })
     }
 
-    /// Waits for the lock, runs `work` under it, and releases it. If the lease is lost, `work` is dropped at its next
-    /// await.
+    /// Waits for the lock, runs `work` under it, and releases it. If the lease is lost, `work` is
+    /// dropped at its next await.
     ///
-    /// You get the work's value if it ended while the lease was held. If the release then fails, or finds that the nodes
-    /// had lost the lease, that is only logged. To learn of it, use [`LockGuard::while_held`] and
-    /// [`LockGuard::release`].
+    /// You get the work's value if it ended while the lease was held. If the release then fails, or
+    /// finds that the nodes had lost the lease, that is only logged. To learn of it, use
+    /// [`LockGuard::while_held`] and [`LockGuard::release`].
     ///
-    /// If the work can fail, the value is a `Result` of its own: the first `?` is for the lock, and the second for the
-    /// work. As in any async block that uses `?`, name the work's error type, for example with `Ok::<_, MyError>(value)`.
+    /// If the work can fail, the value is a `Result` of its own: the first `?` is for the lock, and
+    /// the second for the work. As in any async block that uses `?`, name the work's error type,
+    /// for example with `Ok::<_, MyError>(value)`.
     ///
     /// # Cancel safety
     ///
@@ -201,10 +210,11 @@ impl LockRequest {
 
     /// Takes the lock if it is free and nobody waits for it; returns `None` if not.
     ///
-    /// A held lock gives `None`, never an error, and `None` always means that the nodes showed another request. An error
-    /// means that the attempt could not be decided. If several clients try at once, the nodes settle which of them is
-    /// first, which takes at most two `node_timeout`s and a round trip. On a client that is still making its
-    /// first connections, the attempt waits for them, for at most `connect_timeout`.
+    /// A held lock gives `None`, never an error, and `None` always means that the nodes showed
+    /// another request. An error means that the attempt could not be decided. If several clients
+    /// try at once, the nodes settle which of them is first, which takes at most two
+    /// `node_timeout`s and a round trip. On a client that is still making its first connections,
+    /// the attempt waits for them, for at most `connect_timeout`.
     ///
     /// # Cancel safety
     ///
@@ -212,8 +222,9 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoQuorum`] if too few nodes answered in `retry_count` attempts, or if they have restarted too
-    /// recently to vote. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
+    /// [`ErrorKind::NoQuorum`] if too few nodes replied in `retry_count` attempts, or if they have
+    /// restarted too recently to vote. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
+    /// [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples
     ///
@@ -241,11 +252,13 @@ impl LockRequest {
         options.trace("try_lock").run(attempt, token).await
     }
 
-    /// Takes a place in the queue, and returns a ticket once a quorum of the nodes has recorded it. Requests that are made
-    /// after that are served later. The ticket's [`acquire`](Ticket::acquire) has the options of this request, and the
-    /// time to wait runs from this call.
+    /// Takes a place in the queue, and returns a ticket once a quorum of the nodes has recorded it.
+    /// Requests that are made after that are served later. The ticket's
+    /// [`acquire`](Ticket::acquire) has the options of this request, and the time limit counts from
+    /// this call.
     ///
-    /// A request for several names takes a place for the first, in sorted order. `acquire` then gets the others.
+    /// A request for several names takes a place for the first, in sorted order. `acquire` then
+    /// gets the others.
     ///
     /// # Cancel safety
     ///
@@ -253,8 +266,8 @@ impl LockRequest {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request itself.
-    /// `TimedOut` means that the time limit ended before the nodes had answered or failed.
+    /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request
+    /// itself. `TimedOut` means that the time limit ended before the nodes had replied or failed.
     ///
     /// # Examples
     ///
@@ -276,17 +289,21 @@ impl LockRequest {
         options.trace("enqueue").run(enqueue, |_| None).await.map(Ticket::new)
     }
 
-    /// Leader election: runs `work` in one process at a time. If that process fails, another one takes over.
+    /// Leader election: runs `work` in one process at a time. If that process fails, another one
+    /// takes over.
     ///
-    /// This is [`run`](Self::run) in a loop. If the lease is lost, `work` is dropped at its next await, and this client
-    /// stands for election again. Each term calls a fresh clone of `work`, so a counter that was moved into the closure
-    /// starts again. When the work returns, this call returns its value, and the next candidate leads.
+    /// This is [`run`](Self::run) in a loop. If the lease is lost, `work` is dropped at its next
+    /// await, and this client stands for election again. Each term calls a fresh clone of `work`,
+    /// so a counter that was moved into the closure starts again. When the work returns, this call
+    /// returns its value, and the next candidate leads.
     ///
-    /// The request waits forever, also while too few nodes answer, unless it has a [`wait_timeout`](Self::wait_timeout)
-    /// of its own. A `max_hold` ends each term; call `max_hold(None)` to lift the builder's. The fencing token numbers
-    /// the term. A [`label`](Self::label) tells the followers who leads.
+    /// The request waits forever, also while too few nodes reply, unless it has a
+    /// [`wait_timeout`](Self::wait_timeout) of its own. A `max_hold` ends each term; call
+    /// `max_hold(None)` to lift the builder's. The fencing token numbers the term. A
+    /// [`label`](Self::label) tells the followers who leads.
     ///
-    /// To resign between two steps, let the work return; see the [recipe](crate::docs::recipes#one-leader).
+    /// To resign between two steps, let the work return; see the
+    /// [recipe](crate::docs::recipes#one-leader).
     ///
     /// # Cancel safety
     ///
@@ -295,9 +312,10 @@ impl LockRequest {
     /// # Errors
     ///
     /// - [`ErrorKind::Lost`] if the work blocked past the end of its lease and then returned.
-    /// - [`ErrorKind::NoQuorum`] if a majority refuses the password, the user's rights or the key. Waiting would leave
-    ///   the service without a leader for good.
-    /// - [`ErrorKind::TimedOut`], or `NoQuorum` for another cause, only if the request has a `wait_timeout` of its own.
+    /// - [`ErrorKind::NoQuorum`] if a majority refuses the password, the user's rights or the key.
+    ///   Waiting would leave the service without a leader for good.
+    /// - [`ErrorKind::TimedOut`], or `NoQuorum` for another cause, only if the request has a
+    ///   `wait_timeout` of its own.
     /// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples
@@ -358,7 +376,7 @@ impl LockRequest {
     }
 }
 
-/// Waits for the guard, in a span of its own.
+/// Waits for the guard, in its own `tracing` span.
 async fn lock(options: &Options) -> Result<LockGuard, Error> {
     options.trace("lock").run(acquire(options), |guard| Some(guard.fencing_token())).await
 }

@@ -19,16 +19,17 @@ use crate::{
 
 /// A place in the queue, kept until it is used, left or dropped.
 ///
-/// [`LockRequest::enqueue`](crate::LockRequest::enqueue) returns a ticket once a quorum has recorded it. Requests
-/// that are made after that are served later. The place is kept in the background, whether or not
-/// [`acquire`](Self::acquire) is being awaited.
+/// [`LockRequest::enqueue`](crate::LockRequest::enqueue) returns a ticket once a quorum has
+/// recorded it. Requests that are made after that are served later. The place is kept in the
+/// background, whether or not [`acquire`](Self::acquire) is being awaited.
 ///
-/// If the turn comes and `acquire` is not awaited within one `fifo_ephemeral_ttl`, or within the ttl if that is
-/// shorter, the turn passes to the next in the queue. The ticket keeps its number, and is first again once `acquire` is
-/// awaited.
+/// If the turn comes and `acquire` is not awaited within one `fifo_ephemeral_ttl`, or within the
+/// ttl if that is shorter, the turn passes to the next waiter. The ticket stays valid, and is first
+/// again once `acquire` is awaited.
 ///
-/// A ticket for several names waits in one queue at a time, and its position is that in the present line. If `acquire`
-/// is not awaited for the time above, the ticket gives up the names that it has got, and later asks for them anew.
+/// A ticket for several names waits in one queue at a time, and its position refers to the current
+/// queue. If `acquire` is not awaited for the time above, the ticket gives up the names that it has
+/// acquired, and requests them again later.
 ///
 /// # Examples
 ///
@@ -74,17 +75,19 @@ impl Ticket {
 
     /// Waits for the turn.
     ///
-    /// Gives up, and loses the place, when the waiting time set on the request is over. By default that is 12 s without
-    /// moving forward (`fifo_retry_count`), counted from when the ticket last moved, not from this call.
+    /// Gives up, and loses the place, when the request's time limit is reached. By default that is
+    /// 12 s without moving forward (`fifo_retry_count`), counted from when the ticket last moved,
+    /// not from this call.
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe: drop the future and call again, and the place in the queue is kept.
+    /// This method is cancel safe: drop the future and call again, and the place in the queue is
+    /// kept.
     ///
     /// # Errors
     ///
-    /// Those of the [request](crate::LockRequest#errors). Once the ticket has returned a guard or an error, it is spent,
-    /// and further calls fail with [`ErrorKind::InvalidArgument`].
+    /// Those of the [request](crate::LockRequest#errors). Once the ticket has returned a guard or
+    /// an error, it is spent, and further calls fail with [`ErrorKind::InvalidArgument`].
     pub async fn acquire(&mut self) -> Result<LockGuard, Error> {
         let acquisition = self.acquisition.as_mut().ok_or_else(|| self.spent.clone())?;
         let call = acquisition.options().trace("acquire");
@@ -99,11 +102,12 @@ impl Ticket {
         self.entry().map_or(self.last, |entry| entry.look(|request, _| request.position()))
     }
 
-    /// Returns a stream of the current position and every change, until the ticket is used or given up. For
-    /// several names, the stream ends with the turn in the present line; call this again for the next.
+    /// Returns a stream of the current position and every change, until the ticket is used or given
+    /// up. For several names, the stream ends when the turn comes in the current queue; call this
+    /// again for the next name.
     ///
-    /// From this call on, the ticket asks the nodes every `fifo_retry_delay` (200 ms). A position that lasts for less
-    /// than that may be skipped.
+    /// From this call on, the ticket polls the nodes every `fifo_retry_delay` (200 ms). A position
+    /// that lasts for less than that may be skipped.
     pub fn positions(&self) -> Positions {
         let Some(entry) = self.entry() else {
             return Positions(stream::empty().boxed());
@@ -121,7 +125,8 @@ impl Ticket {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoQuorum`] if too few nodes confirmed; the clean-up goes on all the same. [`ErrorKind::Stopped`].
+    /// [`ErrorKind::NoQuorum`] if too few nodes confirmed; the clean-up goes on all the same.
+    /// [`ErrorKind::Stopped`].
     pub async fn leave(self) -> Result<(), Error> {
         match self.acquisition {
             Some(acquisition) => acquisition.leave().await,

@@ -1,4 +1,5 @@
-//! Metrics, reported through the `metrics` facade. Without the `metrics` feature, this module does nothing.
+//! Metrics, reported through the `metrics` facade. Without the `metrics` feature, this module does
+//! nothing.
 //!
 //! Every label has a bounded set of values, so names and holder ids are never labels.
 #![cfg_attr(not(feature = "metrics"), allow(dead_code, unused_variables))]
@@ -62,8 +63,8 @@ impl Meter<'_> {
     }
 }
 
-/// Describes the metrics to the recorder, which must already be installed. Counters and gauges start at zero, because
-/// an alert on an increase would otherwise miss their first event.
+/// Describes the metrics to the recorder, which must already be installed. Counters and gauges
+/// start at zero, because an alert on an increase would otherwise miss their first event.
 pub(crate) fn describe() {
     #[cfg(feature = "metrics")]
     {

@@ -1,8 +1,9 @@
-//! What the crate reports: events and spans of `tracing`, and metrics ([`meter`]).
+//! What the crate reports: `tracing` events and spans, and metrics ([`meter`]).
 //!
-//! `docs/monitoring.md` lists the metrics and the events above DEBUG, and tests compare it with what is emitted. Those
-//! are stable: people filter and alert by them. Nothing above DEBUG is emitted while all is well, and each warning says
-//! what to do in its `help` field. Callers pass raw values, so nothing is formatted or allocated without a subscriber.
+//! `docs/monitoring.md` lists the metrics and the events above DEBUG, and tests compare it with
+//! what is emitted. Those are stable: people filter and alert by them. Nothing above DEBUG is
+//! emitted while all is well, and each warning says what to do in its `help` field. Callers pass
+//! raw values, so nothing is formatted or allocated without a subscriber.
 
 pub(crate) mod meter;
 
@@ -40,7 +41,8 @@ pub(crate) struct Limits {
     unpolled: RateLimit,
     cut_off: RateLimit,
     refused: RateLimit,
-    /// Set once the warning about the restart grace has been logged, until the next lock is acquired.
+    /// Set once the warning about the restart grace has been logged, until the next lock is
+    /// acquired.
     grace: AtomicBool,
     unanswered: RateLimit,
 }
@@ -78,7 +80,8 @@ struct RateLimit(Mutex<(Time, u64)>);
 impl RateLimit {
     const PAUSE: Duration = Duration::from_secs(60);
 
-    /// How many warnings were held back since the last one that passed; `None` if this one does not pass.
+    /// Returns how many warnings were suppressed since the last one; `None` if this one is
+    /// suppressed, too.
     fn pass(&self, now: Time) -> Option<u64> {
         let (next, suppressed) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if now < *next {
@@ -374,7 +377,8 @@ pub(crate) fn node_known(node: &str) {
 pub(crate) struct Connected(Arc<str>);
 
 impl Connected {
-    /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is set.
+    /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is
+    /// set.
     pub(crate) fn new(node: Arc<str>, epoch: u64, after: Option<Duration>, news: bool) -> Self {
         Meter::Node(&node).change(meter::NODES_UP, 1);
         match after.map(millis) {
@@ -393,7 +397,7 @@ impl Drop for Connected {
     }
 }
 
-/// A connection ended; it was the last of `in_a_row` short ones.
+/// A connection ended. `in_a_row` counts consecutive short-lived connections.
 pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
     if news {
         warn!(target: TARGET, node, cause, in_a_row, help = AWAY, "node lost");
@@ -417,7 +421,8 @@ pub(crate) fn replication_unknown(node: &str) {
     warn!(target: TARGET, node, help, "failovers are not covered");
 }
 
-/// A node cannot push: its server does not let the client listen, or the user has supplied its connection.
+/// A node cannot push: its server does not let the client subscribe, or the user has supplied its
+/// connection.
 pub(crate) fn polled(node: &str, is_supplied: bool) {
     let help = if is_supplied {
         "a supplied connection cannot receive notifications, so handoffs are slower: pass the node's URL instead"
@@ -469,7 +474,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_warning_a_minute_passes_and_tells_of_the_others() {
+    fn one_warning_a_minute_passes_and_counts_the_suppressed_ones() {
         let limit = RateLimit::default();
         let at = |seconds| Time::default().plus(Duration::from_secs(seconds));
         assert_eq!(limit.pass(at(5)), Some(0));

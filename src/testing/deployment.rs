@@ -1,4 +1,5 @@
-//! The deployments that clients can be given: which servers exist, and how clients find the primary.
+//! The deployments that clients can be given: which servers exist, and how clients find the
+//! primary.
 
 use super::{
     network::NetworkState,
@@ -9,8 +10,8 @@ use crate::node::HASH_SLOTS;
 /// The name that leads to the primary of [`Topology::Address`].
 pub(crate) const ENDPOINT: &str = "memory-primary";
 
-/// How long the servers of a replicated deployment have been up, in seconds. Young ones would be in
-/// their restart grace.
+/// How long the servers of a replicated deployment have been up, in seconds. Recently started
+/// servers would be in their restart grace.
 const AGE: u64 = 30 * 86_400;
 
 /// How clients find the primary of a [replicated](super::MemoryCluster::replicated) deployment.
@@ -25,7 +26,7 @@ pub enum Topology {
     Cluster,
 }
 
-/// Replicated servers, which clients take for one node.
+/// Replicated servers, which clients treat as one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Deployment {
     pub(crate) url: String,
@@ -70,7 +71,7 @@ impl Deployment {
         deployment
     }
 
-    /// Promotes a replica. Nobody knows yet.
+    /// Promotes a replica. The other servers and DNS learn of it in `announce`.
     pub(crate) fn promote(&mut self, state: &mut NetworkState, shard: usize, replica: ServerId) {
         state.fleet.promote(replica);
         let shard = &mut self.shards[shard];
@@ -90,7 +91,7 @@ impl Deployment {
         }
     }
 
-    /// Tells all servers and the DNS of all hosts who the primaries are.
+    /// Announces the primaries to all servers and to the DNS of all hosts.
     pub(crate) fn announce(&self, state: &mut NetworkState) {
         state.fleet.servers.iter_mut().for_each(|server| server.view.clone_from(&self.shards));
         for host in &mut state.hosts {

@@ -1,7 +1,7 @@
 //! Runs the crate's scripts in the Lua 5.1 that Redis embeds.
 //!
-//! The scripts keep no state in Lua, so all nodes on a thread share one interpreter. Values are converted as Redis
-//! converts them (redis.io, "Lua API reference").
+//! The scripts keep no state in Lua, so all nodes on a thread share one interpreter. Values are
+//! converted as Redis converts them (redis.io, "Lua API reference").
 
 use mlua::{Function, Lua, Variadic};
 use redis::Value;
@@ -43,8 +43,9 @@ pub(crate) struct Message {
     pub(crate) payload: String,
 }
 
-/// Runs a script on a server whose clock reads `micros`. `call` is what follows the hash in `EVALSHA`. `subscribers`
-/// tells how many clients listen on a channel, and `access` runs a command on the keys.
+/// Runs a script on a server whose clock reads `micros`. `call` is what follows the hash in
+/// `EVALSHA`. `subscribers` returns how many clients listen on a channel, and `access` runs a
+/// command on the keys.
 pub(crate) fn run(
     script: Script,
     call: &[&str],
@@ -120,7 +121,8 @@ impl Interpreter {
     }
 }
 
-/// An argument of `redis.call`. Numbers are formatted here, because Lua would round a counter to 14 digits.
+/// An argument of `redis.call`. Numbers are formatted here, because Lua would round a counter to 14
+/// digits.
 fn word(value: &mlua::Value) -> mlua::Result<String> {
     match value {
         mlua::Value::String(text) => Ok(text.to_string_lossy()),
@@ -144,7 +146,8 @@ fn to_lua(lua: &Lua, reply: Value) -> mlua::Result<mlua::Value> {
     })
 }
 
-/// A script's result, as a client sees it. Numbers are truncated, and a list ends at its first `nil`.
+/// A script's result, as a client sees it. Numbers are truncated, and a list ends at its first
+/// `nil`.
 fn from_lua(value: mlua::Value) -> Value {
     match value {
         mlua::Value::Boolean(true) => Value::Int(1),

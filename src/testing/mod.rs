@@ -1,7 +1,8 @@
 //! Servers in this process, for your tests. See the [manual](crate::docs::testing).
 //!
-//! A memory node speaks the Redis protocol and runs the crate's own scripts, and clients connect to it as they would to a
-//! real server. It can also fail like one: it can be stopped, restarted empty, paused, slowed, or replaced by its replica.
+//! A memory node speaks the Redis protocol and runs the crate's own scripts, and clients connect to
+//! it as they would to a real server. It can also fail like one: it can be stopped, restarted
+//! empty, paused, slowed, or replaced by its replica.
 
 pub(crate) mod deployment;
 pub(crate) mod lua;
@@ -32,8 +33,9 @@ use crate::{
 
 /// A set of servers in this process, which several clients can share.
 ///
-/// The nodes are independent, as a quorum requires, unless they are [replicated](Self::replicated). They follow tokio's clock, so a test under `tokio::time::pause`
-/// runs instantly. Clones are handles on the same nodes.
+/// The nodes are independent, as a quorum requires, unless they are [replicated](Self::replicated).
+/// They follow tokio's clock, so a test under `tokio::time::pause` runs instantly. Clones are
+/// handles on the same nodes.
 ///
 /// # Examples
 ///
@@ -80,9 +82,10 @@ impl MemoryCluster {
         Self { network, setup: Arc::default() }
     }
 
-    /// Primaries with one replica each, which clients take for a single node.
+    /// Primaries with one replica each, which clients treat as a single node.
     ///
-    /// [`nodes`](Self::nodes) lists all servers, and [`primaries`](Self::primaries) those that have the locks now.
+    /// [`nodes`](Self::nodes) lists all servers, and [`primaries`](Self::primaries) those that have
+    /// the locks now.
     ///
     /// # Examples
     ///
@@ -110,7 +113,8 @@ impl MemoryCluster {
         cluster
     }
 
-    /// Crashes each primary and promotes its replica. The old primary comes back empty, as the new one's replica.
+    /// Crashes each primary and promotes its replica. The old primary comes back empty, as the new
+    /// one's replica.
     ///
     /// # Panics
     ///
@@ -224,8 +228,8 @@ impl MemoryNode {
         self.cluster.network.change(|state| state.stop(self.index));
     }
 
-    /// Restarts the node with no data, like a server without persistence. The node need not be stopped first. Clients
-    /// reconnect within 250 ms.
+    /// Restarts the node with no data, like a server without persistence. The node need not be
+    /// stopped first. Clients reconnect within 250 ms.
     pub fn restart(&self) {
         self.stop();
         let setup = self.cluster.setup();
@@ -235,7 +239,7 @@ impl MemoryNode {
         });
     }
 
-    /// Hangs the node, as SIGSTOP does: requests are kept and nothing is answered.
+    /// Hangs the node, as SIGSTOP does: requests are buffered and get no reply.
     pub fn pause(&self) {
         self.turn(Condition::Running, Condition::Paused);
     }
@@ -246,11 +250,12 @@ impl MemoryNode {
         self.cluster.network.serve(self.index);
     }
 
-    /// Forgets the holders and the waiters of the lock and the semaphore `name`, as an eviction would. A lease is lost once
-    /// a quorum of the nodes has forgotten it. `name` is the lock's name, without a client's `key_prefix`.
+    /// Forgets the holders and the waiters of the lock and the semaphore `name`, as an eviction
+    /// would. A lease is lost once a quorum of the nodes has forgotten it. `name` is the lock's
+    /// name, without a client's `key_prefix`.
     ///
-    /// As with a real eviction, another request can then get the lock before the holder notices. While the clock is
-    /// paused, it can even get the same fencing token.
+    /// As with a real eviction, another request can then get the lock before the holder notices.
+    /// While the clock is paused, it can even get the same fencing token.
     pub fn forget(&self, name: &str) {
         let prefixes = self.cluster.setup().prefixes.clone();
         let kinds =
@@ -265,7 +270,7 @@ impl MemoryNode {
         }
     }
 
-    /// Whether the node refuses all writes, as a server does whose disk is full. Defaults to false.
+    /// Whether the node refuses all writes, like a server with a full disk. Defaults to false.
     pub fn refuse_writes(&self, refuse: bool) {
         self.with_server(|server, _| server.refuses_writes = refuse);
     }
@@ -287,8 +292,8 @@ impl MemoryNode {
         });
     }
 
-    /// Runs a command on the node's keys, as another program would: `FLUSHALL`, `GET`, `DEL`, `PTTL`, or `SET` with `PX`.
-    /// Returns the reply as text, or `None` for nil.
+    /// Runs a command on the node's keys, as another program would: `FLUSHALL`, `GET`, `DEL`,
+    /// `PTTL`, or `SET` with `PX`. Returns the reply as text, or `None` for nil.
     ///
     /// # Errors
     ///
@@ -305,12 +310,14 @@ impl MemoryNode {
         })
     }
 
-    /// The keys of the locks and semaphores that are held or waited for on this node. Empty if nothing was left behind.
+    /// The keys of the locks and semaphores that are held or waited for on this node. Empty if
+    /// nothing was left behind.
     pub fn used(&self) -> Vec<String> {
         self.with_server(|server, now| locks_in_use(&server.store, now))
     }
 
-    /// How many calls this node has handled, including those rejected as late. Handshakes and heartbeats do not count.
+    /// How many calls this node has handled, including those rejected as late. Handshakes and
+    /// heartbeats do not count.
     pub fn calls(&self) -> u64 {
         self.with_server(|server, _| server.calls)
     }

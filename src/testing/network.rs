@@ -1,8 +1,8 @@
 //! The fake network: the clients' hosts, their DNS, and their connections to the [`Fleet`].
 //!
 //! This is all that tests replace. A client gets a byte stream, and runs its supervisor, its
-//! handshake and redis-rs on that as it would on TCP. As on TCP, a connection keeps the order of its
-//! messages: a lost one is sent again, and a cut link delays everything until it is mended.
+//! handshake and redis-rs on that as it would on TCP. As on TCP, a connection keeps the order of
+//! its messages: a lost one is sent again, and a cut link delays everything until it is mended.
 //!
 //! Each connection has a task on its client's runtime, which moves the messages that are due.
 
@@ -66,7 +66,7 @@ pub(crate) struct Host {
     /// What names resolve to here. Several servers take turns, as behind a load balancer.
     pub(crate) names: BTreeMap<String, VecDeque<ServerId>>,
     pub(crate) dns_delay: Duration,
-    /// The links to the servers. One that is missing is perfect.
+    /// The links to the servers. A server without an entry has a perfect link.
     pub(crate) links: BTreeMap<ServerId, Link>,
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct Socket {
     changed: Arc<Notify>,
 }
 
-/// The messages under way in one direction, each after its time of arrival. `None` ends the stream.
+/// The messages under way in one direction, each with its arrival time. `None` ends the stream.
 pub(crate) type Pipe<T> = VecDeque<(Duration, Option<T>)>;
 
 /// A command that a server has run.
@@ -129,7 +129,8 @@ impl Network {
         Arc::new(Interface { network: self.clone(), host })
     }
 
-    /// The state, for a look. Changes that may let messages move need [`change`](Self::change).
+    /// Locks the state for reading. A change that may unblock messages must use
+    /// [`change`](Self::change).
     pub(crate) fn state(&self) -> MutexGuard<'_, NetworkState> {
         // Ignore poisoning, which would only hide the original panic of a test.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -358,7 +359,7 @@ impl Transport for Interface {
     }
 }
 
-/// Moves the messages of one connection. The connection ends with it, and so with its runtime.
+/// Moves the messages of one connection. The connection closes when this task or its runtime ends.
 struct Carrier {
     network: Network,
     id: u64,
@@ -391,7 +392,8 @@ impl Carrier {
         }
     }
 
-    /// Runs commands until something arrives for the client. Returns `None` when nothing more can.
+    /// Runs commands until something arrives for the client. Returns `None` when nothing more can
+    /// arrive.
     async fn next_reply(&self) -> Option<Option<Vec<u8>>> {
         loop {
             let server = self.network.state().connections.get(&self.id)?.server;

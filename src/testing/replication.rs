@@ -11,12 +11,12 @@ use std::{
 use super::server::{Condition, Fleet, PORT, ServerId, host_name};
 use crate::runtime::Rng;
 
-/// How often a replica tells its primary how far it has got.
+/// How often a replica reports its offset to its primary.
 const ACKNOWLEDGE: Duration = Duration::from_secs(1);
 
 /// One server's part in a replicated group.
 pub(crate) struct ReplicationState {
-    /// The server that this one replicates; `None` if it takes itself for a primary.
+    /// The server that this one replicates; `None` if this server acts as a primary.
     pub(crate) primary: Option<ServerId>,
     /// How long a write takes to reach this replica.
     pub(crate) lag: Duration,
@@ -24,7 +24,7 @@ pub(crate) struct ReplicationState {
     pub(crate) replicas: BTreeMap<ServerId, u64>,
     id: u128,
     offset: u64,
-    /// The stream that this one continues, and the offset at which that one ended.
+    /// The id of the previous stream, and the offset at which it ended.
     former: Option<(u128, u64)>,
     has_backlog: bool,
     incoming: VecDeque<Write>,

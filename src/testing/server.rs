@@ -1,7 +1,7 @@
 //! The fake server: a lone server, a primary or a replica, a sentinel, or a member of a cluster.
 //!
-//! It knows the commands that this crate sends. Sentinels and clusters hold no elections: whoever
-//! runs the test promotes a replica, and then tells each server when it is to know.
+//! It knows the commands that this crate sends. Sentinels and clusters hold no elections: the test
+//! promotes a replica, and then decides when each server learns of it.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -46,7 +46,7 @@ pub(crate) struct Server {
     pub(crate) condition: Condition,
     pub(crate) store: Store,
     pub(crate) replication: ReplicationState,
-    /// What a sentinel or a member of a cluster takes for the primaries. A sentinel knows one.
+    /// The primaries according to this sentinel or cluster member. A sentinel knows only one.
     pub(crate) view: Vec<Shard>,
     /// How far the clock has been stepped, in microseconds, and how fast it runs, in millionths.
     pub(crate) step: i64,
@@ -128,7 +128,7 @@ impl Fleet {
         self.servers.len() - 1
     }
 
-    /// Starts a new process for a stopped server. It is empty, and replicates nobody.
+    /// Starts a new process for a stopped server. It is empty, and is not a replica.
     pub(crate) fn start(&mut self, index: ServerId) {
         let now = self.now();
         let server = &mut self.servers[index];
@@ -217,7 +217,8 @@ impl Fleet {
         Ok(reply)
     }
 
-    /// Redirects a command if the server is in a cluster, and does not serve the slot of `key`.
+    /// Redirects a command if the server is in a cluster, and does not serve the hash slot of
+    /// `key`.
     fn route(&self, index: ServerId, key: &str) -> Result<(), String> {
         let server = &self.servers[index];
         let mut view = server.view.iter().filter(|_| server.mode == ServerMode::Cluster);

@@ -1,8 +1,8 @@
 //! The keys of a memory node, and the Redis commands that the scripts run on them.
 //!
-//! A store is plain data, so a test can clone, compare and restore it. It has no clock: each method gets the time, in
-//! milliseconds. Only the options that the scripts use are supported, and scores are whole numbers. A differential test
-//! compares the results with those of a real server.
+//! A store is plain data, so a test can clone, compare and restore it. It has no clock: each method
+//! gets the time, in milliseconds. Only the options that the scripts use are supported, and scores
+//! are whole numbers. A differential test compares the results with those of a real server.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -18,7 +18,7 @@ const UNSUPPORTED: &str = "ERR memory nodes do not support this command or optio
 /// A command's result, or the message of its error reply.
 pub(crate) type Outcome<T = Value> = Result<T, &'static str>;
 
-/// A member of a sorted set, after its score.
+/// A score and a member of a sorted set.
 pub(crate) type Member = (i64, Arc<str>);
 
 /// All keys of one node.
@@ -30,7 +30,8 @@ pub(crate) struct Store {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct StoredKey {
     data: Data,
-    /// The key is gone from this millisecond on. Some servers keep it for one more, but clients may not rely on that.
+    /// The key is gone from this millisecond on. Some servers keep it for one more, but clients may
+    /// not rely on that.
     expires: Option<i64>,
 }
 

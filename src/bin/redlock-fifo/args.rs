@@ -9,7 +9,8 @@ use redlock_fifo::{Builder, FifoRedlock};
 
 use crate::failure::Failure;
 
-/// How long the tool tries to reach the nodes. A person is waiting, so this is shorter than the library's default.
+/// How long the tool tries to reach the nodes. A person is waiting, so this is shorter than the
+/// library's default.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
@@ -43,8 +44,8 @@ pub(crate) struct Args {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Nodes")]
 pub(crate) struct NodeArgs {
-    /// The URLs of all nodes that the lock's clients use. Put the password in REDISCLI_AUTH, because other users of
-    /// this machine can see the command line
+    /// The URLs of all nodes that the lock's clients use. Put the password in REDISCLI_AUTH,
+    /// because other users of this machine can see the command line
     #[arg(
         long,
         value_name = "URL,URL,…",
@@ -74,11 +75,12 @@ pub(crate) struct NodeArgs {
     /// The `address_lag` that the lock's clients use
     #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "5s")]
     address_lag: Duration,
-    /// How long a node has to answer
+    /// How long a node has to reply
     #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "500ms")]
     pub(crate) node_timeout: Duration,
-    /// The username for the password in REDISCLI_AUTH. That password applies to all nodes, but is ignored if any URL
-    /// contains a password. Sentinels get only the `sentinel_password` of their URL
+    /// The username for the password in REDISCLI_AUTH. That password applies to all nodes, but is
+    /// ignored if any URL contains a password. Sentinels get only the `sentinel_password` of their
+    /// URL
     #[arg(long, value_name = "NAME", global = true, default_value = "", hide_default_value = true)]
     user: String,
     /// The CA certificate (PEM) for rediss:// nodes, if the system does not trust it
@@ -101,9 +103,10 @@ pub(crate) enum Action {
     Run(RunArgs),
     /// List all locks that have a holder or waiters
     ///
-    /// Prints one queue per lock, sorted by name: name, holder, remaining ttl and number of waiters. If the output is
-    /// not a terminal, the columns are separated by tabs. Locks of other Redlock clients are not listed, and those of
-    /// dead holders may be missing after a minute. The exit code is 1 if no locks are found.
+    /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters.
+    /// If the output is not a terminal, the columns are separated by tabs. Locks of other Redlock
+    /// clients are not listed, and those of dead holders may be missing after a minute. The exit
+    /// code is 1 if no locks are found.
     List {
         /// Print a JSON array
         #[arg(long)]
@@ -111,7 +114,8 @@ pub(crate) enum Action {
     },
     /// Show who holds a lock and who is waiting for it, in order
     ///
-    /// Nodes that failed or disagree with the majority are marked with `!`. The exit code is 1 if the lock has no holder or waiters.
+    /// Nodes that failed or disagree with the majority are marked with `!`. The exit code is 1 if
+    /// the lock has no holder or waiters.
     Show {
         /// The name of the lock or semaphore
         name: String,
@@ -141,23 +145,25 @@ pub(crate) enum Action {
 
 /// End the lease of a holder
 ///
-/// No one else gets the lock until the holder's remaining ttl has expired, so there are never two holders. The holder
-/// learns of the loss at its next renewal, within a third of its ttl.
+/// No one else gets the lock until the holder's remaining ttl has expired, so there are never two
+/// holders. The holder learns of the loss at its next renewal, within a third of its ttl.
 ///
-/// A lease that begins in the meantime is not affected. The exit code is 0 if a majority of the nodes has ended the
-/// lease, 1 if that holder had no lease, and 69 if too few nodes answered to tell.
+/// A lease that begins in the meantime is not affected. The exit code is 0 if a majority of the
+/// nodes has ended the lease, 1 if that holder had no lease, and 69 if too few nodes replied to
+/// tell.
 #[derive(clap::Args)]
 pub(crate) struct Revoke {
     /// The name of the lock or semaphore
     pub(crate) name: String,
     /// Delete the key immediately; use only if you know that the holder is dead
     ///
-    /// The first waiter gets the lock at its next poll. If the old holder is still alive, it keeps working alongside
-    /// the new one until its next renewal fails, for up to a third of its ttl. Only a store that checks fencing tokens
-    /// will reject its writes.
+    /// The first waiter gets the lock at its next poll. If the old holder is still alive, it keeps
+    /// working alongside the new one until its next renewal fails, for up to a third of its ttl.
+    /// Only a store that checks fencing tokens will reject its writes.
     #[arg(long)]
     pub(crate) now: bool,
-    /// The holder to revoke: its id, the start of its id, or its client name (default: the only holder)
+    /// The holder to revoke: its id, the start of its id, or its client name (default: the only
+    /// holder)
     #[arg(long, value_name = "HOLDER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) holder: Option<String>,
     /// Print a JSON object
@@ -167,12 +173,13 @@ pub(crate) struct Revoke {
 
 /// Check a deployment, and say what to do about each problem
 ///
-/// Checks that the nodes can be reached, and how quickly. Checks their versions, permissions, eviction, clocks and
-/// replication, and tells what a failover would cost. Finds a server that is listed under two names, connected clients
-/// whose nodes or settings disagree, and keys of the wrong type. It changes no key.
+/// Checks that the nodes can be reached, and how quickly. Checks their versions, permissions,
+/// eviction, clocks and replication, and tells what a failover would cost. Finds a server that is
+/// listed under two names, connected clients whose nodes or settings disagree, and keys of the
+/// wrong type. It changes no key.
 ///
-/// Pass the nodes, the user and the settings that the clients use. The checks of clients and keys also need permission
-/// for CLIENT LIST, SCAN and TYPE; a note says so if that is missing.
+/// Pass the nodes, the user and the settings that the clients use. The checks of clients and keys
+/// also need permission for CLIENT LIST, SCAN and TYPE; a note says so if that is missing.
 ///
 /// The exit code is 0 if there is no error and no warning, and 1 otherwise.
 #[derive(clap::Args)]
@@ -215,8 +222,9 @@ Exit codes:
 
 /// Run a command under a lock, like flock(1)
 ///
-/// Waits in the queue, runs the command, and holds the lock until the command and every process that it started have ended.
-/// The command keeps the terminal and all open files. Its fencing token is in FENCING_TOKEN.
+/// Waits in the queue, runs the command, and holds the lock until the command and every process
+/// that it started have ended. The command keeps the terminal and all open files. Its fencing token
+/// is in FENCING_TOKEN.
 #[cfg(unix)]
 #[derive(clap::Args)]
 #[command(after_long_help = RUN)]
@@ -227,7 +235,8 @@ pub(crate) struct RunArgs {
     /// Share the lock with other readers
     #[arg(long, short)]
     pub(crate) shared: bool,
-    /// Use the semaphore NAME, which has this many permits. It is unrelated to the lock of that name
+    /// Use the semaphore NAME, which has this many permits. It is unrelated to the lock of that
+    /// name
     #[arg(long, value_name = "N", conflicts_with = "shared")]
     pub(crate) permits: Option<u32>,
     /// How many of the permits to take
@@ -334,7 +343,7 @@ impl NodeArgs {
                 _ => return Err(Failure::usage("--cert and --key must be used together")),
             }
         }
-        // As redis-cli has it.
+        // redis-cli reads the same variable.
         let password = env::var("REDISCLI_AUTH").unwrap_or_default();
         if !password.is_empty() && !urls.split("://").any(has_password) {
             let user = self.user.clone();

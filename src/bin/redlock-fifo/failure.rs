@@ -4,7 +4,8 @@ use std::io;
 
 use redlock_fifo::{BuildError, Error, ErrorKind};
 
-/// The exit code for a lock that is unused, a lease that was not revoked, or a deployment with a problem.
+/// The exit code for a lock that is unused, a lease that was not revoked, or a deployment with a
+/// problem.
 pub(crate) const NOTHING: u8 = 1;
 const USAGE: u8 = 2;
 pub(crate) const UNAVAILABLE: u8 = 69;

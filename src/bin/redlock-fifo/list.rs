@@ -38,7 +38,8 @@ pub(crate) async fn all(admin: &Admin) -> Result<Vec<(String, Inspection)>, Erro
     Ok(names.into_iter().zip(seen).filter(|(_, seen)| is_used(seen)).collect())
 }
 
-/// Formats the locks as aligned columns with a heading for people, or as tab-separated lines for programs.
+/// Formats the locks as aligned columns with a heading for people, or as tab-separated lines for
+/// programs.
 fn table(locks: &[(String, Inspection)], aligned: bool) -> String {
     let row = |(name, seen): &(String, Inspection)| {
         let left = seen.holders().iter().map(RequestInfo::remaining).max();

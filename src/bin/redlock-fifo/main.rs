@@ -1,4 +1,5 @@
-//! The operator tool. It runs commands under a lock, shows holders and waiters, revokes leases, and checks deployments.
+//! The operator tool. It runs commands under a lock, shows holders and waiters, revokes leases, and
+//! checks deployments.
 
 #![allow(clippy::disallowed_methods, reason = "only the library takes the time from one place")]
 
@@ -56,7 +57,8 @@ async fn carry_out(args: Args) -> Result<u8, Failure> {
         Action::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Args::command(), "redlock-fifo", &mut script);
-            // For bash, clap_complete 4.6 spells a name with a hyphen in two ways, and then completes no options.
+            // For bash, clap_complete 4.6 spells a name with a hyphen in two ways, and then
+            // completes no options.
             let script = String::from_utf8_lossy(&script);
             text::print(&script.replace("redlock__subcmd__fifo", "redlock__fifo"))?;
             Ok(0)

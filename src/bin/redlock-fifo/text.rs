@@ -19,7 +19,8 @@ pub(crate) fn complain(message: impl AsRef<str>) {
     let _ = writeln!(stderr(), "redlock-fifo: {}", message.as_ref());
 }
 
-/// Escapes control characters, so that an untrusted name or id cannot control the terminal or break the line.
+/// Escapes control characters, so that an untrusted name or id cannot control the terminal or break
+/// the line.
 pub(crate) fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for letter in text.chars() {
@@ -34,7 +35,7 @@ pub(crate) fn plain(text: &str) -> String {
 /// How many holders a summary names.
 const NAMED: usize = 3;
 
-/// Sums the holders up on one line: what they hold, and the first few by name.
+/// Summarizes the holders on one line: what they hold, and the first few by name.
 pub(crate) fn who(holders: &[RequestInfo]) -> String {
     let mut names: Vec<_> = holders.iter().take(NAMED).map(named).collect();
     names.extend((holders.len() > NAMED).then(|| "…".to_owned()));
@@ -45,7 +46,8 @@ pub(crate) fn who(holders: &[RequestInfo]) -> String {
     }
 }
 
-/// Counts the readers and the permits; empty if there are none. A lock and a semaphore may have the same name.
+/// Counts the readers and the permits; empty if there are none. A lock and a semaphore may have the
+/// same name.
 fn kinds(holders: &[RequestInfo]) -> String {
     let (mut readers, mut used, mut limit) = (0, 0, 0);
     for holder in holders {
@@ -74,7 +76,7 @@ fn named(request: &RequestInfo) -> String {
     plain(&format!("{}{label}", request.client_name().unwrap_or(request.id())))
 }
 
-/// Names a request, and tells what it is for and how old it is.
+/// Describes a request by its name, mode and age.
 fn detailed(request: &RequestInfo) -> String {
     let mode = match request.mode() {
         Mode::Exclusive => String::new(),
@@ -93,8 +95,8 @@ pub(crate) fn is_used(seen: &Inspection) -> bool {
     !seen.waiters().is_empty() || views.any(|view| !view.holders().is_empty())
 }
 
-/// Describes the holders, the waiters, and any node that differs from the merged view. Indented lines belong to the name
-/// above them. `ids` adds the holder ids.
+/// Describes the holders, the waiters, and any node that differs from the merged view. Indented
+/// lines belong to the name above them. `ids` adds the holder ids.
 pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
     let mut lines = vec![format!("{}, {} waiting", plain(name), seen.queue_length())];
     let id = |request: &RequestInfo| ids.then(|| format!("     id {}", plain(request.id())));

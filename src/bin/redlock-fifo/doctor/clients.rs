@@ -1,4 +1,5 @@
-//! Comparing the clients. Each names its connections after its key prefix, its nodes and the settings that must agree.
+//! Compares the connected clients. Each client's connection name encodes its key prefix, its nodes
+//! and the settings that must agree.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +8,7 @@ use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 use super::{report::Report, server::Examined};
 use crate::text::counted;
 
-/// What a connection's name says of its client.
+/// A client's settings, as encoded in its connection name.
 #[derive(Clone, Default)]
 pub(super) struct ClientSettings {
     /// The digests of the key prefix and of the list of nodes.
@@ -52,7 +53,7 @@ impl ClientSettings {
     }
 }
 
-/// The crate's clients. The tool's URL names the database `db`.
+/// Lists this crate's clients on a server. `db` is the database in the tool's URL.
 pub(super) async fn connected(
     connection: &mut MultiplexedConnection,
     db: i64,
@@ -67,7 +68,8 @@ pub(super) async fn connected(
     Ok(list.lines().filter_map(client).collect())
 }
 
-/// Compares the clients that have the same key prefix as the tool's `own` setup. Returns the setup that they use.
+/// Compares the clients that have the same key prefix as the tool's `own` setup. Returns the setup
+/// that they use.
 pub(super) fn compare(
     servers: &[Examined],
     own: ClientSettings,

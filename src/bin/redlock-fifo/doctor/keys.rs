@@ -1,4 +1,4 @@
-//! Checking that the user may access the keys of the locks, and that no other program uses them.
+//! Checks that the user may access the keys of the locks, and that no other program uses them.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,8 @@ const TYPES: [&str; 4] = ["string", "zset", "zset", "string"];
 /// Lua's numbers are exact below this.
 const COUNTER_LIMIT: u64 = (1 << 53) - 1;
 
-/// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the name is not valid.
+/// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
+/// name is not valid.
 pub(super) fn of(nodes: &NodeArgs, name: &str) -> Vec<String> {
     probe::keys(&nodes.key_prefix, name)
 }
@@ -49,7 +50,8 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Whether the user may write the keys of `names`. Without names, a made-up one stands for all under the prefix.
+    /// Whether the user may write the keys of `names`. Without names, a made-up one stands for all
+    /// under the prefix.
     async fn may_access(&mut self, names: &[String]) -> RedisResult<bool> {
         let example = names.is_empty().then(|| "any-name".to_owned());
         // A script must have full access to its keys, even if it does nothing.

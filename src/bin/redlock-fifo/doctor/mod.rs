@@ -1,7 +1,7 @@
 //! `doctor`: checks a deployment, and says what to do about each problem.
 //!
-//! The library finds and greets each server as a client would. [`server`] then examines one server, [`keys`] its keys, and
-//! [`clients`] compares the clients of all servers.
+//! The library finds and connects to each server as a client would. [`server`] then examines one
+//! server, [`keys`] its keys, and [`clients`] compares the clients of all servers.
 
 mod clients;
 mod keys;
@@ -21,7 +21,8 @@ use crate::{
     text::print,
 };
 
-/// Time synchronization keeps clocks far closer than this, so a larger difference means that it is not working.
+/// Time synchronization keeps clocks far closer than this, so a larger difference means that it is
+/// not working.
 const CLOCKS_APART: Duration = Duration::from_secs(1);
 
 pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure> {
@@ -119,7 +120,8 @@ fn twins(servers: &[Examined], report: &mut Report) {
     }
 }
 
-/// Compares the clocks of all primaries and replicas. Only a difference that no round trip explains counts.
+/// Compares the clocks of all primaries and replicas. Only a difference that no round trip explains
+/// counts.
 fn clocks(servers: &[Examined], setup: &ClientSettings, report: &mut Report) {
     let clocks = || servers.iter().flat_map(|server| &server.clocks);
     let (Some(ahead), Some(behind)) =

@@ -1,4 +1,5 @@
-//! What `doctor` has found, as text and as JSON. The JSON fields are documented on the `operating` page.
+//! What `doctor` has found, as text and as JSON. The JSON fields are documented on the `operating`
+//! page.
 
 use std::fmt::{self, Display};
 
@@ -20,7 +21,8 @@ pub(super) struct Facts {
     pub(super) version: String,
     pub(super) round_trip_ms: f64,
     pub(super) replicas: u64,
-    /// How long new locks pause once a replica has taken over from a crashed primary; `None` without replicas.
+    /// How long new locks pause once a replica has taken over from a crashed primary; `None`
+    /// without replicas.
     pub(super) failover_pause_ms: Option<u128>,
 }
 
@@ -89,7 +91,8 @@ impl Report {
         }
     }
 
-    /// Keeps the worst first. Partitions that share a server make the same findings, which are listed once.
+    /// Keeps the worst first. Partitions that share a server make the same findings, which are
+    /// listed once.
     fn insert(&mut self, finding: Finding) {
         if !self.findings.contains(&finding) {
             let place = self.findings.partition_point(|it| it.level <= finding.level);

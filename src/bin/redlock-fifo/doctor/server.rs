@@ -15,10 +15,12 @@ use super::{
 };
 use crate::args::{CONNECT_TIMEOUT, NodeArgs};
 
-/// How often a clock is read. The quickest round trip counts, because this machine may be busy.
+/// How many times a clock is read. The quickest round trip counts, because this machine may be
+/// busy.
 const READINGS: usize = 5;
 
-/// What must be compared with other servers, or depends on the clients' settings.
+/// The results for one server that must be compared with other servers or with the clients'
+/// settings.
 pub(super) struct Examined {
     pub(super) node: String,
     pub(super) run_id: Option<String>,
@@ -98,7 +100,7 @@ async fn pushes(
     }
 }
 
-/// Every key of a lock has a ttl, so any policy but one may evict it.
+/// Every key of a lock has a ttl, so any policy but `noeviction` may evict it.
 async fn eviction(server: &str, connection: &mut MultiplexedConnection, report: &mut Report) {
     if let Ok(memory) = info(connection, "memory").await
         && memory.get::<u64>("maxmemory") > Some(0)
@@ -150,7 +152,7 @@ impl Examined {
         self.server.terms.is_none()
     }
 
-    /// Lists the server, with what a failover costs clients that have this `setup`.
+    /// Lists the server, with the pause that a failover causes for clients with this `setup`.
     pub(super) fn describe(&self, setup: &ClientSettings, report: &mut Report) {
         let ProbedServer { address, replicas, terms, has_lag, .. } = &self.server;
         let lag = if *has_lag { setup.address_lag } else { Duration::ZERO };

@@ -1,7 +1,8 @@
-//! Deciding when the command must end, and ending it before anyone else can get the lock.
+//! Decides when the command must end, and ends it before anyone else can get the lock.
 //!
-//! All times are parts of the *lease period*, which is how long the lease lasts after a renewal. While renewals succeed, at least
-//! half of it is left. TERM goes out when a third is left, and KILL a quarter later, which leaves a twelfth for it to work.
+//! All times are fractions of the *lease period*, which is how long the lease lasts after a
+//! renewal. While renewals succeed, at least half of it is left. TERM goes out when a third is
+//! left, and KILL a quarter later, which leaves a twelfth for KILL to take effect.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ pub(super) struct Deadline<'a> {
     args: &'a RunArgs,
     period: Duration,
     started: Instant,
-    /// Until when the lock is known to be closed to others.
+    /// No other client can get the lock before this time.
     closed_until: Instant,
     /// Why the command was sent TERM, and when.
     ending: Option<(Failure, Instant)>,
@@ -95,7 +96,7 @@ impl<'a> Deadline<'a> {
         }
     }
 
-    /// Whether a placeholder stands in for the revoked lease, as far as the nodes tell in time.
+    /// Whether the nodes report in time that a placeholder has replaced the revoked lease.
     async fn has_placeholder(&self) -> bool {
         let look = async {
             for name in &self.args.names {

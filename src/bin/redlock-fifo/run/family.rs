@@ -26,8 +26,9 @@ impl Family {
         self.child
     }
 
-    /// Collects the processes that have ended, and returns whether any descendant is left. A living descendant always
-    /// has an ancestor among the children, so the kernel's answer is exact. `other` is told of the other children.
+    /// Collects the processes that have ended, and returns whether any descendant is left. A living
+    /// descendant always has an ancestor among the children, so the kernel's result is exact.
+    /// `other` is called for each other child that has ended.
     pub(super) fn reap(&mut self, mut other: impl FnMut(Pid, WaitStatus)) -> bool {
         loop {
             match wait(WaitOptions::NOHANG) {
@@ -60,7 +61,8 @@ impl Family {
     }
 }
 
-/// All descendants of `root`. Parents come before their children, and younger siblings before older ones.
+/// All descendants of `root`. Parents come before their children, and younger siblings before older
+/// ones.
 pub(super) fn descendants(root: Pid) -> Vec<Process> {
     let mut children = HashMap::<i32, Vec<Process>>::new();
     for process in processes::all() {
@@ -75,11 +77,14 @@ pub(super) fn descendants(root: Pid) -> Vec<Process> {
     found
 }
 
-/// Sends `signal` to the descendants of `root` that `is_meant` selects. Returns whether there were any.
+/// Sends `signal` to the descendants of `root` that `is_meant` selects. Returns whether there were
+/// any.
 ///
-/// In the order of [`descendants`], no script goes on after a step has died, and no reader in a pipeline takes its writer's
-/// death for the end of the input. The search repeats for the processes that started meanwhile, unless those may belong to
-/// a clean-up. Stopping all processes first would be exact, but the kernel sends HUP to a stopped group whose parent ends.
+/// Signals go out in the order of [`descendants`], so no script continues after a step has died,
+/// and no reader in a pipeline mistakes its writer's death for the end of the input. The search
+/// repeats for the processes that started meanwhile, unless those may belong to a clean-up.
+/// Stopping all processes first would be exact, but the kernel sends HUP to a stopped group whose
+/// parent ends.
 pub(super) fn signal(root: Pid, signal: Signal, is_meant: impl Fn(&Process) -> bool) -> bool {
     let (mut seen, mut reached) = (HashSet::new(), Vec::new());
     loop {

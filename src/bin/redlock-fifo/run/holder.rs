@@ -1,6 +1,8 @@
-//! The process that holds the lock. It runs the command, and releases the lock when the command's last process has ended.
+//! The process that holds the lock. It runs the command, and releases the lock when the command's
+//! last process has ended.
 //!
-//! While the command runs, this process never waits for stderr: a full pipe would keep it from ending the command.
+//! While the command runs, this process never waits for stderr: a full pipe would keep it from
+//! ending the command.
 
 use std::{
     convert::Infallible,
@@ -35,11 +37,12 @@ use crate::{
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
-/// How long a wait lasts before the holder says what it waits for.
+/// How long the holder waits before it reports what blocks it.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Result<u8, Failure> {
-    // The wrapper would take the exit code of a panic for the command's, and leave the command running.
+    // The wrapper would mistake the exit code of a panic for the command's, and leave the command
+    // running.
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         report(panic);
@@ -53,7 +56,7 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     };
     let mut holder = Holder { wrapper: Pid::from_raw(wrapper), signals, redlock, args, period };
     let outcome = holder.run().await;
-    // What cannot be released now expires.
+    // A lock that cannot be released now expires by itself.
     let _ = holder.redlock.shutdown(CONNECT_TIMEOUT).await;
     outcome
 }
@@ -170,7 +173,8 @@ impl Holder<'_> {
         })
     }
 
-    /// Returns when all of the command's processes have ended: with its exit code, and whether it was told to stop.
+    /// Waits until all of the command's processes have ended. Returns the command's exit code, and
+    /// whether it was signalled to stop.
     async fn supervise(
         &mut self,
         mut family: Family,
@@ -211,7 +215,7 @@ impl Holder<'_> {
     }
 }
 
-/// Says what is in the way, if the wait lasts.
+/// Reports what blocks the request, if the wait is long.
 async fn report_wait(redlock: FifoRedlock, names: Vec<String>) {
     sleep(NOTICE_AFTER).await;
     let health = redlock.health();

@@ -4,15 +4,17 @@
 //! shell ─ wrapper ─ holder ─ command ─ what the command starts
 //! ```
 //!
-//! flock(1) relies on the kernel to keep its lock exactly as long as the command's processes live. Here two processes do
-//! that, and each ends the command if the other dies:
+//! flock(1) relies on the kernel to keep its lock exactly as long as the command's processes live.
+//! Here two processes do that, and each ends the command if the other dies:
 //!
-//! - The [`wrapper`] is the process that the user started. It shares a process group with the command, so terminals and
-//!   job control treat both as one job. It only passes on signals and the exit code.
-//! - The [`holder`] holds the lock, and is the command's parent. It moves to a session of its own, so Ctrl-Z does not stop
-//!   the renewals, and a signal to the whole job does not kill it.
+//! - The [`wrapper`] is the process that the user started. It shares a process group with the
+//!   command, so terminals and job control treat both as one job. It only passes on signals and the
+//!   exit code.
+//! - The [`holder`] holds the lock, and is the command's parent. It moves to a session of its own,
+//!   so Ctrl-Z does not stop the renewals, and a signal to the whole job does not kill it.
 //!
-//! Both adopt orphans, so every process that the command starts remains their descendant ([`family`]).
+//! Both adopt orphans, so every process that the command starts remains their descendant
+//! ([`family`]).
 
 mod deadline;
 mod family;
@@ -30,11 +32,11 @@ use crate::signals::{self, Signals};
 const FORWARDED: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
-/// How often each process looks at the other, and the holder at the lease.
+/// How often each process checks the other, and the holder checks the lease.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Makes this process adopt orphans, and catches the signals that concern `run`. A signal that is ignored, as under
-/// nohup(1), stays ignored, so that the command inherits that.
+/// Makes this process adopt orphans, and catches the signals that concern `run`. A signal that is
+/// ignored, as under nohup(1), stays ignored, so that the command inherits that.
 fn prepare() -> io::Result<Signals> {
     processes::adopt_orphans()?;
     let heeded = FORWARDED.into_iter().filter(|signal| !processes::is_ignored(*signal));

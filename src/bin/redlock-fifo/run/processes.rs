@@ -1,4 +1,4 @@
-//! What the system tells about its processes. Only Linux lets a process adopt orphans.
+//! Queries the system's processes. Only Linux lets a process adopt orphans.
 
 use rustix::process::{Pid, Signal, getpid};
 
@@ -28,7 +28,8 @@ fn has(set: u64, signal: Signal) -> bool {
     set & (1 << (signal.as_raw() - 1)) != 0
 }
 
-/// The group of this process. It is 0 if its leader is outside the PID namespace, which `getpgrp` of rustix rejects.
+/// The group of this process. It is 0 if its leader is outside the PID namespace, which `getpgrp`
+/// of rustix rejects.
 pub(super) fn own_group() -> Option<i32> {
     all().iter().find(|process| process.pid == getpid()).map(|process| process.group)
 }
@@ -63,7 +64,8 @@ mod system {
         };
         let mut all: Vec<_> =
             process::all_processes().into_iter().flatten().flatten().filter_map(read).collect();
-        // A process could stay ahead of that slow search by forking and exiting. This process has then adopted its successor.
+        // A process could stay ahead of that slow search by forking and exiting. This process has
+        // then adopted its successor.
         let late = own_children()
             .into_iter()
             .flatten()
@@ -109,7 +111,7 @@ mod system {
         let read = |line: &str| {
             let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
             let (pid, parent, group) = (numbers.next()??, numbers.next()??, numbers.next()??);
-            // Any signal may be caught, for all that is known here.
+            // The handlers are unknown here, so assume that any signal may be caught.
             Some(Process { pid: Pid::from_raw(pid)?, parent, group, ignored: 0, caught: u64::MAX })
         };
         String::from_utf8_lossy(&table.unwrap_or_default()).lines().filter_map(read).collect()

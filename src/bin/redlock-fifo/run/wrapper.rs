@@ -1,4 +1,5 @@
-//! The process that the user started. It starts the holder, passes signals on, and returns the holder's exit code.
+//! The process that the user started. It starts the holder, passes signals on, and returns the
+//! holder's exit code.
 
 use std::{
     env,
@@ -24,33 +25,34 @@ use crate::{
     signals::{Signals, exit_code},
 };
 
-/// How long after the witness's death a signal to the group may still reach this process's main thread on a busy machine.
+/// How long after the witness's death a signal to the group may still reach this process's main
+/// thread on a busy machine.
 const LATEST_SIGNAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn wrap() -> Result<u8, Failure> {
     let mut signals = prepare()?;
-    // A shell that starts this program with `exec` leaves it the shell's children.
+    // If a shell starts this program with `exec`, this process inherits the shell's children.
     let strangers = family::descendants(getpid());
     let mut holder = Command::new(env::current_exe()?);
     holder.arg(format!("--wrapper={}", getpid())).args(env::args_os().skip(1));
     let (mut family, mut passed_on) = (Family::of(holder.spawn()?), Vec::new());
-    // After the holder, which must get every signal that the witness gets.
+    // Start the witness after the holder, which must receive every signal that the witness does.
     let mut witness = SignalProbe::new();
     while family.code().is_none() {
-        // The timeout is also for a CHLD that is blocked.
+        // The timeout also covers the case that CHLD is blocked.
         match timeout(TICK, signals.recv()).await {
             Ok(Some(Signal::CHILD) | None) => {}
             Ok(Some(signal)) => {
                 passed_on.extend(pass_on(signal, &mut signals, &family, &mut witness).await)
             }
-            // Somebody has killed the witness alone.
+            // Only the witness was killed, not the group.
             Err(_) if witness.ended.is_some_and(|at| at.elapsed() > LATEST_SIGNAL) => {
                 witness = SignalProbe::new()
             }
             Err(_) => {}
         }
         family.reap(|pid, status| witness.note(pid, status));
-        // A stopped holder would let the lease run out under the command.
+        // A stopped holder would let the lease expire while the command runs.
         family.signal_child(Signal::CONT);
     }
     drop(witness);
@@ -61,7 +63,7 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
             sleep(TICK).await;
             family.reap(|_, _| {});
         }
-        // A holder that has only just started dies of a signal that is passed on.
+        // A forwarded signal kills a holder that has only just started, which is no failure.
         if !passed_on.iter().any(|it| it.as_raw() == signal) {
             let cause = format!("the process that held the lock died of signal {signal}");
             return Err(Failure::new(LOST, format!("killed the command, because {cause}")));
@@ -78,8 +80,9 @@ pub(crate) async fn wrap() -> Result<u8, Failure> {
     Ok(code)
 }
 
-/// Sends `first`, and the signals that closely follow it, to the processes that have not got them yet. Each must get a
-/// signal only once, because a second one aborts many a clean-up. Returns the signals.
+/// Sends `first`, and the signals that closely follow it, to the processes that have not received
+/// them yet. Each process must receive a signal only once, because a second one often aborts its
+/// clean-up. Returns the signals.
 async fn pass_on(
     first: Signal,
     signals: &mut Signals,
@@ -96,7 +99,7 @@ async fn pass_on(
     for &signal in &all {
         let reached = (to_group == Some(signal.as_raw())).then(processes::own_group).flatten();
         if !matches!(signal, Signal::USR1 | Signal::USR2) {
-            // The holder first, so that it starts no command after the search.
+            // Signal the holder first, so that it starts no command after the search.
             family.signal_child(signal);
             family::signal(family.child(), signal, |it| Some(it.group) != reached);
         } else if reached.is_none() {
@@ -106,8 +109,9 @@ async fn pass_on(
     all
 }
 
-/// A `cat` in this process group. A signal does not tell whether it was sent to the whole group, as Ctrl-C and `kill %1`
-/// are, but the witness dies if it was. Without `cat`, every signal counts as sent to this process alone.
+/// The witness: a `cat` in this process group. A signal does not show whether it was sent to the
+/// whole group, as Ctrl-C and `kill %1` are, but the witness dies if it was. Without `cat`, every
+/// signal counts as sent to this process alone.
 struct SignalProbe {
     cat: Option<Child>,
     ended: Option<Instant>,
@@ -121,7 +125,7 @@ impl SignalProbe {
         Self { cat: cat.ok(), ended: None, killed_by: None }
     }
 
-    /// Takes note of a child that has ended.
+    /// Records that a child has ended.
     fn note(&mut self, pid: Pid, status: WaitStatus) {
         if self.cat.take_if(|cat| Pid::from_child(cat) == pid).is_some() {
             (self.ended, self.killed_by) = (Some(Instant::now()), status.terminating_signal());
