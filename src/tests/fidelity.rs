@@ -1,5 +1,5 @@
-//! The fake server against real ones: the same steps must give the same replication ids and offsets, the same answers
-//! of sentinels, and the same redirections. `scripts::differential` does this for the keys.
+//! Compares the fake server with real ones: the same steps must give the same replication ids and
+//! offsets, sentinel replies, and redirections. `scripts::differential` does this for the keys.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +37,8 @@ enum Step {
     HandOver(usize, usize),
 }
 
-/// What `INFO replication` says on each server. Ids are numbered in order of appearance, and offsets are compared only
-/// with those of the first server.
+/// What `INFO replication` says on each server. Ids are numbered in order of appearance, and
+/// offsets are compared only with those of the first server.
 fn summarize(infos: &[String], ids: &mut Vec<String>) -> Vec<String> {
     let fields = |info: &String| -> BTreeMap<String, String> {
         let fields = info.lines().filter_map(|line| line.split_once(':'));
@@ -123,7 +123,7 @@ async fn replication_ids_and_offsets_change_as_on_real_servers() {
 }
 
 #[tokio::test]
-async fn sentinels_answer_as_real_ones_do() {
+async fn sentinels_reply_as_real_ones_do() {
     let (real, network) = (Group::start(1).await, Network::new());
     let mut fake = Deployment::start(&mut network.state(), Topology::Sentinel, 1);
     real.discover().await;
@@ -172,7 +172,7 @@ async fn sentinels_answer_as_real_ones_do() {
 async fn members_of_a_cluster_redirect_as_real_ones_do() {
     let (real, network) = (Cluster::start(3).await, Network::new());
     let mut fake = Deployment::start(&mut network.state(), Topology::Cluster, 1);
-    // In the order of the fake: the primaries, then their replicas.
+    // Use the fake's order: the primaries, then their replicas.
     let members =
         real.shards.iter().map(|it| &it.primary).chain(real.shards.iter().map(|it| &it.replica));
     let members: Vec<&Server> = members.collect();

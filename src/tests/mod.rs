@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// The value of a lock key while readers have its votes.
+/// The value of a lock key while readers hold its votes.
 const SHARED: &str = "redlock-fifo:shared";
 
 /// Runs a script on the keys of a server whose clock reads `micros`, without a network.

@@ -58,8 +58,9 @@ async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_serve
     assert!(refused.to_string().contains("several servers"), "{refused}");
 }
 
-/// A lease stands on servers 0 and 1. The address of server 0 then moves to server 3, which has been up for long but
-/// knows nothing of the lease. The waiter on host 0 has been cut off from server 0 for `cut_off_for` seconds.
+/// Servers 0 and 1 hold a lease. The address of server 0 then moves to server 3, which has been up
+/// for a long time but knows nothing of the lease. The waiter on host 0 has been cut off from
+/// server 0 for `cut_off_for` seconds.
 async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: bool) {
     let cluster = servers(4).await;
     point(&cluster, "first", 0);
@@ -74,7 +75,7 @@ async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: b
     point(&cluster, "first", 3);
     cluster.node(0).stop();
     if resets {
-        // On its next connection, the waiter must not take server 3 for the server that it has always had.
+        // When it reconnects, the waiter must not mistake server 3 for its original server.
         sleep(secs(2)).await;
         let reset = |it: &mut crate::testing::network::NetworkState| {
             it.connections.values_mut().filter(|it| it.server == 3).for_each(|it| it.reset());

@@ -1,5 +1,5 @@
-//! Servers that hang, refuse, or send replies that cannot be parsed. They get nobody the lock, cause no panic, and cost
-//! nobody anything.
+//! Servers that hang, refuse, or send replies that cannot be parsed. They must not grant a lock,
+//! cause a panic, or delay a client.
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{TTL, connect, is_request, millis, secs, send_instead, servers, tap};
 use crate::{ErrorKind, FifoRedlock, testing::MemoryCluster};
 
-/// Errors that a server has reason to give, and one that none has.
+/// Errors that a real server may return, and an empty one.
 const ERRORS: &[&str] = &[
     "OOM command not allowed when used memory > 'maxmemory'.",
     "READONLY You can't write against a read only replica.",
@@ -22,7 +22,7 @@ const ERRORS: &[&str] = &[
     "",
 ];
 
-/// Replies that no command of ours has.
+/// Replies that are invalid for all of our commands.
 const REPLIES: &[&[u8]] = &[
     b"\x00\xff\x13\x37 garbage \xfe\r\n",
     b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n",
@@ -102,7 +102,7 @@ async fn l4_one_hostile_node_of_three_costs_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s1_two_hostile_nodes_of_three_get_nobody_the_lock() {
+async fn s1_two_hostile_nodes_of_three_never_grant_the_lock() {
     for (bytes, closes) in misbehaviours() {
         let name = String::from_utf8_lossy(&bytes[..bytes.len().min(60)]).into_owned();
         let (cluster, client) = beside(2, bytes, closes).await;
@@ -133,7 +133,7 @@ async fn a_hung_node_does_not_pile_up_requests() {
     assert!(queued.len() <= 4 && queued.iter().sum::<usize>() < 100, "{queued:?}");
 }
 
-/// Why a client refuses a server that answers each command by `reply`.
+/// The error that a client reports for a server whose replies come from `reply`.
 async fn refusal(reply: fn(&[String]) -> crate::testing::resp::Response) -> String {
     let cluster = servers(1).await;
     tap(&cluster, move |_, exchange, sent| *sent = reply(&exchange.words));
@@ -144,7 +144,7 @@ async fn refusal(reply: fn(&[String]) -> crate::testing::resp::Response) -> Stri
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_redis_or_too_old_is_refused_without_showing_the_password() {
+async fn a_non_redis_or_old_server_is_refused_without_showing_the_password() {
     use redis::Value::{Int, Okay, SimpleString};
     assert!(refusal(|_| Ok(Int(1))).await.contains("not a Redis server"));
     assert!(

@@ -19,7 +19,7 @@ fn reset_all(cluster: &MemoryCluster) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_whose_replies_are_lost_is_no_lost_lease() {
+async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
     let cluster = servers(3).await;
     let guard = connect(&cluster).await.lock("r", TTL).await.unwrap();
     cluster.node(2).pause();
@@ -64,7 +64,7 @@ async fn l6_a_lease_outlives_connections_that_are_reset_again_and_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_ends_within_a_reply_is_no_wrong_server() {
+async fn a_connection_that_ends_within_a_reply_is_not_taken_for_a_wrong_server() {
     for command in ["HELLO", "INFO", "TIME", "SCRIPT", "SUBSCRIBE", "EVALSHA"] {
         let cluster = servers(3).await;
         tap(&cluster, move |state, exchange, reply| {
@@ -78,7 +78,7 @@ async fn a_connection_that_ends_within_a_reply_is_no_wrong_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscription_that_is_replyed_late_or_never_does_not_make_a_node_polled() {
+async fn a_late_or_missing_reply_to_a_subscription_does_not_make_a_node_polled() {
     for (command, delay) in
         [("SUBSCRIBE", millis(750)), ("SUBSCRIBE", secs(60)), ("HELLO", secs(60))]
     {
@@ -123,7 +123,7 @@ async fn a_server_that_closes_each_connection_is_dialled_less_and_less_and_seldo
 }
 
 #[tokio::test(start_paused = true)]
-async fn c1_a_client_leaves_no_task_and_no_connection_although_a_node_never_answers() {
+async fn c1_a_client_leaves_no_task_and_no_connection_although_a_node_never_replies() {
     let cluster = servers(3).await;
     cluster.node(2).pause();
     let client = connect(&cluster).await;

@@ -1,4 +1,5 @@
-//! A client's connections, in virtual time: addresses that move, links that fail, and servers that talk nonsense.
+//! A client's connections, in virtual time: addresses that move, links that fail, and servers that
+//! talk nonsense.
 
 // These tests read the clock directly, which the code under test must not do.
 #![allow(clippy::disallowed_methods)]
@@ -67,7 +68,8 @@ fn tap(
     *cluster.network.tap.lock().unwrap() = Some(Box::new(tap));
 }
 
-/// Sends these bytes instead of a reply. Nothing follows them, except the end of the stream if it `closes`.
+/// Sends these bytes instead of a reply. Nothing follows them, except the end of the stream if it
+/// `closes`.
 fn send_instead(state: &mut NetworkState, exchange: &Exchange, bytes: &[u8], closes: bool) {
     let connection = state.connections.get_mut(&exchange.connection).unwrap();
     let at = std::mem::replace(&mut connection.last_reply, Duration::MAX);

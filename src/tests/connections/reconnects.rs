@@ -1,4 +1,5 @@
-//! R1 on memory nodes: connections break and come back at once, while a command is in flight and may still run.
+//! R1 on memory nodes: connections break and come back at once, while a command is in flight and
+//! may still run.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -19,7 +20,8 @@ async fn held(cluster: &MemoryCluster) -> LockGuard {
     redlock.unwrap().lock("r", TTL).await.unwrap()
 }
 
-/// Breaks a node's connections and lets it answer on new ones. The commands that it has not run yet are stuck.
+/// Breaks a node's connections and lets it reply on new ones. The commands that it has not run yet
+/// are stuck.
 fn reconnect(cluster: &MemoryCluster, node: usize) {
     cluster.network.change(|state| {
         let server = &mut state.fleet.servers[node];
@@ -107,7 +109,8 @@ async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
     assert_eq!(away.command(&["GET", "r"]).unwrap(), None);
 }
 
-/// An unused grant is released. Before the release arrives, all connections are replaced and the future is polled.
+/// An unused grant is released. Before the release arrives, all connections are replaced and the
+/// future is polled.
 #[tokio::test(start_paused = true)]
 async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
     let ttl = millis(6000);
@@ -132,9 +135,10 @@ async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
     }
 }
 
-/// Nobody polls a grant, so it is released. The connections break in that round trip, and the future is polled again.
+/// Nobody polls a grant, so it is released. The connections break in that round trip, and the
+/// future is polled again.
 #[tokio::test(start_paused = true)]
-async fn c4_whoever_comes_back_is_served_although_its_release_went_astray() {
+async fn c4_a_waiter_that_is_polled_again_is_served_although_its_release_was_lost() {
     for node_timeout in [500, 2000, 30_000] {
         let cluster = MemoryCluster::new(3);
         let builder = FifoRedlock::builder().memory(&cluster);
@@ -158,8 +162,9 @@ async fn c4_whoever_comes_back_is_served_although_its_release_went_astray() {
     }
 }
 
-/// One node is down, and two waiters split the other votes. A connection breaks after `after` ms, around the time the
-/// second waiter gives its vote back. Returns how long the lock then stays without a holder.
+/// One node is down, and two waiters split the other votes. A connection breaks after `after` ms,
+/// around the time the second waiter gives its vote back. Returns how long the lock then stays
+/// without a holder.
 async fn split(node_timeout: u64, after: u64) -> Duration {
     let cluster = MemoryCluster::new(3);
     cluster.node(2).stop();
@@ -202,7 +207,7 @@ async fn l3_a_split_vote_is_resolved_soon_although_a_give_back_went_astray() {
 
 /// A node's confirmation counts towards the quorum whether it had a vote, a ticket or nothing.
 #[tokio::test(start_paused = true)]
-async fn l4_to_leave_and_to_release_cost_nothing_beside_a_hung_node() {
+async fn l4_a_hung_node_does_not_delay_leave_or_release() {
     let cluster = MemoryCluster::new(3);
     cluster.node(1).command(&["SET", "r", "somebody", "PX", "60000"]).unwrap();
     let redlock = FifoRedlock::builder().memory(&cluster).connect().await;

@@ -1,4 +1,5 @@
-//! A client with one request. It does for the real [`Request`] and [`Nodes`] what the driver and a caller do.
+//! A client with one request. It plays the driver and the caller for the real [`Request`] and
+//! [`Nodes`].
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ use crate::{
 
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(super) struct Client {
-    /// `None` until the caller asks.
+    /// `None` until the caller starts its request.
     pub(super) request: Option<Request>,
     pub(super) nodes: Nodes,
     pub(super) channels: Vec<Channel>,
@@ -37,7 +38,7 @@ pub(super) struct Client {
     pub(super) give_backs: u8,
 }
 
-/// The way between a client and a server.
+/// The link between a client and a server.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(super) struct Channel {
     pub(super) status: Status,
@@ -47,7 +48,7 @@ pub(super) struct Channel {
     pub(super) open: Option<(Open, Time)>,
     /// The expiry of the last command.
     pub(super) expiry: u64,
-    /// The pushes on their way. They arrive in any order, before or after the answer.
+    /// The pushes in flight. They arrive in any order, before or after the reply.
     pub(super) pushes: Vec<Push>,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct Channel {
 pub(super) enum Fault {
     /// There is no connection, and every attempt fails.
     Cut,
-    /// The connection stands, but nothing gets through.
+    /// The connection is open, but nothing gets through.
     Jammed,
 }
 
@@ -119,7 +120,7 @@ impl Client {
         self.nodes.update(status, Time::ORIGIN, &Timing { cold_start_grace, ..TIMING });
     }
 
-    /// Ends the open call without an answer. Returns its command if that has yet to arrive.
+    /// Ends the open call without a reply. Returns its command if that has yet to arrive.
     pub(super) fn fail(&mut self, node: usize, error: NodeError, now: Time) -> Option<Call> {
         let (open, _) = self.channels[node].open.take()?;
         self.mishaps = self.mishaps.saturating_add(1);
@@ -181,7 +182,7 @@ impl Client {
 
 const HOLD: Hold = Hold { auto_extend: true, max_hold: None };
 
-/// A try has a limit of its own, and other requests wait forever.
+/// A try has a time limit of its own, and other requests wait forever.
 fn limit(is_try: bool) -> Limit {
     let wait = Wait::WhileMoving(is_try.then_some(Duration::ZERO));
     Limit { wait, since: Time::ORIGIN, is_attempt: is_try }
@@ -191,7 +192,8 @@ fn cx(nodes: &Nodes, now: Time) -> Cx<'_> {
     Cx { now, driver_ran: now, nodes, timing: &TIMING }
 }
 
-/// The uuid of a client and of its request. It follows from the number, so that equal states are equal.
+/// The uuid of a client and of its request. It derives from the client's index, so that equal
+/// states compare equal.
 fn uuid(client: usize) -> Uuid {
     Uuid::from_bytes([client as u8; 16])
 }

@@ -1,4 +1,4 @@
-//! Runs that are too particular for a search to find.
+//! Runs that are too specific for a search to find.
 
 use super::{
     promises::{Promise, Sight},
@@ -22,7 +22,8 @@ fn assert_ends_well(mut world: World) {
     assert!(world.shows(Sight::AllServed));
 }
 
-/// The holder's quorum moves from B and C to A and C during one round of a scan, so neither list would show it.
+/// The holder's quorum moves from B and C to A and C during one round of a scan, so neither list
+/// would show it.
 #[test]
 fn s8_a_node_on_which_a_vote_has_lapsed_during_a_scan_sends_no_list() {
     let (mover, other, scanner) = (0, 1, 2);
@@ -44,9 +45,10 @@ fn s8_a_node_on_which_a_vote_has_lapsed_during_a_scan_sends_no_list() {
     assert_ends_well(world);
 }
 
-/// B has forgotten a holder that still counts it. The scanner's own vote there is inherited, so it counts too.
+/// B has forgotten a holder that still counts it. The scanner's own vote there is inherited, so it
+/// counts too.
 #[test]
-fn s8_a_node_in_its_grace_is_not_asked_for_a_list() {
+fn s8_a_node_in_its_grace_is_not_queried_for_a_list() {
     let (forgotten, other, scanner) = (0, 1, 2);
     let mut world = semaphore();
     world.apply_all(&[Cut(forgotten, A), Start(forgotten), Pass(0)]);
@@ -57,7 +59,8 @@ fn s8_a_node_in_its_grace_is_not_asked_for_a_list() {
     assert_ends_well(world);
 }
 
-/// The scanner's first lists lacked the others, but its quorum broke before it entered, and they entered meanwhile.
+/// The scanner's first lists lacked the others, but its quorum broke before it entered, and they
+/// entered meanwhile.
 #[test]
 fn s8_a_scan_is_forgotten_when_its_quorum_breaks() {
     let (one, other, scanner) = (0, 1, 2);
@@ -70,16 +73,18 @@ fn s8_a_scan_is_forgotten_when_its_quorum_breaks() {
     assert_ends_well(world);
 }
 
-/// The confirmation was answered in time, but the client reads the answer only after its lease has run out.
+/// The reply to the confirmation arrives in time, but the client reads it only after its lease has
+/// expired.
 #[test]
-fn s3_an_answer_that_is_read_after_the_lease_has_ended_does_not_revive_it() {
+fn s3_a_reply_that_is_read_after_the_lease_has_ended_does_not_revive_it() {
     let mut world = World::new(&Scenario { asks: &[WRITE], nodes: 1, ..PLAIN });
     world.apply_all(&[Start(0), Pass(0), Wait, Pause(0), Pass(900), Resume(0)]);
     assert!(world.shows(Sight::LostLease));
     assert_ends_well(world);
 }
 
-/// A keeps showing the later waiter, so the earlier one could never clear it, and a free permit would stay unused.
+/// Node A keeps listing the later waiter, so the earlier one could never clear it, and a free
+/// permit would stay unused.
 #[test]
 fn l1_waiters_give_their_votes_back_to_an_overfull_node() {
     let (holder, first, second) = (0, 1, 2);
@@ -95,7 +100,7 @@ fn l1_waiters_give_their_votes_back_to_an_overfull_node() {
     assert_ends_well(world);
 }
 
-/// The price of the exception for a new deployment, which R5 states.
+/// This is the cost of R5's exception for a new deployment.
 #[test]
 fn s5_only_cold_start_grace_covers_a_majority_that_restarts_while_the_rest_is_unreachable() {
     for cold_start_grace in [false, true] {

@@ -171,8 +171,8 @@ pub(super) fn explore(scenario: &Scenario, states: usize) -> Findings {
     findings(scenario, &checker(scenario, states).spawn_bfs().join())
 }
 
-/// Walks at random from the opening to the end, again and again, until about `states` have been reached. With
-/// `sought`, only that promise ends the search early.
+/// Walks at random from the opening to the end, repeatedly, until about `states` have been reached.
+/// With `sought`, only that promise ends the search early.
 pub(super) fn walk(scenario: &Scenario, states: usize, sought: Option<Promise>) -> Findings {
     let names = scenario.properties().into_iter().map(|property| property.name);
     let names: BTreeSet<_> = names.filter(|name| format!("{sought:?}").contains(name)).collect();
@@ -197,7 +197,7 @@ fn findings(scenario: &Scenario, checker: &impl Checker<Scenario>) -> Findings {
     Findings { states: checker.unique_state_count(), depth: checker.max_depth(), broken, unseen }
 }
 
-/// Chooses so that the faults spread over a walk. A uniform choice would spend them all in its first steps.
+/// Spreads the faults over a walk. A uniform choice would spend them all in its first steps.
 #[derive(Clone)]
 struct RareFaults;
 

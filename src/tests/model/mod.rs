@@ -1,11 +1,14 @@
-//! Explores the protocol that ships: the real `Request` and `Nodes`, the wire format, and the Lua on a memory store.
+//! Explores the protocol that ships: the real `Request` and `Nodes`, the wire format, and the Lua
+//! on a memory store.
 //!
-//! Only what lies between them is modelled ([`world::Action`]): messages arrive in any order, calls fail and still run,
-//! pushes repeat, lines fail, clients pause, and servers restart. Each [`scenario`] limits how often. All
-//! [`promises`] are checked after every step, and each lie of the servers must break the promise that it offends.
+//! Only what lies between them is modelled ([`world::Action`]): messages arrive in any order, calls
+//! fail and still run, pushes repeat, links fail, clients pause, and servers restart. Each
+//! [`scenario`] limits how often. All [`promises`] are checked after every step, and each
+//! deliberate server bug (a lie) must break its promise.
 //!
-//! A search ends after a number of states, unless it runs out of new ones. `DEEP=1` allows thirty times as many, and
-//! `SEED=n` chooses other walks. To replay a finding, pass its actions to `World::apply_all`, as [`directed`] does.
+//! A search ends after a number of states, unless it runs out of new ones. `DEEP=1` allows thirty
+//! times as many, and `SEED=n` chooses other walks. To replay a finding, pass its actions to
+//! `World::apply_all`, as [`directed`] does.
 
 mod client;
 mod directed;
@@ -23,7 +26,8 @@ use self::{
     server::Lie,
 };
 
-/// Searches each scenario for about `states`, and fails if a promise is broken or a sight is missing.
+/// Searches each scenario for about `states`, and fails if a promise is broken or a sight is
+/// missing.
 fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -> Findings) {
     let states = if std::env::var_os("DEEP").is_some() { 30 * states } else { states };
     let mut failures = Vec::new();

@@ -1,6 +1,7 @@
 //! What must hold after every step, and what a scenario must reach to be worth exploring.
 //!
-//! One action can be many steps, so the world records a broken promise at once, and the checker reads the record.
+//! One action can be many steps, so the world records a broken promise at once, and the checker
+//! reads the record.
 
 use super::{
     client::{Client, Open},
@@ -26,11 +27,13 @@ pub(super) enum Promise {
     OneCount,
     /// A vote that counts is on its node, unless the node has restarted within a lease period.
     CountedVoteStands,
-    /// S2, S7: a token is above those of earlier conflicting leases; a permit's, of those granted before it asked.
+    /// S2, S7: a token is above those of earlier conflicting leases. A permit's token is above
+    /// those granted before it was requested.
     RisingTokens,
-    /// F1, F4, F5: no request is served before a conflicting one whose ticket was recorded before it asked.
+    /// F1, F4, F5: no request is served before a conflicting one whose ticket was recorded before
+    /// it began.
     Order,
-    /// L1: once the faults end, everybody is served and done.
+    /// L1: once the faults end, every request is served and finishes.
     NobodyStuck,
     /// L3: split votes resolve in a few rounds.
     SplitsResolve,
@@ -42,7 +45,7 @@ pub(super) enum Promise {
     LeaseSurvives,
     /// C1: a request that is finished has nothing on any node.
     NothingLeft,
-    /// A client that has done what is due has nothing due.
+    /// A client has nothing due right after it has done its due work.
     NoSpin,
 }
 
@@ -52,10 +55,11 @@ pub(super) struct Record {
     /// One bit for each [`Promise`].
     broken: u16,
     pub(super) is_finished: bool,
-    /// One bit for each client that has had a guard, and for each whose guard has been invalid.
+    /// One bit for each client that has had a guard, and for each whose guard has expired.
     pub(super) served: u8,
     expired: u8,
-    /// For each client: what its token must exceed, and one bit for each client that it must not pass.
+    /// For each client: what its token must exceed, and one bit for each client that it must not
+    /// pass.
     least: [u64; 4],
     behind: [u8; 4],
 }
@@ -105,14 +109,14 @@ impl World {
                 self.record.expired |= self.record.served & 1 << me;
             }
             self.record.expect(Promise::SplitsResolve, client.give_backs < MANY);
-            // A new lease may stand on a bare quorum, which one restart ends.
+            // A new lease may rest on a bare quorum, which one restart breaks.
             let is_lost = client.is(|request| matches!(request.ended(), Some(End::Lost(_))));
             self.record
                 .expect(Promise::LeaseSurvives, !is_lost || client.mishaps > 1 || has_restarted);
         }
     }
 
-    /// To be called when all clients have done what is due.
+    /// Call this after all clients have done their due work.
     pub(super) fn check_for_spin(&mut self) {
         let rests = self.next_moment().is_none_or(|next| next > self.now);
         self.record.expect(Promise::NoSpin, rests);
@@ -225,7 +229,7 @@ impl World {
     }
 }
 
-/// Something that some state of a scenario must show.
+/// A situation that some state of a scenario must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sight {
     AllServed,
@@ -239,7 +243,7 @@ pub(super) enum Sight {
     StrayRelease,
     /// A push for an earlier command is on its way (R3).
     StalePush,
-    /// A push can arrive before the answer to its command (R3).
+    /// A push can arrive before the reply to its command (R3).
     OvertakingPush,
     /// A vote counts although its node has lost it (R6).
     ForgottenVote,

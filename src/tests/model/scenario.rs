@@ -1,4 +1,4 @@
-//! What is explored.
+//! The scenarios to explore.
 
 use std::{
     hash::{Hash, Hasher},
@@ -12,7 +12,8 @@ use super::{
 };
 use crate::proto::{id::Kind, timing::Timing};
 
-/// The ttl, lease period, place and grace. It is short, so that few polls lie between a fault and its consequences.
+/// The ttl, lease period, waiter ttl and grace. It is short, so that few polls lie between a fault
+/// and its consequences.
 pub(super) const TTL: Duration = Duration::from_millis(1200);
 
 pub(super) const TIMING: Timing = Timing {
@@ -25,7 +26,7 @@ pub(super) const TIMING: Timing = Timing {
     cold_start_grace: false,
 };
 
-/// What a client asks for.
+/// What a client requests.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ask {
     pub(super) kind: Kind,
@@ -46,7 +47,7 @@ const fn permits(weight: u32, limit: u32, is_try: bool) -> Ask {
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]
 pub(super) struct Budget {
     pub(super) leavers: u8,
-    /// `Run`: answers that take a while.
+    /// `Run`: delayed replies.
     pub(super) slow: u8,
     pub(super) repeats: u8,
     pub(super) breaks: u8,
@@ -56,7 +57,7 @@ pub(super) struct Budget {
     pub(super) restarts: u8,
     /// `Pass`.
     pub(super) steps: u8,
-    /// `Wait`, while something is on its way and while nothing is.
+    /// `Wait`, with and without a message in flight.
     pub(super) delays: u8,
     pub(super) waits: u8,
 }
@@ -80,7 +81,8 @@ const NONE: Budget = Budget {
 pub(super) enum Grain {
     /// At every message.
     Messages,
-    /// Only at faults and at what callers do. Messages arrive at once, so the search gets through whole graces.
+    /// Only at faults and at what callers do. Messages arrive at once, so the search gets through
+    /// whole graces.
     Faults,
 }
 
@@ -95,7 +97,7 @@ pub(super) struct Scenario {
     pub(super) budget: Budget,
     pub(super) grain: Grain,
     pub(super) shows: &'static [Sight],
-    /// The client that connects only when it asks, and so has witnessed nothing.
+    /// The client that connects only when it starts its request, and so has witnessed no restart.
     pub(super) newcomer: Option<usize>,
     /// The client whose caller is slow to poll.
     pub(super) lazy: Option<usize>,
@@ -150,7 +152,8 @@ const QUEUED: &[Action] = &[Start(0), Pass(0), Start(1), Pass(0)];
 /// Client 0 holds on a bare quorum, without node 2.
 const BARE: &[Action] = &[Cut(0, 2), Start(0), Pass(0)];
 
-/// Client 0 has the vote of node 0 and client 1 that of node 1, and both are about to learn who is first.
+/// Client 0 has the vote of node 0, and client 1 has that of node 1. Both are about to learn which
+/// is first.
 const SPLIT: &[Action] = &[
     Cut(0, 2),
     Cut(1, 2),
@@ -162,7 +165,7 @@ const SPLIT: &[Action] = &[
     Deliver(1, 0),
 ];
 
-/// A table of scenarios: each is its name, its budget, and how else it differs from `$base`.
+/// A table of scenarios. Each row has a name, a budget, and its other differences from `$base`.
 macro_rules! table {
     ($base:expr; $($name:literal { $($fault:ident: $times:expr),* } $($field:ident: $value:expr),*;)+) => {
         vec![$(Scenario {

@@ -1,5 +1,5 @@
-//! A server: a memory node's store under the real scripts, its clock, its restarts, and the lies that it can be made to
-//! tell.
+//! A server: a memory node's store under the real scripts, with a clock, restarts and optional
+//! bugs.
 
 use std::{cell::RefCell, collections::HashMap, slice};
 
@@ -21,11 +21,11 @@ use crate::{
     tests::invoke,
 };
 
-/// What is wrong with all servers, on purpose.
+/// A deliberate bug in all servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lie {
     None,
-    /// It forgets who has its vote whenever it is asked for it.
+    /// It forgets who has its vote on every enqueue.
     GivesItsVoteTwice,
     /// It runs a command however late that comes.
     IgnoresDeadlines,
@@ -33,19 +33,19 @@ pub(super) enum Lie {
     KeepsWhatIsReleased,
     /// It always reports the same counter.
     RepeatsItsCounter,
-    /// It gives later requests lower numbers.
+    /// It gives later requests lower tickets.
     LetsNewcomersFirst,
     /// Its pushes arrive with the expiry of the last command, whichever place got the vote.
     RestampsPushes,
-    /// It claims to be as old as its first run.
+    /// It claims to be as old as its first incarnation.
     HidesItsRestart,
-    /// It answers a scan with an empty list.
+    /// It replies to a scan with an empty list.
     ListsNobody,
     /// It pushes nothing. This one breaks no promise.
     TellsNobody,
 }
 
-/// A command on its way, with its deadline on the server's clock.
+/// A command in flight, with its deadline on the server's clock.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(super) struct Call {
     pub(super) command: Command,
@@ -65,18 +65,20 @@ pub(super) struct Server {
     store: Shared<Store>,
     /// The store before its last change, if a restart may bring that back.
     backup: Option<Shared<Store>>,
-    /// How often the server has restarted, and when its first run and its present one began.
+    /// How often the server has restarted, and when its first and current incarnations began.
     pub(super) restarts: u64,
     deployed: Time,
     pub(super) started: Time,
-    /// What its clock read at the origin, in microseconds, and how many of them it counts in a millisecond.
+    /// Its clock's reading at the origin in microseconds, and its rate in microseconds per
+    /// millisecond.
     clock: (u64, u64),
 }
 
 type Outcome = (Result<Reply, NodeError>, Vec<Push>);
 
 thread_local! {
-    /// The results of earlier calls, by everything that they depend on. Most calls recur in thousands of states.
+    /// The results of earlier calls, keyed by all their inputs. Most calls recur in thousands of
+    /// states.
     static RESULTS: RefCell<HashMap<u64, (Shared<Store>, Outcome)>> = RefCell::default();
 }
 
@@ -95,7 +97,7 @@ impl Server {
         self.clock(now).micros / 1000
     }
 
-    /// What a handshake finds.
+    /// The result of a handshake.
     pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> SessionInfo {
         let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
         let incarnation = Incarnation {

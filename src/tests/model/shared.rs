@@ -6,7 +6,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// A value that is copied on write, and remembers its hash. Values with equal hashes count as equal, as states do.
+/// A value that is copied on write, and remembers its hash. Values with equal hashes count as
+/// equal, as states do.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shared<T>(Arc<(T, OnceLock<u64>)>);
 

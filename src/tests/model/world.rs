@@ -20,7 +20,7 @@ use crate::{
 /// What can happen. A pair of numbers is a client and a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// A caller asks.
+    /// A caller starts its request.
     Start(usize),
     /// A lazy caller polls its future.
     Poll(usize),
@@ -31,20 +31,20 @@ pub(super) enum Action {
 
     /// A first connection attempt ends.
     Dial(usize, usize),
-    /// A command runs, and its answer arrives at once.
+    /// A command runs, and its reply arrives at once.
     Deliver(usize, usize),
-    /// A command runs, and its answer stays on its way.
+    /// A command runs, and its reply stays in flight.
     Run(usize, usize),
-    /// That answer arrives.
+    /// A reply in flight arrives.
     Hear(usize, usize),
-    /// The nth push of a queue arrives.
+    /// The nth push on a channel arrives.
     Push(usize, usize, usize),
-    /// The same, and it will arrive again.
+    /// Like `Push`, but the push will arrive again.
     Repeat(usize, usize, usize),
 
     /// A connection breaks, and is replaced at once. Its command may still run.
     Break(usize, usize),
-    /// The nth of the commands that nobody waits for runs.
+    /// The nth stray command runs.
     Stray(usize),
     Cut(usize, usize),
     Jam(usize, usize),
@@ -55,9 +55,9 @@ pub(super) enum Action {
 
     /// Time goes on until a client has something to do, while nothing arrives.
     Wait,
-    /// So many milliseconds pass, while everything arrives at once.
+    /// This many milliseconds pass, while all messages arrive at once.
     Pass(u64),
-    /// All faults end, holders release at once, and time passes until everybody is done.
+    /// All faults end, holders release at once, and time passes until all requests finish.
     Finish,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct World {
     pub(super) now: Time,
     pub(super) clients: Vec<Shared<Client>>,
     pub(super) servers: Vec<Shared<Server>>,
-    /// The commands that their clients no longer wait for, each after its node.
+    /// The commands that their clients no longer wait for, each with its node.
     pub(super) strays: Vec<(usize, Call)>,
     pub(super) left: Budget,
     pub(super) record: Record,
@@ -77,7 +77,7 @@ impl World {
     /// The state after the scenario's opening.
     pub(super) fn new(scenario: &Scenario) -> Self {
         const CLOCK: u64 = 1_700_000_000_000_000;
-        // As far apart as the protocol allows: half a grace, and a hundredth of their rate.
+        // The most that the protocol allows: half a grace of skew, and one percent of drift.
         const SKEWED: [(u64, u64); 3] =
             [(CLOCK + 300_000, 1009), (CLOCK, 1000), (CLOCK + 80_000, 992)];
         let now = Time::ORIGIN.plus(Duration::from_secs(10));
@@ -163,7 +163,7 @@ impl World {
             }
             Action::Resume(me) => {
                 self.clients[me].is_paused = false;
-                // The answers may be handled before any timer.
+                // The replies may be handled before any timer.
                 (0..self.servers.len()).for_each(|node| self.hear(me, node));
                 self.go_on(me);
             }
@@ -190,7 +190,7 @@ impl World {
         (0..self.servers.len()).for_each(|node| self.reconnect(me, node));
     }
 
-    /// Ends a queue's connection, if it has one, and makes an attempt at the next.
+    /// Ends a channel's connection, if it has one, and tries to reconnect.
     fn reconnect(&mut self, me: usize, node: usize) {
         let (now, client) = (self.now, &mut *self.clients[me]);
         if !client.is_running {
@@ -205,7 +205,7 @@ impl World {
         self.go_on(me);
     }
 
-    /// Runs a queue's command, and puts the answer on its way.
+    /// Runs a channel's command, and puts the reply in flight.
     fn run(&mut self, me: usize, node: usize) {
         if let Some((Open::Sent(call), until)) = self.clients[me].channels[node].open.clone() {
             let answer = self.execute(node, &call);
@@ -262,7 +262,7 @@ impl World {
         self.check();
         for me in 0..self.clients.len() {
             let client = &mut *self.clients[me];
-            // Answers and heartbeats keep the readings of the clocks fresh.
+            // Replies and heartbeats keep the clock readings fresh.
             for (channel, server) in client.channels.iter_mut().zip(&self.servers) {
                 channel.status.link.iter_mut().for_each(|link| link.clock = server.clock(now));
             }
@@ -305,7 +305,7 @@ impl World {
         })
     }
 
-    /// Lets everything arrive, in a fixed order.
+    /// Delivers all messages, in a fixed order.
     pub(super) fn settle(&mut self) {
         while let Some(action) = { self.arrivals().next() } {
             self.apply(action);
@@ -326,7 +326,7 @@ impl World {
             (0..self.servers.len()).for_each(|node| self.apply(Action::Heal(me, node)));
             self.apply(Action::Resume(me));
         }
-        // Time enough for a grace, and for votes that are left behind.
+        // This leaves time for a grace, and for leftover votes to expire.
         let end = self.now.plus(3 * TTL);
         while !self.is_over() && self.now < end && !self.record.has_broken_any() {
             self.settle();

@@ -92,7 +92,7 @@ fn a_report_has_the_first_thousand_waiters() {
     assert!((4..=5).contains(&(left.as_secs() / 60)));
 }
 
-/// A longer answer would end the connection, and with it the calls of other requests.
+/// A longer reply would end the connection, and with it the calls of other requests.
 #[test]
 fn a_foreign_value_is_cut_short() {
     let (mut subject, lock) = (Subject::new(), resource_of(&id("a"), "r"));

@@ -1,4 +1,4 @@
-//! Calls over a connection, and how it weathers the faults of its server.
+//! Calls over a connection, and how the connection handles server faults.
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,7 +44,7 @@ async fn s4_calls_that_time_out_do_nothing_later_and_short_ones_do_not_end_the_c
     }
     tokio::time::sleep(Duration::from_millis(5)).await;
     server.resume();
-    // One connection keeps the order, so the late calls have run when this one is answered.
+    // A connection preserves order, so the late calls have run when this reply arrives.
     assert!(matches!(rig.run(Op::Confirm, "a", "held").await, Ok(Reply::Voted { .. })));
     assert_eq!(server.keys(), ["held", "{held}:redlock-fifo:seq"]);
     assert_eq!(rig.link().expect("up").epoch, epoch);
@@ -74,7 +74,7 @@ async fn s5_a_restart_breaks_the_open_call_and_is_a_new_incarnation() {
         after.id != before.incarnation.id && after.latest_start > before.incarnation.latest_start
     );
 
-    // A command for the old connection must not reach the new run (R6).
+    // A command for the old connection must not reach the new incarnation (R6).
     let page = Invocation::list("", 0);
     let deadline = rig.context.clock.now().plus(TIMEOUT);
     let stale = rig.node.call(before.epoch, page, deadline).await;
@@ -110,7 +110,7 @@ async fn a_supplied_connection_is_a_node_that_is_polled() {
 }
 
 #[tokio::test]
-async fn s5_an_answer_from_another_run_does_not_count_and_ends_the_session() {
+async fn s5_a_reply_from_another_incarnation_does_not_count_and_ends_the_session() {
     let server = Server::start();
     let (rig, mut manager) = supplied(&server).await;
     let before = rig.link().expect("up");

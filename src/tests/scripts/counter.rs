@@ -30,7 +30,7 @@ fn s2_every_ticket_and_every_vote_counts_once() {
         ("enqueue B", 2),
         ("enqueue c:shared", 3),
         ("enqueue d:shared", 4),
-        // One count for both readers, and none for the waiter that has gone.
+        // The counter rises once for both readers, and not for the waiter that has gone.
         ("release a", 5),
         ("enqueue e:shared", 6),
         // A late repair must not bring back a token that a writer has had (S7).
@@ -59,7 +59,7 @@ fn s2_f1_a_command_raises_the_counter_to_its_floor() {
     assert_eq!(counter_after(&mut subject, "confirm a", 7, 0), floor);
 }
 
-/// As after a restart with no data, or with old data.
+/// This happens after a restart with no data, or with old data.
 #[test]
 fn s2_a_counter_that_is_missing_or_old_goes_on_from_the_clock() {
     for loss in [&["DEL", KEY][..], &["SET", KEY, "7", "PX", "60000"]] {

@@ -1,7 +1,9 @@
-//! A real server and a memory node's store run the same random commands, and must give the same replies.
+//! A real server and a memory node's store run the same random commands, and must give the same
+//! replies.
 //!
-//! One test runs the scripts. The other covers the corners of the Redis commands that they use. Time decides nothing in
-//! either: keys last for minutes or hours, and a few seconds of difference are allowed.
+//! One test runs the scripts. The other covers the edge cases of the Redis commands that they use.
+//! Neither depends on timing: keys last for minutes or hours, and a few seconds of difference are
+//! allowed.
 
 use std::{ops::Range, time::Duration};
 
@@ -85,14 +87,15 @@ fn seeds() -> Range<u64> {
     number("SEED").map_or(0..number("SEEDS").unwrap_or(30), |seed| seed..seed + 1)
 }
 
-/// Whether two replies are equal but for a few seconds in their durations. Counts are smaller, and times are larger.
+/// Whether two replies are equal, except that durations may differ by a few seconds. Durations are
+/// recognized by size: counts are smaller, and timestamps are larger.
 fn is_alike(one: &Value, other: &Value) -> bool {
     let expiry = |text: &[u8]| {
         let number = str::from_utf8(text).ok()?.parse::<u64>().ok();
         number.filter(|number| number.checked_ilog10() == Some(12))
     };
     match (one, other) {
-        // The end of a mark derives from a duration.
+        // The expiry of a revocation mark derives from a duration.
         (Value::BulkString(one), Value::BulkString(other)) if one != other => {
             expiry(one).zip(expiry(other)).is_some_and(|(one, other)| one.abs_diff(other) < 20_000)
         }
@@ -165,7 +168,7 @@ impl Pair {
 }
 
 #[test]
-fn a_store_answers_commands_as_a_server_does() {
+fn a_store_replies_to_commands_as_a_server_does() {
     let mut pair = Pair::new();
     for seed in seeds() {
         let mut rng = pair.begin(seed);
@@ -197,7 +200,7 @@ fn a_store_runs_the_scripts_as_a_server_does() {
             let resource = resource_of(&id, "r");
             match words[0] {
                 "later" => {
-                    // The seconds keep this away from the very end of any key.
+                    // The extra seconds keep the time away from the exact expiry of any key.
                     let millis = minutes() / 2 / MINUTE * MINUTE + 23_000;
                     age(millis, &mut |words| pair.real.redis(words));
                     age(millis, &mut |words| pair.fake(words));

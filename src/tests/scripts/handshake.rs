@@ -1,4 +1,4 @@
-//! What a handshake finds, each against a real server where there is one.
+//! What a handshake detects, tested against a real server where possible.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -51,13 +51,13 @@ async fn assert_unsupported(url: &str, words: &str) {
 }
 
 #[tokio::test]
-async fn a_connection_names_its_run_its_start_and_its_clock() {
+async fn a_connection_reports_its_incarnation_its_start_and_its_clock() {
     let server = Server::start();
     let before = Clock::Boot.now();
     let rig = Rig::open(&server.url()).up().await;
     let link = rig.link().expect("up");
     assert!(link.pushes && link.incarnation.id != 0);
-    // It started a moment ago, and never seems older than it is by more than that.
+    // The server has just started, and may seem older only by a small margin.
     assert!(link.incarnation.latest_start.since(before) < Duration::from_secs(20));
     assert!(before.since(link.incarnation.latest_start) < Duration::from_secs(3));
     assert!(link.incarnation.earliest_start <= before);
@@ -116,7 +116,7 @@ async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
 }
 
 #[tokio::test]
-async fn what_a_proxy_or_a_server_does_not_know_is_named() {
+async fn an_unsupported_command_is_named() {
     let server = Server::start();
     for (command, words) in [
         (&["SCRIPT"], "Lua scripts"),
@@ -163,7 +163,7 @@ async fn a_server_that_becomes_a_replica_is_down() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_slots_is_down() {
+async fn a_cluster_without_hash_slots_is_down() {
     let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
     let unserved = NodeError::Down("no shard serves the locks' hash slot".to_owned());
     assert_eq!(Rig::open(&server.url()).greeted().await, Err(unserved));
@@ -190,7 +190,7 @@ async fn one_server_behind_two_addresses_is_one_node() {
     let same =
         format!("the server is the same as node {}, at a different address", first.node.name());
     assert_eq!(second.greeted().await, Err(WrongServer::Unsupported(same).into()));
-    // A restart is no second server.
+    // A restarted server does not count as a second server.
     server.restart();
     first.back_after(1).await;
 }

@@ -76,7 +76,7 @@ fn l6_f2_leases_and_places_go_on_when_the_server_is_full() {
 }
 
 #[test]
-fn s1_a_vote_that_is_revoked_runs_out_under_another_name() {
+fn s1_a_revoked_vote_expires_under_a_placeholder() {
     for (kind, placeholder) in [("", "taken away"), (":shared", "-a"), (":1/1", "-a")] {
         let other = if kind == ":1/1" { kind } else { "" };
         play(

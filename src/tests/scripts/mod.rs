@@ -1,5 +1,5 @@
-//! The Lua on real servers against the scripts' headers, memory nodes against real servers, and a client's connection
-//! to one server. [`subject`] explains the transcripts.
+//! Tests the Lua scripts against their headers, memory nodes against real servers, and a client's
+//! connection to one server. [`subject`] explains the transcripts.
 
 mod calls;
 mod connection;

@@ -90,7 +90,7 @@ fn l5_a_repair_may_overfill_a_node_which_outranks_its_votes() {
 }
 
 #[test]
-fn a_try_is_told_the_votes_and_the_waiters_in_front() {
+fn a_try_receives_the_votes_and_the_waiters_in_front() {
     play(
         "
         try a:1/2     => voted

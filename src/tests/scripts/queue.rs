@@ -20,7 +20,7 @@ fn f1_a_lock_goes_down_the_queue_and_leaves_only_its_counter() {
 }
 
 #[test]
-fn f1_tickets_are_served_by_number_and_then_by_id() {
+fn f1_waiters_are_served_by_ticket_and_then_by_id() {
     play(
         "
         enqueue a    => voted
@@ -59,7 +59,7 @@ fn f4_a_newcomer_serves_the_queue_before_itself() {
 }
 
 #[test]
-fn f2_f3_a_keep_alive_keeps_a_place_and_all_other_places_end_together() {
+fn f2_f3_a_keep_alive_keeps_a_place_and_all_other_places_expire_together() {
     play(
         "
         enqueue a     => voted
@@ -76,7 +76,7 @@ fn f2_f3_a_keep_alive_keeps_a_place_and_all_other_places_end_together() {
 }
 
 #[test]
-fn s1_a_release_gives_no_vote_to_a_place_that_has_ended() {
+fn s1_a_release_gives_no_vote_to_an_expired_place() {
     play(
         "
         enqueue a         => voted
@@ -137,7 +137,7 @@ fn s1_a_plain_redlock_key_and_ours_exclude_each_other() {
 }
 
 #[test]
-fn a_key_that_is_no_lock_is_an_error_and_stays() {
+fn a_key_that_is_not_a_lock_is_an_error_and_stays() {
     play(
         "
         redis SET r endless
@@ -151,7 +151,7 @@ fn a_key_that_is_no_lock_is_an_error_and_stays() {
 }
 
 #[test]
-fn l3_a_try_gets_a_place_only_with_a_number() {
+fn l3_a_try_gets_a_place_only_with_a_ticket() {
     play(
         "
         try a     => voted
@@ -213,7 +213,7 @@ fn f3_waiters_that_no_longer_listen_lose_their_turn() {
 }
 
 #[test]
-fn f3_a_pattern_subscriber_is_no_listener() {
+fn f3_a_pattern_subscriber_is_not_a_listener() {
     let mut subject = Subject::new();
     let mut monitor = redis::Client::open(subject.server.url()).and_then(|it| it.get_connection());
     redis::cmd("PSUBSCRIBE").arg("*").exec(monitor.as_mut().expect("up")).expect("subscribed");
@@ -252,7 +252,7 @@ fn f4_a_queue_that_one_call_cannot_clear_still_keeps_newcomers_out() {
 }
 
 #[test]
-fn f3_a_waiter_behind_more_ended_places_than_one_call_drops_is_told_to_ask_again() {
+fn f3_a_waiter_behind_more_expired_places_than_one_call_drops_is_prompted_to_retry() {
     play(
         "
         enqueue a ttl=6    => voted

@@ -22,10 +22,10 @@ use crate::{
     settings::Settings,
 };
 
-/// How long a test waits for what must come.
+/// How long a test waits for an expected event.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Settings under which a node is given up soon.
+/// Settings with a short `node_timeout`.
 pub(super) fn impatient() -> Settings {
     let mut settings = Settings::default();
     settings.timing.node_timeout = Duration::from_millis(100);
@@ -88,7 +88,7 @@ impl Rig {
         until(|| self.link().is_ok_and(|link| link.epoch > epoch)).await;
     }
 
-    /// Why the server behind `url` is no node.
+    /// Why the server behind `url` cannot be a node.
     pub(super) async fn problem(url: &str) -> WrongServer {
         match Self::open(url).greeted().await {
             Err(NodeError::WrongServer(problem)) => problem,
@@ -96,7 +96,7 @@ impl Rig {
         }
     }
 
-    /// A command of the request `request` for the lock `name`, over the present connection.
+    /// Sends a command of `request` for the lock `name` over the current connection.
     pub(super) fn call(&self, op: Op, request: &str, name: &str, timeout: Duration) -> PendingCall {
         let (id, now, link) = (id(request), self.context.clock.now(), self.link().ok());
         let millis = link.map_or(0, |link| link.clock.at(now, 0.0) / 1000);
@@ -112,7 +112,7 @@ impl Rig {
         codec::replies(&self.call(op, request, name, TIMEOUT).await?).remove(0)
     }
 
-    /// Asks for a lock that must be free.
+    /// Takes a lock that must be free.
     pub(super) async fn lock(&self, name: &str) -> Result<(), NodeError> {
         let reply = self.run(Op::Enqueue, "a", name).await?;
         assert!(matches!(reply, Reply::Voted { .. }), "{reply:?}");

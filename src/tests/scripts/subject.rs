@@ -1,20 +1,21 @@
 //! The scripts on one server, without a client, and transcripts of what they do.
 //!
-//! Each line of a transcript is a step and, after `=>`, its result. Times are minutes, so a slow machine changes
-//! nothing. They are not waited for: `later 5` makes all keys that much older.
+//! Each line of a transcript is a step and, after `=>`, its result. Times are in minutes, so a slow
+//! machine changes nothing. No test sleeps: `later 5` makes all keys five minutes older.
 //!
 //! | step | result |
 //! |---|---|
-//! | a command of `batch.lua`, an id, and options | its answer without the counter, and then its pushes |
+//! | a command of `batch.lua`, an id, and options | its reply without the counter, and then its pushes |
 //! | `revoke id`, `revoke id at_once` | like that of a release |
-//! | `state` | the votes with their minutes left, and after a bar the line |
+//! | `state` | the votes with their minutes left, and the queue after a bar |
 //! | `keys` | the keys that exist |
 //! | `redis …`, `later 5` | none |
 //!
-//! The ids are `a` for a writer, `a:shared` for a reader, and `a:2/3` for two of three permits. Ids in capitals belong
-//! to a client that has gone. `a*100` is a batch of a hundred requests, and the result is that of the last. The options
-//! are `#7` for a ticket number, `#` for the number that the node has proposed, `ttl=`, `place=`, `since=` for a scan
-//! that began so long ago, `polls` for a client that does not claim to listen, and `far` for a place behind the front.
+//! The ids are `a` for a writer, `a:shared` for a reader, and `a:2/3` for two of three permits. Ids
+//! in capitals belong to a client that has gone. `a*100` is a batch of a hundred requests, and the
+//! result is that of the last. The options are `#7` for a ticket, `#` for the ticket that the node
+//! has proposed, `ttl=`, `place=` for the waiter ttl, `since=` for the age of a scan, `polls` for a
+//! client that does not claim to listen, and `far` for a place behind the front.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -33,7 +34,7 @@ use crate::{
 
 pub(super) const MINUTE: u64 = 60_000;
 
-/// The minutes of a vote that a command asks for, of one that is handed over, and of a place.
+/// The default ttl, lease period after a handoff, and waiter ttl, in minutes.
 const TTL: u64 = 10;
 const PERIOD: u64 = 8;
 const PLACE: u64 = 5;
@@ -48,7 +49,7 @@ pub(super) struct Subject {
     pub(super) server: Server,
     connection: Connection,
     listener: Connection,
-    /// The last number that the server has told each request.
+    /// The last ticket that the server has reported for each request.
     numbers: HashMap<HolderId, u64>,
     /// Whether the last id was a permit's, so that `state` means the semaphore.
     is_semaphore: bool,
@@ -64,7 +65,7 @@ impl Subject {
         Self { server, connection, listener, numbers: HashMap::new(), is_semaphore: false }
     }
 
-    /// Runs a plain command. An error is its code.
+    /// Runs a plain command. An error is returned as its code.
     pub(super) fn redis(&mut self, words: &[&str]) -> Result<Value, String> {
         let reply = cmd(words[0]).arg(&words[1..]).query(&mut self.connection);
         reply.map_err(|error| error.code().expect("a refusal").to_owned())
@@ -76,7 +77,7 @@ impl Subject {
         seconds * 1_000_000 + micros
     }
 
-    /// Returns the server's clock and the answers.
+    /// Returns the server's clock and the replies.
     pub(super) fn call(&mut self, invocation: &Invocation) -> (u64, Vec<Value>) {
         let packed = invocation
             .encode(invocation.script.hash(), None)
@@ -215,7 +216,8 @@ impl Subject {
     }
 }
 
-/// The id that a transcript's name stands for. The name is in the uuid, so ids sort as their names do.
+/// The id that a transcript's name stands for. The name is in the uuid, so ids sort as their names
+/// do.
 pub(super) fn id(name: &str) -> HolderId {
     let (kind, name) = Kind::split(name);
     let mut bytes = [0; 16];

@@ -1,4 +1,4 @@
-//! What goes wrong, and when it heals.
+//! Injects faults and heals them.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use super::{
 };
 use crate::testing::{network::Link, server::Condition, store::Store};
 
-/// How many states of each node are kept.
+/// How many snapshots of each node are kept.
 const SNAPSHOTS: usize = 24;
 
-/// Has one node lose keys, or its clock moved, until `end`, while all else is well: but only when every lease
-/// should stand on all nodes, since that is when one node can do no harm.
+/// Deletes keys on one otherwise healthy node, or moves its clock, until `end`. It acts only while
+/// every lease should be on all nodes, because a single node can do no harm then.
 pub(super) async fn meddle(sim: Sim, mut rng: SeededRng, end: Ms) {
     let node = rng.below(sim.with(|world| world.servers.len()) as u64) as usize;
     let kind = rng.below(5);
@@ -42,21 +42,21 @@ pub(super) async fn meddle(sim: Sim, mut rng: SeededRng, end: Ms) {
     }
 }
 
-/// Somebody deletes the lock key of a resource on a node.
+/// Deletes the lock key of a resource on a node.
 pub(super) fn delete(world: &mut World, node: usize, resource: usize) {
     world.fault(MEDDLED, format!("node {node}, the key of r{resource}"));
     world.servers[node].change(|server| server.store.delete(&format!("r{resource}")));
     meddled(world, node);
 }
 
-/// Somebody flushes a node.
+/// Flushes a node.
 fn flush(world: &mut World, node: usize) {
     world.fault(MEDDLED, format!("node {node}, all keys"));
     world.servers[node].change(|server| server.store = Store::default());
     meddled(world, node);
 }
 
-/// The clock of a node is stepped forward.
+/// Steps the clock of a node forward.
 pub(super) fn step(world: &mut World, node: usize, millis: Ms) {
     world.fault(MEDDLED, format!("node {node}, its clock by {millis} ms"));
     world.servers[node].change(|server| server.step += millis as i64 * 1000);
@@ -69,7 +69,7 @@ fn meddled(world: &mut World, node: usize) {
     world.look_at_all(node);
 }
 
-/// A part of a client gets no time.
+/// Stops polling one part of a client for a while.
 pub(super) fn starve(world: &mut World, client: usize, part: Part, lasts: Ms, on: String) {
     if world.lives[client].is_dead() || world.lives[client].is_starved() {
         return;
@@ -83,10 +83,10 @@ pub(super) fn starve(world: &mut World, client: usize, part: Part, lasts: Ms, on
     });
 }
 
-/// Lets faults befall the world until `end`. `beyond` is the one fault of this run that voids promises.
+/// Injects faults until `end`. `beyond` is the one fault of this run that voids promises.
 pub(super) async fn run(sim: Sim, mut rng: SeededRng, end: Ms, beyond: Option<&'static str>) {
     let fierce = rng.pick(&[1, 1, 2, 4]);
-    // When each node's memory can be relied on again: a majority remembers at any time.
+    // When each node's data is reliable again. A majority must have its data at all times.
     let mut sound_from = vec![0; sim.with(|world| world.servers.len())];
     while sim.now() < end {
         sleep(rng.millis(900 / fierce)).await;
@@ -141,7 +141,7 @@ fn befall(world: &mut World, rng: &mut SeededRng, lasts: Ms, sound_from: &mut [M
         7 | 8 => {
             world.fault(RESET, on);
             world.reset(client, node);
-            // Again and again, while requests are under way.
+            // Reset repeatedly, while requests are in flight.
             for _ in 0..rng.pick(&[0, 0, 20]) {
                 let wait = rng.below(lasts);
                 world.after(wait, move |world| world.reset(client, node));
@@ -165,12 +165,12 @@ fn befall(world: &mut World, rng: &mut SeededRng, lasts: Ms, sound_from: &mut [M
     }
 }
 
-/// Whether a majority remembers, also without that node.
+/// Whether a majority still has its data if `node` loses its own.
 fn may_forget(world: &World, node: usize, sound_from: &[Ms]) -> bool {
     let now = world.now();
     let unsound = |(other, from): &(usize, &Ms)| *other != node && **from > now;
     let unsound = sound_from.iter().enumerate().filter(unsound).count();
-    // After a cold start it would look like a part of that, and have no grace either.
+    // Soon after a cold start, a restart would look like part of it and get no grace either.
     let young = |server: &super::server::Server| now - server.started <= 5000;
     let mut others = (0..).zip(&world.servers).filter(|(other, _)| *other != node);
     unsound + 1 < world.history.settings.quorum
@@ -209,7 +209,7 @@ pub(super) fn hang(world: &mut World, node: usize, lasts: Ms, on: String) {
     world.after(lasts, move |world| wake(world, node));
 }
 
-/// A hung node goes on: what it was asked is carried out now, in order.
+/// Resumes a hung node, which then runs its pending commands in order.
 pub(super) fn wake(world: &mut World, node: usize) {
     if world.servers[node].condition() == Condition::Paused {
         world.servers[node].change(|server| server.condition = Condition::Running);
@@ -217,17 +217,17 @@ pub(super) fn wake(world: &mut World, node: usize) {
     }
 }
 
-/// What a node knows when it comes back.
+/// The data that a node restarts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Memory {
     Empty,
-    /// All but about a second.
+    /// Everything except about the last second.
     LastSecond,
-    /// What it knew at any time before.
+    /// A snapshot of any age.
     Old,
 }
 
-/// Kills a node, and starts it again at once with that memory.
+/// Kills a node and restarts it at once with `store`.
 pub(super) fn restart_with(world: &mut World, node: usize, store: Store, on: String) {
     crash(world, node, 0, Memory::Old, on);
     world.servers[node].left_behind = Some((store, Memory::Old));
@@ -255,7 +255,7 @@ pub(super) fn crash(world: &mut World, node: usize, down: Ms, memory: Memory, on
     world.after(down, move |world| start(world, node));
 }
 
-/// A node that is down comes back, if nobody has started it yet.
+/// Restarts a node if it is still down.
 fn start(world: &mut World, node: usize) {
     let Some((store, memory)) = world.servers[node].left_behind.take() else {
         return;
@@ -294,7 +294,7 @@ pub(super) fn resume(world: &mut World, client: usize) {
     }
 }
 
-/// A client is gone; its connections close when the servers notice.
+/// Kills a client. Its connections close when the servers notice.
 pub(super) fn die(world: &mut World, client: usize, on: String) {
     if world.lives[client].is_dead() {
         return;
@@ -308,7 +308,7 @@ pub(super) fn die(world: &mut World, client: usize, on: String) {
     world.review_client(client);
 }
 
-/// The faults that void promises.
+/// Injects a fault that voids promises.
 fn exceed(world: &mut World, rng: &mut SeededRng, fault: &'static str) {
     let nodes = world.servers.len() as u64;
     let node = rng.below(nodes) as usize;
@@ -319,7 +319,7 @@ fn exceed(world: &mut World, rng: &mut SeededRng, fault: &'static str) {
             world.servers[node].change(|it| it.step += rng.between(100_000, 5_000_000) as i64);
         }
         BACK
-            // No more than that in all, or S2 goes, too.
+            // A larger total step would void S2 as well.
             if world.servers[node].read(|it| it.step) > -400_000 => {
                 world.fault(fault, on);
                 world.servers[node].change(|it| it.step -= rng.between(10_000, 300_000) as i64);
@@ -333,8 +333,8 @@ fn exceed(world: &mut World, rng: &mut SeededRng, fault: &'static str) {
             }
         }
         COLD => {
-            // A second time soon after, clocks that are apart by more than half of what passed in between
-            // would show in the tokens.
+            // If a second cold start came too soon, the clock skew could exceed half the time
+            // between the two, and tokens could fall.
             let soon = world.history.settings.grace.max(3 * CLOCKS_APART);
             let young = |server: &super::server::Server| world.now() - server.started < soon;
             if world.servers.iter().any(young) {
@@ -362,7 +362,7 @@ fn exceed(world: &mut World, rng: &mut SeededRng, fault: &'static str) {
     }
 }
 
-/// Everything is well again.
+/// Ends all faults.
 pub(super) fn heal(world: &mut World) {
     for node in 0..world.servers.len() {
         wake(world, node);
@@ -381,7 +381,7 @@ pub(super) fn heal(world: &mut World) {
     }
 }
 
-/// Keeps what nodes knew before, for a restart with that.
+/// Takes periodic snapshots of the nodes for later restarts.
 pub(super) async fn remember(sim: Sim) {
     loop {
         sleep(Duration::from_millis(700)).await;
@@ -390,7 +390,7 @@ pub(super) async fn remember(sim: Sim) {
                 if server.condition() == Condition::Running {
                     let store = server.read(|server| server.store.clone());
                     server.snapshots.push(store);
-                    // The older they are, the farther they are apart.
+                    // Thin out the older snapshots.
                     if server.snapshots.len() > SNAPSHOTS {
                         let kept = std::mem::take(&mut server.snapshots).into_iter().enumerate();
                         let kept =

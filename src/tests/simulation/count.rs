@@ -1,5 +1,5 @@
-//! How often each fault befell a run, and how often the nodes saw each branch of the protocol. What never occurs is not
-//! tested, so a zero fails.
+//! Counts the faults and the protocol branches that occur in a run. A case that never occurs is not
+//! tested, so a count of zero fails.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -7,7 +7,7 @@ use crate::proto::message::Reply;
 
 pub(super) type Counts = BTreeMap<&'static str, u64>;
 
-/// What must occur, beside the faults.
+/// The cases that must occur, in addition to the faults.
 pub(super) const EXPECTED: &[&str] = &[
     "reset, command lost",
     "reset, command still runs",
@@ -31,7 +31,7 @@ thread_local! {
     static COUNTS: RefCell<Counts> = const { RefCell::new(Counts::new()) };
 }
 
-/// One more of these.
+/// Counts one occurrence of `what`.
 pub(super) fn count(what: &'static str) {
     COUNTS.with_borrow_mut(|counts| *counts.entry(what).or_default() += 1);
 }
@@ -50,7 +50,7 @@ pub(super) fn count_reply(name: &str, reply: &Reply) {
     });
 }
 
-/// All that was counted on this thread since the last call.
+/// Returns and resets this thread's counts.
 pub(super) fn take() -> Counts {
     COUNTS.take()
 }

@@ -1,10 +1,10 @@
-//! Which fault voids which promise. The validators are switched off by this table and nothing else, and the
-//! page `docs::faults` is printed from it.
+//! Which fault voids which promise. Only this table switches validators off, and the page
+//! `docs::faults` is printed from it.
 
 /// A fault, what it voids, and why.
 pub(super) struct Fault {
     pub(super) name: &'static str,
-    /// The promises that do not hold beside it.
+    /// The promises that do not hold under this fault.
     pub(super) voids: &'static [&'static str],
     pub(super) why: &'static str,
 }
@@ -81,13 +81,13 @@ pub(super) const VOIDING: &[Fault] = &[
     },
 ];
 
-/// Whether `promise` holds beside `fault`.
+/// Whether `promise` holds under `fault`.
 pub(super) fn holds(promise: &str, fault: Option<&str>) -> bool {
     let voided = |known: &&Fault| Some(known.name) == fault && known.voids.contains(&promise);
     !VOIDING.iter().any(|known| voided(&known))
 }
 
-/// The table as the page has it. The page omits the validators that are not numbered promises.
+/// The table in `docs::faults`. It omits the validators that are not numbered promises.
 pub(super) fn table() -> String {
     let mut table = String::from("| fault | voids | why |\n|---|---|---|\n");
     for Fault { name, voids, why } in VOIDING {

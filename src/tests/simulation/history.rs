@@ -10,17 +10,17 @@ pub(super) type Ms = u64;
 /// Everything that happened.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// Of each setting the largest that any client has.
+    /// The maximum of each setting over all clients.
     pub(super) settings: Settings,
     /// The settings of each client.
     pub(super) own: Vec<Settings>,
     pub(super) calls: Vec<Call>,
     pub(super) notes: Vec<Note>,
-    /// The notes on each call, once the run is over.
+    /// The indices of each call's notes, filled in when the run is over.
     pub(super) index: Vec<Vec<usize>>,
 }
 
-/// What the promises are measured by: the settings of a client, and what it runs on.
+/// A client's settings and environment, from which the validators derive their bounds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     pub(super) nodes: usize,
@@ -30,18 +30,18 @@ pub(super) struct Settings {
     pub(super) ephemeral: Ms,
     pub(super) node_timeout: Ms,
     pub(super) poll: Ms,
-    /// `retry_delay`, and how often a first round is tried.
+    /// `retry_delay` and `retry_count`.
     pub(super) retry: Ms,
     pub(super) attempts: u32,
     /// The same for all clients.
     pub(super) grace: Ms,
     /// `clock_drift_factor`, in thousandths.
     pub(super) drift: u64,
-    /// The longest that a message takes on a healthy way.
+    /// The longest delay of a message on a healthy link.
     pub(super) delay: Ms,
     /// `fifo_queue_length`.
     pub(super) room: u64,
-    /// How many of a hundred nodes cannot push to it.
+    /// The percentage of nodes that cannot push to the client.
     pub(super) polled: u64,
 }
 
@@ -51,29 +51,28 @@ impl Settings {
         self.nodes - usize::from(self.lacks.is_some())
     }
 
-    /// How far the nodes' clocks may be apart for tokens to rise beside nodes that forget (S2).
+    /// The largest clock skew at which tokens still rise when nodes lose data (S2).
     pub(super) fn clocks_apart(&self) -> Ms {
         (self.grace / 2).saturating_sub(1000)
     }
 
-    /// How long a node may lag behind what a healthy client knows: a keep-alive, a poll and a request that was
-    /// lost just before.
+    /// How far a node may lag behind a healthy client: a keep-alive, a poll, and one lost request.
     pub(super) fn slack(&self) -> Ms {
         self.ephemeral / 3 + 2 * self.poll + 2 * self.node_timeout + 4 * self.delay
     }
 
-    /// The longest round trip on a healthy way, with what the timers are coarser than that.
+    /// The longest round trip on a healthy link, plus the timer granularity.
     pub(super) fn round_trip(&self) -> Ms {
         2 * self.delay + 1
     }
 
-    /// Within how many milliseconds a lease is to stand on all nodes: a split vote takes eight round trips (L3),
-    /// a repair two.
+    /// How soon a lease must be on all nodes: a split vote takes eight round trips (L3), and a
+    /// repair takes two.
     pub(super) fn few(&self) -> Ms {
         10 * self.round_trip() + 2
     }
 
-    /// For how long a vote of `ttl` is trusted at a time, and how long the place of such a request lasts.
+    /// The lease period for `ttl`.
     pub(super) fn period(&self, ttl: Ms) -> Ms {
         ttl.min(self.grace)
     }
@@ -82,29 +81,30 @@ impl Settings {
         self.ephemeral.min(self.period(ttl))
     }
 
-    /// What can be trusted of a lease of `ttl`.
+    /// The validity of a lease of `ttl`.
     pub(super) fn valid(&self, ttl: Ms) -> Ms {
         self.period(ttl).saturating_sub(self.period(ttl) * self.drift / 1000 + 2)
     }
 
-    /// When the client surely counts a node that started at `started`. Servers report their uptime in whole seconds.
+    /// When the client is certain to count a node that started at `started`. Servers report their
+    /// uptime in whole seconds.
     pub(super) fn counts_from(&self, started: Ms) -> Ms {
         if started == 0 { 0 } else { started + self.grace * (1000 + self.drift) / 1000 + 2000 }
     }
 
-    /// Whether healthy nodes answer in time for leases of `ttl`: thrice within what can be trusted of it, and
-    /// within `node_timeout`.
+    /// Whether a round trip to a healthy node fits within `node_timeout`, and three times within
+    /// the validity of a lease of `ttl`.
     pub(super) fn answers_in_time(&self, ttl: Ms) -> bool {
-        // With what timers, and times in whole milliseconds, are coarser than that.
+        // The margin covers timer granularity and rounding to milliseconds.
         self.round_trip() + 8 < self.node_timeout.min(self.valid(ttl) / 3)
     }
 
-    /// Whether the place of a request for `ttl` is kept for three round trips, less what cannot be trusted of that.
+    /// Whether three round trips fit within the waiter ttl for `ttl`, after allowing for drift.
     pub(super) fn waits_in_time(&self, ttl: Ms) -> bool {
         self.answers_in_time(self.waiter_ttl(ttl))
     }
 
-    /// Of each setting the larger.
+    /// The maximum of each setting.
     pub(super) fn max(&self, other: &Self) -> Self {
         Self {
             nodes: self.nodes,
@@ -124,44 +124,45 @@ impl Settings {
     }
 }
 
-/// One call of the workload: from its first poll to the end of the guard that came of it.
-#[allow(dead_code)] // Some of it only people read, in an account.
+/// One call of the workload, from its first poll to the end of its guard.
+#[allow(dead_code)] // Some fields are only printed, in failure reports.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) client: usize,
     pub(super) resource: usize,
     pub(super) kind: Kind,
-    /// What it asked for first: no place in the queue is kept for longer.
+    /// The initial ttl, which also bounds the waiter ttl.
     pub(super) first: Ms,
-    /// What its renewals ask for.
+    /// The ttl of its renewals.
     pub(super) ttl: Ms,
-    /// The longest that it ever asked for.
+    /// The longest ttl that it ever requested.
     pub(super) longest: Ms,
-    /// How often its guard renews its lease, if it does.
+    /// The renewal interval, if the guard renews its lease.
     pub(super) renews: Option<Ms>,
-    /// By how much one node may be behind others since it did.
+    /// How far one node may lag behind the others because renewal was stopped.
     pub(super) lag: Ms,
-    /// Whether the guard may end although all is well: by `max_hold`, or because it was stopped for too long.
+    /// Whether the guard may end without a fault: by `max_hold`, or because renewal was stopped for
+    /// too long.
     pub(super) limited: bool,
-    /// When it first asked, when its guard was out, and when its ttl or its renewal was changed last.
+    /// When the call began, when it got its guard, and when its ttl or renewal last changed.
     pub(super) asked: Ms,
     pub(super) had: Option<Ms>,
     pub(super) changed: Ms,
     /// The last moment at which its guard was seen to be valid.
     pub(super) valid: Ms,
-    /// Nobody polls what it waits for.
+    /// Whether its future is currently not being polled.
     pub(super) idle: bool,
-    /// It is a reader, or asks for permits.
+    /// Whether it is a reader or requests permits.
     pub(super) shared: bool,
-    /// How many permits it asks for, and of how many.
+    /// The number of permits requested, and the limit.
     pub(super) permits: Option<(u32, u32)>,
-    /// It is one of several locks that are asked for at once.
+    /// Whether it is part of a `lock_all`.
     pub(super) several: bool,
 }
 
 impl Call {
-    /// How long after a node has lost its key it asks there again, if it renews: what it once asked for is renewed
-    /// when a third of that is over.
+    /// How soon a renewing call contacts a node that has lost its key. At the latest, it renews
+    /// after a third of its longest ttl.
     pub(super) fn knows_after(&self) -> Option<Ms> {
         self.renews.map(|every| every.max(self.longest / 3))
     }
@@ -188,14 +189,14 @@ impl Call {
         }
     }
 
-    /// It is renewed no more.
+    /// Records that renewal has stopped.
     pub(super) fn stopped(&mut self) {
         let behind = self.knows_after().unwrap_or(0);
         self.lag = self.lag.max(behind);
         self.renews = None;
     }
 
-    /// An extend by `ttl` has succeeded. A renewal that follows from the ttl follows the new one.
+    /// Records a successful extend by `ttl`. The renewal interval follows the new ttl.
     pub(super) fn extended(&mut self, ttl: Ms) {
         self.ttl = ttl;
         self.renews = self.renews.map(|every| every.max(ttl / 3));
@@ -215,41 +216,41 @@ pub(super) struct Note {
     pub(super) what: What,
 }
 
-/// The first field of what belongs to a call is its number.
-#[allow(dead_code)] // Some of it only people read, in an account.
+/// An event. In the events of a call, the first field is the call's number.
+#[allow(dead_code)] // Some fields are only printed, in failure reports.
 #[derive(Clone, Debug)]
 pub(super) enum What {
     // The workload's side.
     Asks(u16),
     /// `enqueue` returned a ticket.
     Recorded(u16),
-    /// A future that waits for the turn is polled, or was dropped and the ticket kept.
+    /// A future that waits for its turn is polled, or was dropped while the ticket is kept.
     Polled(u16),
     Unpolled(u16),
-    /// A guard is out, with this fencing token.
+    /// A guard was handed out with this fencing token.
     Had(u16, u64),
     NotHad(u16),
     /// `run` has begun its work.
     Works(u16),
     Failed(u16, String),
-    /// Dropped or left before there was a guard.
+    /// The call was dropped, or left the queue, before it had a guard.
     Given(u16),
-    /// Granted perhaps, and never polled again.
+    /// The call is never polled again, although it may have been granted.
     Forgotten(u16),
     /// The guard's release or drop begins.
     Releases(u16),
     /// `release` or `leave` returned success.
     Confirmed(u16),
-    /// The guard was seen to be valid no more.
+    /// The guard was seen to be no longer valid.
     Over(u16),
     // The nodes' side.
-    /// `node` gives its vote, being up since then.
+    /// `node`, which has been up since `up_since`, gives its vote.
     Votes {
         call: u16,
         node: usize,
         up_since: Ms,
     },
-    /// It stands in the queue on `node` with this number.
+    /// The call is in the queue on `node` with the ticket `number`.
     Lines {
         call: u16,
         node: usize,
@@ -276,26 +277,26 @@ pub(super) enum What {
     Paused(usize),
     Resumed(usize),
     Crashed(usize),
-    /// A promise was seen to be broken, by these calls and in this way.
+    /// These calls broke a promise, in the way described.
     Broken(&'static str, Vec<u16>, String),
 }
 
-/// Why something is gone from a node.
+/// Why a vote or a place is gone from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Out {
-    /// By a request of its own.
+    /// The call's own request removed it.
     Own,
-    /// It ran out: a vote, or the lease of a waiter; how long ago, as that is noted when the node is asked next, and
-    /// how long the way between client and node had been healthy, and the client alive.
+    /// The vote or the place expired `ago` ms before the node's next command revealed it. The
+    /// client had been alive, with a healthy link to the node, for `healthy` ms.
     Expired { vote: bool, ago: Ms, healthy: Ms },
     /// Its turn came while its client had no subscription (R4).
     Unheard,
-    /// The node forgot it.
+    /// The node lost its data.
     Forgot,
 }
 
 impl What {
-    /// The calls that it is about.
+    /// The calls that the event concerns.
     pub(super) fn calls(&self) -> Vec<u16> {
         match self {
             Self::Asks(call)
@@ -342,7 +343,7 @@ impl History {
         Some(first + calls.position(|call| call.resource == resource)? as u16)
     }
 
-    /// How many of two calls are shared.
+    /// How many of the two calls are shared.
     pub(super) fn readers(&self, calls: [u16; 2]) -> usize {
         calls.into_iter().filter(|call| self.call(*call).shared).count()
     }
@@ -363,7 +364,7 @@ impl History {
         self.calls.iter().enumerate().skip(1).map(|(number, call)| (number as u16, call))
     }
 
-    /// To be called when the run is over.
+    /// Builds the index. Call this when the run is over.
     pub(super) fn close(&mut self) {
         self.index = vec![Vec::new(); self.calls.len()];
         for (place, note) in self.notes.iter().enumerate() {
@@ -373,13 +374,13 @@ impl History {
         }
     }
 
-    /// How a violation came about: what befell the calls it is about, and the faults meanwhile.
+    /// Describes how a violation came about: the events of its calls, and the faults in that time.
     pub(super) fn account(&self, violation: &Violation) -> String {
         let Violation { calls, at, .. } = violation;
         let first = |call: &u16| self.of(*call).next().map(|note| note.at);
         let from = calls.iter().filter_map(first).min().unwrap_or(0);
         let mut told = String::new();
-        // All that happened, and not what befell those calls alone.
+        // `FULL` prints all events, not only those of these calls.
         let full = std::env::var("FULL").is_ok();
         let from = if full { 0 } else { from };
         let told_of: Vec<u16> =

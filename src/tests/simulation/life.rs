@@ -1,8 +1,8 @@
-//! The life of a client: whatever runs for it stands still while it is paused, and ends when it crashes.
+//! Pauses, starves and crashes a client by controlling when its tasks are polled.
 //!
-//! A paused client is a process under SIGSTOP: none of its tasks is polled, time goes on, and what is sent to
-//! it waits. One that crashed is gone without a word. A part of a client may be starved alone: what the client
-//! has spawned for itself, while its callers go on, or the callers.
+//! A paused client is like a process under SIGSTOP: none of its tasks is polled, time goes on, and
+//! its incoming messages wait. A crashed client disappears silently. The client's background tasks
+//! and its callers can also be starved separately.
 
 use std::{
     cell::RefCell,
@@ -25,10 +25,10 @@ pub(super) struct Life(Arc<Mutex<State>>);
 /// A part of a client, which may have a runtime of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
-    /// What the client spawned for itself.
+    /// The client's background tasks.
     Own,
     Callers,
-    /// Whoever awaits `lost()`, on yet another runtime.
+    /// The tasks that await `lost()`, on yet another runtime.
     Watchers,
 }
 
@@ -49,7 +49,7 @@ impl Life {
         state.wake();
     }
 
-    /// From now on that part is not polled, or is again.
+    /// Stops or resumes polling `part`.
     pub(super) fn starve(&self, part: Part, starved: bool) {
         let mut state = self.state();
         match part {
@@ -115,13 +115,13 @@ impl State {
 }
 
 thread_local! {
-    /// Whose task is being polled.
+    /// The client whose task is being polled.
     static CURRENT: RefCell<Option<Life>> = const { RefCell::new(None) };
-    /// The world that is shown each step of a client's own task.
+    /// The world that observes each step of a client's background task.
     pub(super) static WATCHER: RefCell<Option<Sim>> = const { RefCell::new(None) };
 }
 
-/// What is spawned on this thread from now on belongs to whoever spawned it.
+/// Makes each task spawned on this thread belong to the client that spawned it.
 pub(super) fn follow_spawns() {
     crate::runtime::WRAP.set(Some(|task| match CURRENT.with_borrow(Option::clone) {
         Some(life) => life.gate(Part::Own, task),
@@ -173,7 +173,7 @@ impl Future for Gate {
             CURRENT.set(None);
             resume_unwind(panic)
         });
-        // Only this task handles answers and pushes, so only it makes a vote count.
+        // Only this task handles replies and pushes, so only it makes a vote count.
         if self.part == Part::Own {
             WATCHER.with_borrow(|sim| {
                 sim.iter().for_each(|sim| sim.look_at_connections(&life));

@@ -1,15 +1,17 @@
 //! The simulation: the real client on simulated nodes, a simulated network and virtual time.
 //!
-//! One seed decides everything that happens. `SEED=n` replays one, `SEEDS=n` runs so many; both, so many from that one
-//! on. A violation names the promise and the seed, and tells how it came about. `ONLY=promise` looks at one promise,
-//! `FULL=1` tells all that happened in a run, `TOLD=n` tells of so many runs. `STEPS=1` prints every command and reply,
-//! and `SCENARIO=name` plays only that scenario.
+//! One seed decides everything that happens. `SEED=n` replays one seed, and `SEEDS=n` runs n seeds,
+//! starting at `SEED` if both are set. A violation is reported with its promise, its seed and the
+//! events that led to it. `ONLY=promise` checks one promise, `FULL=1` prints all events of a run,
+//! and `TOLD=n` reports n failed runs. `STEPS=1` prints every command and reply, and
+//! `SCENARIO=name` plays only that scenario.
 //!
-//! The network and the servers are those of `crate::testing`. `work` is the workload, `history` records it, and
-//! `promises` validates the history. Three kinds of run use them:
+//! The network and the servers are those of `crate::testing`. `work` is the workload, `history`
+//! records it, and `promises` validates the history. Three kinds of run use them:
 //!
-//! - `run`: independent servers under the faults of `chaos`, followed by `scenarios` that measure time. `server`,
-//!   `routes` and `whole` watch the servers' keys, and `faults` says which fault voids which promise.
+//! - `run`: independent servers under the faults of `chaos`, followed by `scenarios` that measure
+//!   time. `server`, `routes` and `whole` watch the servers' keys, and `faults` says which fault
+//!   voids which promise.
 //! - `failovers`: replicated servers of each topology.
 //! - `processes`: real servers and real processes.
 

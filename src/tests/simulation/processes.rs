@@ -1,7 +1,8 @@
 //! The same workload and validators on real servers, with a process for each client.
 //!
-//! A process reports each lease, and the last moment at which it has seen the lease valid. All processes read the same
-//! clock, so a slow machine can make a lease look shorter, but never longer. `ROUNDS` repeats the faults.
+//! A process reports each lease, and the last moment at which it has seen the lease valid. All
+//! processes read the same clock, so a slow machine can make a lease look shorter, but never
+//! longer. `ROUNDS` repeats the faults.
 
 use std::{
     collections::BTreeMap,
@@ -36,11 +37,11 @@ use crate::{FifoRedlock, runtime::Clock, testing::network::Network};
 const GRACE: Duration = Duration::from_secs(2);
 const PROCESSES: usize = 3;
 
-/// The promises that the reports can show broken.
+/// The promises that can be checked from the reports.
 const PROMISES: &[&str] = &["S1", "S2", "S6", "S7", "S8"];
 
-/// A lease as its process reports it: the call, its resource, whether it is shared, its permits, its token, and when it
-/// was asked for, granted, and last seen valid.
+/// A lease as its process reports it: the call, its resource, whether it is shared, its permits,
+/// its token, and when it was requested, granted, and last seen valid.
 type Lease = [u64; 8];
 
 fn now() -> Ms {
@@ -51,7 +52,7 @@ fn now() -> Ms {
 #[tokio::test]
 async fn client_process() {
     let Ok(urls) = env::var("SIMULATION_NODES") else { return };
-    // The process ends with the test that has its input.
+    // Exit when the parent test closes stdin.
     thread::spawn(|| std::process::exit(std::io::stdin().lines().count() as i32));
     let builder = FifoRedlock::builder().nodes([urls]).restart_grace(GRACE).address_lag(GRACE / 2);
     let redlock = builder.cold_start_grace(true).connect_lazy().unwrap();
@@ -127,7 +128,7 @@ impl Clients {
         child
     }
 
-    /// Waits until the clients, except the first, have each been granted some leases that they ask for from now on.
+    /// Waits until every client except the first has been granted some newly requested leases.
     async fn progress(&self) {
         let since = now();
         let is_served = |child: &Child| {
@@ -251,7 +252,7 @@ async fn sentinels_replace_a_primary_on_request_or_after_a_crash() {
 }
 
 #[tokio::test]
-async fn a_cluster_hands_over_moves_the_slot_and_crashes() {
+async fn a_cluster_hands_over_moves_the_hash_slot_and_crashes() {
     for _ in rounds() {
         let cluster = Cluster::start(3).await;
         let clients = Clients::start(cluster.shards[0].primary.url()).await;

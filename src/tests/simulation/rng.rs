@@ -1,4 +1,4 @@
-//! Where all chance of a run comes from: one seed.
+//! The source of all randomness in a run: one seed.
 
 use std::{cell::Cell, time::Duration};
 
@@ -13,7 +13,7 @@ impl SeededRng {
         Self(seed.wrapping_mul(0x2545_f491_4f6c_dd1d))
     }
 
-    /// Another stream of numbers.
+    /// Starts an independent stream of numbers.
     pub(super) fn fork(&mut self) -> Self {
         Self(self.next())
     }
@@ -26,7 +26,7 @@ impl SeededRng {
         least + self.below(most.saturating_sub(least) + 1)
     }
 
-    /// True in `of_hundred` of a hundred cases.
+    /// Returns true with a probability of `of_hundred` percent.
     pub(super) fn is(&mut self, of_hundred: u64) -> bool {
         self.below(100) < of_hundred
     }
@@ -50,12 +50,12 @@ impl SeededRng {
 
 thread_local! {
     static UUIDS: Cell<u64> = const { Cell::new(0) };
-    /// The call that is being polled. It is written into the uuids drawn meanwhile, so that whoever reads a
-    /// holder id on a node knows whose it is.
+    /// The call that is being polled. It is written into the uuids drawn meanwhile, so that a
+    /// holder id on a node identifies its call.
     pub(super) static CALL: Cell<u16> = const { Cell::new(0) };
 }
 
-/// The uuids of this thread follow from `seed` from now on.
+/// Derives this thread's uuids from `seed` from now on.
 pub(in crate::tests) fn seed_uuids(seed: u64) {
     UUIDS.set(seed ^ 0x5851_f42d_4c95_7f2d);
     crate::runtime::SOURCE.set(Some(draw));

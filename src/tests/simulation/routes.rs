@@ -1,4 +1,5 @@
-//! The routes between clients and independent servers: their faults, and for how long each has been healthy.
+//! The routes between clients and independent servers: their faults, and for how long each has been
+//! healthy.
 //!
 //! The network itself is that of `crate::testing`. A client's host has the client's index.
 
@@ -18,22 +19,23 @@ use crate::{
     },
 };
 
-/// A server notices by then that a connection has ended.
+/// How long a server takes at most to notice that a connection has ended.
 pub(super) const NOTICED: Ms = 1500;
 
 /// One client's route to one server.
 pub(super) struct Route {
-    /// The link as it is, and as it is when nothing is wrong.
+    /// The current link, and the link without faults.
     pub(super) link: Link,
     pub(super) sound: Link,
     /// Whether the server lets the client subscribe.
     pub(super) has_pushes: bool,
-    /// Until the client has connected, the link is perfect. A scenario can thus use a new client at once.
+    /// Until the client has connected, the link is perfect. A scenario can thus use a new client at
+    /// once.
     is_new: bool,
     /// The client's connection, and when it was made.
     connection: Option<u64>,
     pub(super) connected: Ms,
-    /// Since when everything that is sent arrives in time.
+    /// Since when all messages have arrived in time.
     healthy: Option<Ms>,
 }
 
@@ -77,12 +79,12 @@ impl Sim {
 }
 
 impl World {
-    /// For how long everything between the two has arrived in time, and both were alive.
+    /// For how long the client and the node have both been alive, with all messages on time.
     pub(super) fn healthy_for(&self, client: usize, node: usize) -> Ms {
         self.routes[client][node].healthy.map_or(0, |since| self.now().saturating_sub(since))
     }
 
-    /// To be called after whatever may have changed that.
+    /// Updates the route's health. Call this after anything that may have changed it.
     fn review(&mut self, client: usize, node: usize) {
         let life = &self.lives[client];
         let is_awake = !life.is_dead() && !life.is_paused() && !life.is_starved();
@@ -92,7 +94,7 @@ impl World {
             && !link.blocks_commands
             && !link.blocks_replies
             && self.servers[node].condition() == Condition::Running;
-        // What was delayed before still delays what follows it.
+        // A message that was delayed earlier still holds up those behind it.
         let clear_from = || {
             let state = &mut *self.network.state();
             let arrivals = connections(state, client, node).flat_map(|connection| {
@@ -131,7 +133,8 @@ impl World {
         self.change_link(client, node, |link| *link = sound);
     }
 
-    /// Ends a client's connections to a server. The commands under way are lost, or still run, perhaps much later.
+    /// Ends a client's connections to a server. The commands in flight are lost, or still run,
+    /// perhaps much later.
     pub(super) fn reset(&mut self, client: usize, node: usize) {
         let (network, now) = (self.network.clone(), self.clock.elapsed());
         network.change(|state| {
@@ -158,7 +161,8 @@ impl World {
         });
     }
 
-    /// Replaces a client's connection at once. The commands under way wait for [`deliver`](Self::deliver).
+    /// Replaces a client's connection at once. The commands in flight wait for
+    /// [`deliver`](Self::deliver).
     pub(super) fn strand(&mut self, client: usize, node: usize) {
         self.network.change(|state| {
             for connection in connections(state, client, node) {
@@ -170,7 +174,7 @@ impl World {
         self.change_link(client, node, |_| ());
     }
 
-    /// Lets all commands through that are blocked or stranded.
+    /// Delivers all blocked or stranded commands.
     pub(super) fn deliver(&mut self, client: usize, node: usize) {
         self.network.change(|state| {
             let commands = connections(state, client, node).flat_map(|it| &mut it.commands);

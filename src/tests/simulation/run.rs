@@ -1,4 +1,4 @@
-//! One run: a seed, the world and the clients that follow from it, and what became of them.
+//! One run: builds a world and its clients from a seed, plays it, and returns the outcome.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -29,14 +29,14 @@ use crate::{
 /// When the clients start: the nodes are long past their grace.
 const START: Ms = 40_000;
 
-/// How soon after a node is well again a shutdown may still give it up, in milliseconds: the pause before a release
-/// that has failed is tried again, and some.
+/// For how many milliseconds after a node recovers a shutdown may still give up on it: the pause
+/// before a failed release is retried, plus a margin.
 const GIVEN_UP: Ms = 1200;
 
-/// How far the nodes' clocks are apart at most in most runs.
+/// The largest clock skew between nodes in most runs.
 pub(super) const CLOCKS_APART: Ms = 600;
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) history: History,
@@ -52,7 +52,7 @@ pub(super) fn run(seed: u64) -> Outcome {
     let voiding = faults::VOIDING.iter().map(|fault| fault.name);
     let voiding: Vec<_> = voiding.filter(|fault| *fault != OTHER_LISTS).collect();
     let beyond = rng.is(25).then(|| rng.pick(&voiding));
-    // Drawn apart, so that all other runs are what they would be without.
+    // A separate generator keeps this choice from changing the other runs.
     let lists = match SeededRng::new(!seed).below(100) {
         0..6 if beyond.is_none() => Some(ONE_MORE),
         6..9 => Some(OTHER_LISTS),
@@ -91,7 +91,7 @@ pub(super) struct Stage {
     pub(super) sim: Sim,
     settings: Settings,
     sound: Link,
-    /// How many of a hundred requests are shared.
+    /// The percentage of requests that are shared.
     pub(super) readers: u64,
 }
 
@@ -108,7 +108,7 @@ async fn play(
         None => nodes,
     };
     let ephemeral = rng.pick(&[600, 900, 1500]);
-    // The clocks are equal in some runs, so that a factor of zero is right.
+    // In some runs the clocks do not drift, so that a drift factor of zero is correct.
     let rates = match beyond {
         Some(RATE) => 80_000,
         _ => rng.pick(&[0, 4_500, 4_500]),
@@ -116,7 +116,7 @@ async fn play(
     let settings = Settings {
         nodes,
         lacks: None,
-        // The least that any client has.
+        // The smallest quorum of any client.
         quorum: (nodes - usize::from(lists.is_some())) / 2 + 1,
         ephemeral,
         node_timeout: rng.pick(&[60, 120, 250]),
@@ -129,7 +129,8 @@ async fn play(
         retry: 50,
         attempts: 1,
     };
-    // Nothing befalls nodes and network then: what is promised of healthy nodes is seen all the time.
+    // A quiet run has no node or network faults, so the promises about healthy nodes are checked
+    // throughout.
     let quiet = beyond.is_none() && rng.is(30);
     let apart = if rng.is(80) { settings.clocks_apart().max(CLOCKS_APART) } else { CLOCKS_APART };
     let network = Network::new();
@@ -173,10 +174,11 @@ async fn play(
     let leaked = LeakedFutures::default();
     let end = sim.now() + rng.between(3000, 9000);
     let resources = rng.between(1, 2);
-    // Some are above the grace.
+    // Some ttls exceed the grace.
     let ttls = [100, 150, 400, 1000, 2500, 5000, 10_000];
     let ttls: Vec<Ms> = ttls.into_iter().filter(|ttl| *ttl <= 4 * stage.settings.grace).collect();
-    // A quiet run flushes a node while all locks are whole, and does not know that of permits.
+    // A quiet run flushes a node only while every lease is on all nodes, which it cannot determine
+    // for permits.
     let permits = if quiet { 0 } else { rng.pick(&[0, 0, 0, 20, 100]) };
     let limits = rng.pick::<&[u32]>(&[&[1], &[2], &[2], &[3], &[5], &[1, 2], &[2, 3, 4]]);
     if lists == Some(ONE_MORE) {
@@ -218,7 +220,7 @@ async fn play(
     }
     sim.with(chaos::heal);
 
-    // Everybody gets what it waits for, or gives up (L1).
+    // Every waiter is served or gives up (L1).
     let settled = async {
         for worker in &mut workers {
             worker.await.expect("a worker that does not panic");
@@ -238,7 +240,7 @@ async fn play(
     stage.shut_down(&processes).await;
     leaked.lock().expect("no panic").clear();
     for party in processes.iter().filter(|party| !party.life.is_dead()) {
-        // That it comes back was looked at before.
+        // `shut_down` has already checked that this returns.
         let _ = timeout(Duration::from_secs(60), party.redlock.shutdown(Duration::MAX)).await;
     }
     life::WATCHER.take();
@@ -247,8 +249,8 @@ async fn play(
         let calls = world.history.calls.iter();
         let longest = calls.map(|call| call.longest).max().unwrap_or(0);
         let Settings { ephemeral, node_timeout, .. } = world.history.settings;
-        // A queue is kept for twice as long as the last place in it, which may be a holder's: with it goes whom a node
-        // that lost its last second remembers wrongly.
+        // A queue lasts twice as long as its last place, which may be a holder's. The stale entries
+        // of a node that lost its last second expire with the queue.
         2 * longest.max(ephemeral) + ephemeral + 2 * node_timeout + 2000
     });
     sleep(Duration::from_millis(longest)).await;
@@ -269,7 +271,7 @@ pub(super) fn start_client(sim: &Sim, client: usize, mut builder: Builder) -> Pr
 }
 
 impl Stage {
-    /// Settings of a client, as the builder accepts them: whatever need not be the same for all.
+    /// Draws valid settings for a client, varying those that may differ between clients.
     fn draw(&self, rng: &mut SeededRng, equal_clocks: bool) -> Settings {
         let base = &self.settings;
         let trip = base.round_trip();
@@ -298,7 +300,7 @@ impl Stage {
         settings
     }
 
-    /// Another client comes.
+    /// Adds a client.
     pub(super) fn enter(&self, settings: Settings, patience: Option<u32>) -> Process {
         let client = self.sim.with(|world| {
             let now = world.now();
@@ -334,13 +336,13 @@ impl Stage {
         &self.settings
     }
 
-    /// After so long the grace of every node is over for every client: uptime is counted in whole seconds, and the
-    /// drift comes on top.
+    /// How long it takes until every client considers every node's grace over. The margin covers
+    /// drift, and uptime being reported in whole seconds.
     pub(super) fn past_grace(&self) -> Duration {
         Duration::from_millis(self.settings.grace + self.settings.grace / 50 + 2500)
     }
 
-    /// The calls that still wait although nothing is in their way.
+    /// Reports the calls that still wait although nothing is in their way.
     fn tell_starved(&self) {
         self.sim.with(|world| {
             let mut waiting = std::collections::BTreeSet::new();
@@ -374,14 +376,14 @@ impl Stage {
         });
     }
 
-    /// Has all clients shut down, and notes what they have left on the nodes then (C3).
+    /// Shuts all clients down, and reports what they have left on the nodes (C3).
     async fn shut_down(&self, processes: &[Process]) {
         for (client, party) in processes.iter().enumerate() {
             if party.life.is_dead() {
                 continue;
             }
             if client % 2 == 0 {
-                // Dropped half-way, it goes on.
+                // A shutdown continues even if its future is dropped.
                 let _ = Cut::new(party.redlock.shutdown(Duration::MAX), 1, 0).await;
             }
             if timeout(Duration::from_secs(60), party.redlock.shutdown(Duration::MAX))
@@ -401,7 +403,8 @@ impl Stage {
                 for node in 0..world.servers.len() {
                     let reached = world.healthy_for(client, node) > GIVEN_UP;
                     let server = &mut world.servers[node];
-                    // What was released in the second that a node has forgotten stands there again.
+                    // A node that lost its last second shows the votes released in that second
+                    // again.
                     let standing = server.standing(now).into_iter();
                     for call in standing.filter(|call| !server.restored.contains(call)) {
                         let on = left.entry(call).or_default();
@@ -427,10 +430,10 @@ impl Stage {
         }
     }
 
-    /// Notes what is left when everybody is gone and everything has run out (C1).
+    /// Reports what is left after all clients are gone and everything has expired (C1).
     async fn tell_residue(&self) {
         tokio::task::yield_now().await;
-        // The agenda's task, and this one is none.
+        // Only the agenda's task should be alive; the current future is not a task.
         let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         self.sim.with(|world| {
             let now = world.now();
@@ -456,7 +459,7 @@ async fn shuts_down(redlock: FifoRedlock, mut rng: SeededRng, within: Ms) {
 
 /// Whether a promise is to be checked in a run with the fault `beyond`.
 fn is_checked(promise: &str, beyond: Option<&str>) -> bool {
-    // The promises of the other kinds of lock are void where those are that they rest on.
+    // A promise for readers or permits is void whenever a promise that it rests on is.
     let rests_on: &[&str] = match promise {
         "S6" | "one count" => &["S1"],
         "S7" => &["S2"],

@@ -1,5 +1,4 @@
-//! What the simulation knows of an independent server: it reads the server's keys after each call, and notes what
-//! has changed.
+//! Observes an independent server: reads its keys after each call, and notes what has changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +34,7 @@ struct Asked<'a> {
     key: &'a str,
     name: &'a str,
     id: &'a str,
-    /// Whether the request has no number yet.
+    /// Whether the request has no ticket yet.
     is_first: bool,
 }
 
@@ -57,29 +56,29 @@ pub(super) struct Server {
     network: Network,
     index: usize,
     pub(super) started: Ms,
-    /// What a command costs it, in microseconds.
+    /// The time that each command takes, in microseconds.
     pub(super) cost: u64,
-    /// What it will know when it comes back.
+    /// The data that it will restart with.
     pub(super) left_behind: Option<(Store, Memory)>,
-    /// What it knew before, the latest last.
+    /// Its earlier states, oldest first.
     pub(super) snapshots: Vec<Store>,
     seen: BTreeMap<usize, Seen>,
-    /// The keys that it had and forgot, by resource and call.
+    /// The votes that it lost, by resource and call.
     lost: BTreeMap<(usize, u16), u64>,
-    /// What stood in the memory that it last started with.
+    /// The calls in the data that it last started with.
     pub(super) restored: BTreeSet<u16>,
     /// For each request, when the last command that ran was sent.
     last_run: BTreeMap<Box<str>, Duration>,
-    /// When something was done to its keys or its clock while it ran.
+    /// When its keys or its clock were last tampered with while it ran.
     pub(super) meddled: Option<Ms>,
 }
 
-/// What stands on a node for one resource.
+/// The votes and the queue of one resource on a node.
 #[derive(Clone, Debug, Default)]
 struct Seen {
-    /// Who has a vote, until when by the node's clock, and since when.
+    /// By call: when the vote expires on the node's clock, and when it was given.
     votes: BTreeMap<u16, (u64, Ms)>,
-    /// Number and end of the waiter ttl.
+    /// By call: the ticket and the place's expiry.
     queued: BTreeMap<u16, (u64, u64)>,
 }
 
@@ -126,12 +125,12 @@ impl Server {
         self.micros(now) / 1000
     }
 
-    /// Whether that call has a vote.
+    /// Whether `call` has a vote.
     pub(super) fn has_key(&self, resource: usize, call: u16, now: Ms) -> bool {
         self.key_left(resource, call, now).is_some_and(|left| left > 0)
     }
 
-    /// How long it still has it.
+    /// The time left on the vote of `call`.
     pub(super) fn key_left(&self, resource: usize, call: u16, now: Ms) -> Option<Ms> {
         let (until, _) = self.seen.get(&resource)?.votes.get(&call)?;
         Some(until.saturating_sub(self.millis(now)))
@@ -143,24 +142,24 @@ impl Server {
         votes.filter(move |(_, (until, _))| *until > self.millis(now)).map(|(call, _)| *call)
     }
 
-    /// Since when that call has its vote, or had it when it ran out.
+    /// When `call` got its vote, which may have expired since.
     pub(super) fn voted_since(&self, resource: usize, call: u16) -> Option<Ms> {
         Some(self.seen.get(&resource)?.votes.get(&call)?.1)
     }
 
-    /// Whether it would have, and the node forgot it.
+    /// Whether `call` would still have a vote if the node had not lost it.
     pub(super) fn lost_key(&self, resource: usize, call: u16, now: Ms) -> bool {
         let until = self.lost.get(&(resource, call));
         until.is_some_and(|until| *until > self.millis(now))
     }
 
-    /// Forgot that `call` has the key until then.
+    /// Records that the node lost a vote of `call` that would have lasted until `until`.
     fn loses(&mut self, resource: usize, call: u16, until: u64) {
         let lost = self.lost.entry((resource, call)).or_default();
         *lost = until.max(*lost);
     }
 
-    /// The calls that stand here in any way.
+    /// The calls that have a vote or a place here.
     pub(super) fn standing(&self, now: Ms) -> Vec<u16> {
         let millis = self.millis(now);
         let mut calls = BTreeSet::new();
@@ -172,7 +171,7 @@ impl Server {
         calls.into_iter().collect()
     }
 
-    /// The calls that wait here and whose place has not ended.
+    /// The calls that wait here and whose place has not expired.
     fn live_waiters(&self, resource: usize, now: Ms) -> impl Iterator<Item = u16> {
         let queued = self.seen.get(&resource).into_iter().flat_map(|seen| &seen.queued);
         queued.filter(move |(_, (_, end))| *end > self.millis(now)).map(|(call, _)| *call)
@@ -192,7 +191,8 @@ impl Server {
         })
     }
 
-    /// What stands on the node for a resource. This reads the keys, so that no bug in a script can hide itself.
+    /// Reads a resource's state directly from the keys, so that a bug in a script cannot hide
+    /// itself.
     fn see(&self, history: &History, resource: usize, now: Ms) -> Seen {
         let (name, millis) = (format!("r{resource}"), self.millis(now) as i64);
         let is_semaphore = resource >= SEMAPHORES;
@@ -230,13 +230,14 @@ impl Server {
 /// The resources from this one on are semaphores.
 pub(super) const SEMAPHORES: usize = 100_000;
 
-/// The place of a resource, from its name or its first key: they are called `r0`, `r1`, …
+/// The index of a resource, from its name or its first key. The names are `r0`, `r1`, …
 pub(super) fn place_of(name: &str) -> usize {
     name[1..].split(':').next().unwrap().parse().unwrap()
 }
 
 impl World {
-    /// Notes what a command has done to an independent server. May refuse `HELLO`, as some proxies do.
+    /// Notes what a command has done to an independent server. May refuse `HELLO`, as some proxies
+    /// do.
     pub(super) fn observe(&mut self, exchange: &Exchange, reply: &mut Response) {
         let (&Exchange { host: client, server: node, sent, .. }, now) = (exchange, self.now());
         if exchange.words[0] == "HELLO" {
@@ -249,7 +250,8 @@ impl World {
         let (Some(asked), Ok(reply)) = (commands(&exchange.words), &reply) else { return };
         let cost = Duration::from_micros(asked.len() as u64 * self.servers[node].cost);
         if !cost.is_zero() {
-            // Timers count whole milliseconds, so the server may have been free for most of the last one.
+            // Timers count whole milliseconds, so the server may have been free for most of the
+            // last one.
             let earliest = Duration::from_millis(now - 1);
             self.servers[node].change(|it| it.busy_until = it.busy_until.max(earliest) + cost);
         }
@@ -260,7 +262,7 @@ impl World {
             _ => count("batch of several"),
         }
         let (replies, before) = (codec::replies(&answers), self.history.notes.len());
-        // By resource: the calls that have asked, and whether each is a newcomer.
+        // By resource: the calls in this batch, and whether each is a newcomer.
         let mut callers: BTreeMap<usize, BTreeMap<u16, bool>> = BTreeMap::new();
         for (Asked { key, name, id, is_first }, reply) in asked.into_iter().zip(replies) {
             let resource = place_of(key);
@@ -296,7 +298,8 @@ impl World {
         }
     }
 
-    /// Notes what `callers` have done to a resource, and whether a newcomer got a vote past a live waiter.
+    /// Notes what `callers` have done to a resource, and whether a newcomer got a vote past a live
+    /// waiter.
     fn watch(&mut self, node: usize, resource: usize, callers: &BTreeMap<u16, bool>) {
         let (server, now) = (&self.servers[node], self.now());
         let before: Vec<u16> = server.live_waiters(resource, now).collect();
@@ -319,7 +322,8 @@ impl World {
         }
     }
 
-    /// Notes what has changed on a node for a resource. `callers` have done it; nobody, if the node forgot.
+    /// Notes what `callers` have changed for a resource on a node. `callers` is empty if the node
+    /// lost data.
     pub(super) fn look(&mut self, node: usize, resource: usize, callers: &[u16]) {
         let (now, by) = (self.now(), callers.first().copied());
         let server = &mut self.servers[node];
@@ -385,7 +389,7 @@ impl World {
             let ttl = self.history.calls[usize::from(call)].longest;
             let left = until.saturating_sub(millis);
             let grown = by.is_some() && before.is_none_or(|before| before < until);
-            // Rounded up on the way, and by the node.
+            // Both the client and the node round the ttl up.
             if grown && left > ttl + 2 && call != 0 {
                 let what = format!("node {node} gave a vote of {left} ms, for a ttl of {ttl}");
                 notes.push(What::Broken("L2", vec![call], what));
@@ -412,13 +416,14 @@ impl World {
                 notes.push(What::Lines { call: *call, node, number: *number });
             }
         }
-        // It ran out before it was given again.
+        // A vote may have expired before it was given again.
         let expired = old.votes.iter().filter(|(_, (until, _))| *until <= millis);
         for (&call, &(until, _)) in expired.filter(|(call, _)| stands(**call)) {
             let why = Out::Expired { vote: true, ago: millis - until, healthy: 0 };
             notes.insert(0, What::Out { call, node, why });
         }
-        // So did a place, whose owner has come back. The waiters behind it may have passed in between.
+        // A place may also have expired before its waiter came back. The waiters behind it may have
+        // passed in between.
         let expired = old.queued.iter().filter(|(_, (_, until))| *until <= millis);
         for (&call, &(_, until)) in expired {
             if let Some(&(number, _)) =
@@ -437,7 +442,7 @@ impl World {
         }
     }
 
-    /// Notes what a node knows after it started again or was flushed.
+    /// Notes a node's state after a restart or a flush.
     pub(super) fn look_at_all(&mut self, node: usize) {
         let resources: Vec<usize> = self.servers[node].seen.keys().copied().collect();
         for resource in resources {

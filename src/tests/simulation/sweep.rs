@@ -1,4 +1,4 @@
-//! Many runs, on all cores, and what they came to.
+//! Runs many seeds on all cores, and tallies the results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,19 +21,19 @@ use super::{
 /// The costliest runs take half a minute. One that takes this long has a task that spins.
 const STUCK: Duration = Duration::from_secs(240);
 
-/// How many seeds are told in full, if `TOLD` does not say it.
+/// How many failed seeds are reported in full, unless `TOLD` is set.
 const TOLD: usize = 3;
 
 /// What is expected of the runs.
 enum Outlook {
-    /// Every promise is kept, and everything that can happen has happened.
+    /// Every promise is kept, and every expected case occurs.
     Keeps,
     /// This promise is found broken.
     Breaks(String),
 }
 
-/// Runs the seeds that the environment asks for, or else `enough` of them for all that is `expected` to occur. Panics if
-/// they did not come out as expected.
+/// Runs the seeds that the environment selects, or else `enough` of them for every `expected` case
+/// to occur. Panics if the outcome is not as expected.
 pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
     let number = |name: &str| std::env::var(name).ok().map(|number| number.parse().unwrap());
     let first = number("SEED");
@@ -49,7 +49,7 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
     for _ in 0..threads {
         let (sender, next, stop) = (sender.clone(), next.clone(), stop.clone());
         let (in_flight, end) = (in_flight.clone(), seeds.end);
-        // Not scoped: one that spins must not keep the test from failing.
+        // The threads are not scoped, so that a spinning one cannot keep the test from failing.
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -88,7 +88,7 @@ pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
     }
 }
 
-/// What many runs came to.
+/// The results of many runs.
 #[derive(Default)]
 struct Tally {
     runs: u64,
@@ -115,7 +115,7 @@ impl Tally {
         let had = |note: &&Note| matches!(note.what, What::Had(..));
         self.acquisitions += outcome.history.notes.iter().filter(had).count() as u64;
         self.calls += outcome.history.calls.len() as u64 - 1;
-        // Names the promise that is looked at alone.
+        // Restricts the check to one promise.
         let only = std::env::var("ONLY").ok();
         let mut found: Vec<_> = outcome.violations.iter().collect();
         found.retain(|it| only.as_ref().is_none_or(|only| only == it.promise));

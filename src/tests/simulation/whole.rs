@@ -1,14 +1,14 @@
-//! What a lease is owed by nodes that are well: to be renewed (L6), and to stand on all of them for its full ttl.
+//! Checks that healthy nodes renew a lease (L6), and that all of them hold it for its full ttl.
 //!
-//! A node is well for a client while everything that is sent arrives in time; see `World::healthy_for`.
+//! A node is healthy for a client while all messages arrive in time; see `World::healthy_for`.
 
 use super::{history::Ms, world::World};
 
-/// A node that has been well for so long has heard of everything that was to be taken back on it.
+/// A node that has been healthy for this long has received all pending releases.
 const SETTLED: Ms = 5000;
 
 impl World {
-    /// The lease of a guard has ended: notes it if a quorum that had voted for it was well all along (L6).
+    /// Reports a lost lease if a quorum of its voters was healthy throughout (L6).
     pub(super) fn check_loss(&mut self, number: u16) {
         let call = self.history.call(number).clone();
         let settings = self.history.settings_of(number);
@@ -17,7 +17,7 @@ impl World {
         if call.limited || call.renews.is_none() || !settings.answers_in_time(call.ttl) {
             return;
         }
-        // What was wrong before that may have cost the lease, and what was wrong in between as well.
+        // A fault at any time in this window may have cost the lease.
         let longest = call.longest + settings.ephemeral + 2 * settings.node_timeout;
         let duration = (now - call.asked).min(longest);
         let since = had.max(now.saturating_sub(call.longest));
@@ -40,8 +40,8 @@ impl World {
         }
     }
 
-    /// Notes which nodes that are well have not got the key of a guard for as long as they should: until
-    /// `valid_until`, as the guard had it a few round trips ago, or for two thirds of the ttl if it is renewed.
+    /// Reports healthy nodes that hold a guard's key for too short a time. The key must last until
+    /// the `valid_until` of a few round trips ago, or for two thirds of the ttl if it is renewed.
     pub(super) fn check_whole(&mut self, number: u16, valid_until: Ms) {
         let call = self.history.call(number).clone();
         let settings = self.history.settings_of(number).clone();
@@ -52,10 +52,10 @@ impl World {
         let least = match call.renews {
             None => {
                 let left = valid_until.saturating_sub(now);
-                // What was granted and not taken yet was kept fresh, node by node.
+                // Until the caller took the grant, each node's vote was refreshed separately.
                 left.saturating_sub(left / 50 + 3 + call.lag + few)
             }
-            // It is sent again after a third, and answered a round trip later.
+            // A renewal is sent after a third of the ttl, and its reply comes a round trip later.
             Some(every) => {
                 let due = now - call.changed >= few + every / 8;
                 if !due || call.limited || every > call.ttl / 3 + 1 {
@@ -67,18 +67,18 @@ impl World {
         for node in 0..self.servers.len() {
             let server = &self.servers[node];
             let meddled = server.meddled.is_some_and(|meddled| {
-                // It can know when it renews the next time.
+                // The holder finds out at its next renewal.
                 let known = call.knows_after().map(|duration| meddled + duration + 2 * few);
                 meddled >= call.asked && known.is_none_or(|known| now < known)
             });
-            // Who has the vote meanwhile gives it back when it asks the next time.
+            // A rival that got the vote meanwhile gives it back on its next request.
             let taken = self.rivals(node, number).next().is_some();
             let poll = self.history.settings.poll;
             let asks =
                 |since: Ms| now < since + 2 * few + 2 * poll + call.knows_after().unwrap_or(0);
             let taken =
                 taken && (asks(call.had.unwrap_or(now)) || server.meddled.is_some_and(asks));
-            // What the node has from an old snapshot stands until it runs out.
+            // A vote from an old snapshot stays until it expires.
             let own = server.has_key(call.resource, number, now).then_some(number);
             let restored = |holder| server.restored.contains(&holder);
             let taken = taken || self.rivals(node, number).chain(own).any(restored);
@@ -99,7 +99,8 @@ impl World {
         holders.filter(move |other| *other != number && self.history.readers([number, *other]) < 2)
     }
 
-    /// Whether nothing but the clients themselves keeps a node from having the key of that call.
+    /// Whether the clients of a resource have had time to settle on a node, with no fault in the
+    /// way.
     fn is_settled(&self, node: usize, resource: usize, number: u16) -> bool {
         let now = self.now();
         let client = self.history.call(number).client;
@@ -110,14 +111,14 @@ impl World {
                 && link.push_loss == 0
                 && link.most_push_delay.is_zero()
         };
-        // Who uses the resource, and has not crashed; and what one that crashed has left.
+        // Check the other live clients of the resource, and what crashed ones have left.
         let others = self.history.numbered().filter(|(other, call)| {
             *other != number && call.resource == resource && call.client != client
         });
         let mut others = others.map(|(_, call)| call.client);
         let left_over = self.rivals(node, number).any(|holder| {
             let call = self.history.call(holder);
-            // Whoever has the vote alone gives it back when it has heard of the others.
+            // A rival with a lone vote gives it back only once the other nodes have replied.
             let entered = now - self.entered[call.client];
             let hears = |node| self.healthy_for(call.client, node) >= SETTLED.min(entered);
             let all = (0..self.servers.len()).all(hears);
@@ -126,14 +127,14 @@ impl World {
         !left_over && well(client) && others.all(|other| self.lives[other].is_dead() || well(other))
     }
 
-    /// Whether every lease should stand on all nodes, and none is about to begin.
+    /// Whether every lease should be on all nodes, and none is about to begin.
     pub(super) fn is_whole(&self) -> bool {
         let now = self.now();
         let few = self.history.settings.few();
         let owed = |call: u16| {
             let it = self.history.call(call);
             let meddled = self.servers.iter().filter_map(|server| server.meddled).max();
-            // It can know when it renews the next time; one that does not never does.
+            // A holder finds out at its next renewal, or never if it does not renew.
             let known = match meddled.filter(|meddled| *meddled >= it.asked) {
                 None => true,
                 Some(meddled) => {
@@ -149,11 +150,11 @@ impl World {
         resources.into_iter().all(|resource| {
             let holders = self.servers.iter().map(|server| server.holders(resource, now));
             let holders: Vec<Vec<u16>> = holders.map(Iterator::collect).collect();
-            // No other lease can begin beside the guard of a writer.
+            // No other lease can begin while a writer has its guard.
             let out = |call: &u16| self.is_out(*call) && !self.history.call(*call).shared;
             let guards = self.guards.iter().map(|out| out.call);
             let mut guards = guards.filter(|call| self.history.call(*call).resource == resource);
-            // Where there is no guard the votes of a grant may be few.
+            // Without a guard, a grant may have only a few votes.
             let equal = holders.iter().all(|holder| *holder == holders[0]);
             (equal || holders.iter().flatten().any(out)) && guards.all(owed)
         })
@@ -163,8 +164,8 @@ impl World {
         self.guards.iter().any(|out| out.call == call)
     }
 
-    /// A call was told that there is no quorum: notes how many nodes could be reached all the time, and were past
-    /// their grace, if it is a quorum.
+    /// Reports a "no quorum" error as wrong if a quorum of the nodes was reachable throughout and
+    /// past its grace.
     pub(super) fn check_no_quorum(&mut self, number: u16) {
         let call = self.history.call(number).clone();
         let settings = self.history.settings_of(number).clone();
@@ -175,7 +176,8 @@ impl World {
         }
         let could = |node: &usize| {
             let counts = settings.counts_from(self.servers[*node].started) <= asked;
-            // It may have been connected in the very millisecond after.
+            // The comparison is strict, because the node may have connected just after the call
+            // began.
             counts && self.healthy_for(call.client, *node) > now - asked
         };
         let healthy = (0..self.servers.len()).filter(could).count();

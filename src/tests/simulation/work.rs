@@ -1,4 +1,5 @@
-//! What the clients do: everything the public API offers, in random order, with each future dropped at random.
+//! What the clients do: everything the public API offers, in random order, with each future dropped
+//! at random.
 
 use std::{
     any::Any,
@@ -23,7 +24,7 @@ use super::{
 };
 use crate::{Error, ErrorKind, FifoRedlock, LockGuard, LockRequest, Ticket};
 
-/// What was forgotten: it stays until the run is over, and nobody polls or drops it.
+/// Forgotten futures and guards. They stay until the run is over, neither polled nor dropped.
 pub(super) type LeakedFutures = Arc<Mutex<Vec<Box<dyn Any + Send>>>>;
 
 /// One task of a client.
@@ -33,16 +34,16 @@ pub(super) struct Worker {
     pub(super) redlock: FifoRedlock,
     pub(super) rng: SeededRng,
     pub(super) resources: u64,
-    /// How many of a hundred requests are shared.
+    /// The percentage of requests that are shared.
     pub(super) readers: u64,
-    /// How many of a hundred requests are for permits, and the limits that it gives the semaphore.
+    /// The percentage of requests for permits, and the semaphore limits to choose from.
     pub(super) permits: u64,
     pub(super) limits: &'static [u32],
     pub(super) life: Life,
     pub(super) ttls: Vec<Ms>,
     pub(super) longest_hold: Ms,
     pub(super) leaked: LeakedFutures,
-    /// It starts nothing new after that.
+    /// The worker starts nothing new after this time.
     pub(super) end: Ms,
 }
 
@@ -107,7 +108,7 @@ impl Worker {
         self.readers > 0 && self.rng.is(self.readers)
     }
 
-    /// Asks for some permits in one of three ways, and holds them like a lock.
+    /// Requests permits in one of three ways, and holds them like a lock.
     async fn permit(&mut self, ttl: Ms) {
         let limit = self.rng.pick(self.limits);
         let weight = if self.rng.is(70) { 1 } else { self.rng.between(1, limit.into()) as u32 };
@@ -177,7 +178,7 @@ impl Worker {
         }
     }
 
-    /// Asks for all locks at once, and holds them for a while.
+    /// Requests all locks at once, and holds them for a while.
     async fn lock_all(&mut self, ttl: Ms) {
         let (resources, shared) = (0..self.resources as usize, self.reads());
         let calls = resources.clone().map(|resource| {
@@ -215,7 +216,7 @@ impl Worker {
         };
         self.sim.note(What::Recorded(call));
         if self.rng.is(30) {
-            // Its turn may come long before anybody takes it.
+            // The ticket's turn may come long before it is polled.
             self.sim.note(What::Unpolled(call));
             let most = self.rng.pick(&[ttl, 300, 3000]);
             let pause = self.rng.millis(most);
@@ -249,7 +250,7 @@ impl Worker {
                     sleep(pause).await;
                 }
                 9 => {
-                    // Kept, and not polled.
+                    // Keeps the future without polling it.
                     self.sim.note(What::Polled(call));
                     let mut acquire = Box::pin(ticket.acquire());
                     let polls = self.rng.between(1, 3);
@@ -300,7 +301,7 @@ impl Worker {
         let polls = self.rng.pick(&[1, 2, 3, u64::MAX, u64::MAX]);
         let outcome = Cut::new(asked, polls, call).await;
         match outcome {
-            // The guard is over by now, whatever came of it.
+            // The guard has ended by now, whatever the outcome.
             Some(Ok(())) | None => self.sim.note(What::Given(call)),
             Some(Err(error)) => self.fails(call, &error),
         }
@@ -333,7 +334,8 @@ impl Worker {
         self.leaked.lock().expect("no panic").push(Box::new(thing));
     }
 
-    /// Polls a request, perhaps only for a while, and perhaps never again, or later, or elsewhere.
+    /// Polls a request. At random, it stops early and then drops, forgets, resumes or moves the
+    /// future.
     async fn asks<T: Send + 'static>(
         &mut self,
         call: u16,
@@ -346,7 +348,7 @@ impl Worker {
         calls.iter().for_each(|call| self.sim.note(what(*call)));
     }
 
-    /// The same for a future that stands for several calls.
+    /// Like `asks`, for a future that stands for several calls.
     async fn asks_for<T: Send + 'static>(
         &mut self,
         calls: &[u16],
@@ -370,7 +372,7 @@ impl Worker {
                 None
             }
             1 | 2 => {
-                // Kept for a while, and polled again.
+                // Keeps the future for a while, and then polls it again.
                 self.note_all(calls, What::Unpolled);
                 let most = self.rng.pick(&[50, 1000, 5000]);
                 let pause = self.rng.millis(most);
@@ -379,14 +381,15 @@ impl Worker {
                 Cut::new(asked, u64::MAX, call).await
             }
             3 => {
-                // Goes on in a task elsewhere.
+                // Moves the future to another task.
                 let (answer, answered) = oneshot::channel();
                 let task = async move {
                     if let Some(outcome) = Cut::new(asked, u64::MAX, call).await {
                         let _ = answer.send(outcome);
                     }
                 };
-                // Who waits for its outcome is starved with it, or it would be told of late.
+                // Starve the new task together with the caller, which would otherwise get the
+                // outcome late.
                 tokio::spawn(self.life.gate(Part::Callers, Box::pin(task)));
                 answered.await.ok()
             }
@@ -461,7 +464,7 @@ impl Worker {
         }
     }
 
-    /// Awaits `lost()` all the time, on a task that is starved with nobody.
+    /// Awaits `lost()` on a task that is never starved.
     fn watch(&self, call: u16, guard: &LockGuard) {
         let (lost, sim) = (guard.lost(), self.sim.clone());
         sim.with(|world| world.watched.insert(call, false));
@@ -471,7 +474,7 @@ impl Worker {
         tokio::spawn(self.life.gate(Part::Watchers, Box::pin(task)));
     }
 
-    /// What one can do with a guard.
+    /// Performs a random operation on a guard.
     async fn tend(&mut self, call: u16, guard: &Arc<LockGuard>, kept: &mut Kept, until: Ms) {
         let ttl = self.rng.pick(&self.ttls);
         let duration = Duration::from_millis(ttl);
@@ -507,7 +510,7 @@ impl Worker {
             }
             6 => self.inspect().await,
             7 => {
-                // Asks all the time.
+                // Verifies in a loop.
                 let most = self.rng.pick(&[0, 2, 10, 50]);
                 while self.sim.now() < until && guard.is_held() {
                     let _ = Cut::new(guard.verify(), u64::MAX, call).await;
@@ -516,7 +519,7 @@ impl Worker {
                 }
             }
             8 | 9 => {
-                // Polled once or twice, and kept; or one of those is polled again.
+                // Polls a new future once or twice and keeps it, or polls a kept one again.
                 let polls = self.rng.between(1, 2);
                 if kept.len() > 2 {
                     let place = self.rng.below(kept.len() as u64) as usize;
@@ -540,7 +543,7 @@ impl Worker {
         }
     }
 
-    /// An extend begins: it may be carried out even if nobody waits for it.
+    /// Records the start of an extend, which may take effect even if its future is dropped.
     fn extends(&self, call: u16, ttl: Ms) {
         self.sim.changes(call, |it| {
             it.longest = it.longest.max(ttl);
@@ -552,7 +555,7 @@ impl Worker {
 /// Futures on a guard that nobody polls for the moment.
 type Kept = Vec<Pin<Box<dyn Future<Output = ()> + Send>>>;
 
-/// Polls a future so many times at most, on behalf of a call.
+/// Polls a future at most `polls` times, on behalf of a call.
 pub(super) struct Cut<F> {
     future: Pin<Box<F>>,
     polls: u64,
@@ -578,7 +581,7 @@ impl<F: Future> Future for Cut<F> {
         CALL.set(before);
         match outcome {
             Poll::Ready(outcome) => Poll::Ready(Some(outcome)),
-            // The next poll would come only when there is news; whoever drops may do so at once.
+            // Give up now, because the next poll would only come after a wake-up.
             Poll::Pending if self.polls == 0 => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         }

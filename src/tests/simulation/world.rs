@@ -30,16 +30,16 @@ struct Shared {
 
 type Action = Box<dyn FnOnce(&mut World) + Send>;
 
-/// How many guards are looked at whenever something has happened. A burst leaves hundreds.
+/// How many guards are checked after each event. A burst leaves hundreds.
 const AT_ONCE: usize = 16;
 
-/// A guard that is out.
+/// A guard that has been handed out.
 pub(super) struct Out {
     pub(super) call: u16,
     guard: Weak<LockGuard>,
-    /// When it is to be looked at next whether all nodes have the lease.
+    /// When to check next that all nodes have the lease.
     next: Ms,
-    /// Until when the lease was valid when that was looked at last.
+    /// The end of the lease's validity at the last check.
     valid_until: Ms,
 }
 
@@ -48,21 +48,22 @@ pub(super) struct World {
     pub(super) rng: SeededRng,
     pub(super) history: History,
     pub(super) network: Network,
-    /// The independent servers. A run of `failovers` has none, and judges only what the callers see.
+    /// The independent servers. A run of `failovers` has none, and judges only what the callers
+    /// see.
     pub(super) servers: Vec<Server>,
     /// By client, then node.
     pub(super) routes: Vec<Vec<Route>>,
     pub(super) lives: Vec<Life>,
-    /// When each client came.
+    /// When each client was added.
     pub(super) entered: Vec<Ms>,
     pub(super) guards: Vec<Out>,
-    /// The clients whose requests are looked at, and how many more looks to leave out.
+    /// The clients whose requests are checked, and how many more checks to skip.
     pub(super) clients: Vec<FifoRedlock>,
     skips: usize,
     agenda: BTreeMap<(Ms, u64), Action>,
     entries: u64,
     rang: bool,
-    /// The calls whose `lost()` is awaited all the time, and whether it has told.
+    /// The calls whose `lost()` is being awaited, and whether it has resolved.
     pub(super) watched: BTreeMap<u16, bool>,
 }
 
@@ -97,7 +98,7 @@ impl Sim {
         }))
     }
 
-    /// Does something in the world, now.
+    /// Runs `act` on the world.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut World) -> T) -> T {
         let mut world = self.world();
         let done = act(&mut world);
@@ -115,7 +116,7 @@ impl Sim {
         self.world().now()
     }
 
-    /// Carries the agenda out, for ever.
+    /// Runs the agenda forever.
     pub(super) async fn run(self) {
         loop {
             let (clock, next) = {
@@ -130,7 +131,7 @@ impl Sim {
                 let next = world.agenda.first_key_value().map(|((at, _), _)| *at);
                 (world.clock, next)
             };
-            // In the last moment of a validity the nodes must still back it.
+            // The nodes must still back a lease in the last moment of its validity.
             let last = self.look_at(AT_ONCE);
             let rung = self.0.rang.notified();
             match next.into_iter().chain(last).min() {
@@ -147,13 +148,13 @@ impl Sim {
         }
     }
 
-    /// Notes which guards have become invalid, and whether the nodes back those that are valid (S3).
+    /// Notes which guards have become invalid, and whether the nodes back those that are valid
+    /// (S3).
     pub(super) fn look_at_guards(&self) {
         self.look_at(usize::MAX);
     }
 
-    /// The same for so many of them, each in its turn. Returns the next moment that is the last one of a guard's
-    /// validity.
+    /// Like `look_at_guards`, for the next `most` guards in turn. Returns when to check again.
     fn look_at(&self, most: usize) -> Option<Ms> {
         let mut guards = std::mem::take(&mut self.world().guards);
         let others = guards.split_off(most.min(guards.len()));
@@ -195,7 +196,7 @@ impl Sim {
         next
     }
 
-    /// The caller of a lock goes away: with the guard, if it got one in time.
+    /// Ends a call, dropping its guard if it got one in time.
     pub(super) fn gives_up(&self, call: u16, guard: Option<LockGuard>) {
         let Some(guard) = guard else {
             return self.note(What::Given(call));
@@ -213,7 +214,7 @@ impl Sim {
         let left = guard.remaining();
         self.with(|world| {
             if left.is_zero() {
-                // It was handed out to a task that handed it on late.
+                // The task that received the guard passed it on too late.
                 let why = "its lease had ended when it came".to_owned();
                 return world.note(What::Failed(call, why));
             }
@@ -222,7 +223,7 @@ impl Sim {
             let few = world.history.settings.few();
             world.call_mut(call).had = Some(now);
             world.call_mut(call).changed = now;
-            // The agenda's task must look ahead for it.
+            // Wake the agenda's task, so that it schedules a check of this guard.
             world.rang = true;
             world.guards.push(Out {
                 call,
@@ -233,7 +234,8 @@ impl Sim {
         });
     }
 
-    /// Follows a guard of several names as one guard for each, so that its one token is judged for each name.
+    /// Follows a guard of several names as one guard for each, so that its one token is judged for
+    /// each name.
     pub(super) fn follow_all(&self, calls: &[u16], guard: LockGuard) -> Vec<Arc<LockGuard>> {
         let guards: Vec<_> = guard.split().map(Arc::new).collect();
         assert_eq!(calls.len(), guards.len());
@@ -241,8 +243,8 @@ impl Sim {
         guards
     }
 
-    /// Notes any two requests that exclude each other and count the same node (R6). Where there are hundreds of
-    /// requests, it looks only now and then.
+    /// Reports any two conflicting requests that count the same node (R6). With hundreds of
+    /// requests, it checks only now and then.
     pub(super) fn look_at_counts(&self) {
         let mut world = self.world();
         if world.skips > 0 {
@@ -293,7 +295,7 @@ impl Sim {
         }
     }
 
-    /// The renewal of a guard was changed, or what it asks for.
+    /// Records a change to a guard's ttl or renewal.
     pub(super) fn changes(&self, call: u16, change: impl FnOnce(&mut Call)) {
         self.with(|world| {
             let now = world.now();
@@ -357,7 +359,7 @@ impl World {
         &mut self.history.calls[usize::from(call)]
     }
 
-    /// The lease of a guard that is out has ended.
+    /// Records that the lease of a guard has ended.
     fn ends(&mut self, call: u16) {
         self.note(What::Over(call));
         self.check_loss(call);
@@ -366,7 +368,8 @@ impl World {
         }
     }
 
-    /// `lost()` must tell soon that the lease of a call has ended; of a client that is paused, once it goes on.
+    /// Checks that `lost()` resolves soon after a lease ends, or soon after a paused client
+    /// resumes.
     fn expect_told(&mut self, call: u16) {
         let client = self.history.call(call).client;
         let paused = self.lives[client].is_paused();
@@ -383,7 +386,8 @@ impl World {
         });
     }
 
-    /// C3: when a release is confirmed, a quorum has no vote of it. A node with old data may have forgotten that.
+    /// C3: once a release is confirmed, a quorum no longer has its vote. A node that restarted with
+    /// old data is exempt.
     fn check_released(&mut self, call: u16) {
         let (resource, now) = (self.history.call(call).resource, self.now());
         let has = |it: &&Server| it.has_key(resource, call, now) && !it.restored.contains(&call);
@@ -398,7 +402,8 @@ impl World {
         }
     }
 
-    /// S3: while a guard is valid, a quorum of the nodes has its key, but for those that lost it by a restart (S5).
+    /// S3: while a guard is valid, a quorum of the nodes has its key, counting those that lost it
+    /// in a restart (S5).
     fn check_backing(&mut self, call: u16) {
         let resource = self.history.call(call).resource;
         let now = self.now();
@@ -406,7 +411,8 @@ impl World {
         let lost = |server: &&Server| !has(server) && server.lost_key(resource, call, now);
         let lost = self.servers.iter().filter(lost).count();
         let has = self.servers.iter().filter(has).count();
-        // The validity may rest, in its last moments, on a node whose clock was moved while the lease stood.
+        // In its last moments, the validity may rest on a node whose clock was moved during the
+        // lease.
         let asked = self.history.call(call).asked;
         let moved = |note: &Note| matches!(note.what, What::ClockMoved(_)) && note.at >= asked;
         if has + lost < self.history.settings_of(call).quorum

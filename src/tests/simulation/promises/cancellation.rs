@@ -1,11 +1,11 @@
-//! C2 and C4: what is dropped, released or forgotten.
+//! C2 and C4: requests that are dropped, released or forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::broken;
 use crate::tests::simulation::history::{History, Ms, Note, Out, Settings, Violation, What};
 
-/// C2: a ticket keeps its number as long as it lives, however often `acquire` is dropped.
+/// C2: a request keeps its ticket as long as it lives, however often `acquire` is dropped.
 pub(super) fn c2(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     for (call, _) in history.numbered() {
@@ -13,18 +13,18 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
         let mut agreed = None;
         let mut numbers: BTreeMap<usize, u64> = BTreeMap::new();
         let mut votes: BTreeSet<usize> = BTreeSet::new();
-        // A node may come back with a memory from before.
+        // A node may restart with old data.
         let mut seen: BTreeSet<(usize, u64)> = BTreeSet::new();
         for note in history.of(call) {
             match note.what {
                 What::Recorded(_) => recorded = true,
                 What::Votes { node, .. } => {
-                    // What it proposed before is no ticket.
+                    // The node's earlier proposal is not an agreed ticket.
                     numbers.remove(&node);
                     votes.insert(node);
                 }
                 What::Had(..) | What::Given(_) | What::Failed(..) => break,
-                // A first round that is tried again gets another number if its place is gone.
+                // A retried first round gets a new ticket if its place is gone.
                 What::Out { node, why: Out::Own | Out::Expired { vote: false, .. }, .. }
                     if !recorded =>
                 {
@@ -33,7 +33,7 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
                 What::Lines { node, number, .. } => {
                     let is_new = seen.insert((node, number));
                     let before = numbers.insert(node, number).filter(|_| is_new);
-                    // The first question may reach a node after the ticket was agreed without it.
+                    // The first request may reach a node after the ticket was agreed without it.
                     if before.is_some() && agreed.is_some_and(|agreed| number > agreed) {
                         let what =
                             format!("the ticket of call {call} went from {agreed:?} to {number}");
@@ -42,14 +42,16 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
                 }
                 What::Out { node, why, .. } => {
                     votes.remove(&node);
-                    // What a node remembers after a restart may be from before the ticket was agreed.
+                    // What a node remembers after a restart may be from before the ticket was
+                    // agreed.
                     if why == Out::Forgot {
                         numbers.remove(&node);
                     }
                 }
                 _ => {}
             }
-            // One that was granted at once has no agreed number yet; the counter of a vote is a proposal, too.
+            // A request that was granted at once has no agreed ticket yet; the counter of a vote is
+            // only a proposal.
             let tells = matches!(note.what, What::Recorded(_) | What::Lines { .. });
             if tells && recorded && agreed.is_none() && votes.is_empty() {
                 let number = numbers.values().max().copied();
@@ -63,13 +65,14 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
 
 /// C4: a grant that nobody polls is passed on within one waiter ttl.
 ///
-/// A request that nobody polls has the votes of a quorum for no longer than that, as long as its client reaches
-/// the nodes.
+/// An unpolled request keeps a quorum of votes for no longer than that, provided that its client
+/// reaches the nodes.
 pub(super) fn c4(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     for (call, _) in history.numbered() {
         let settings = history.settings_of(call);
-        // One that hears of no node in time does not know what it has. A `lock_all` holds guards while it waits (R12).
+        // A client whose replies all come late does not know its votes. A `lock_all` holds guards
+        // while it waits (R12).
         if history.call(call).several || !settings.waits_in_time(history.call(call).first) {
             continue;
         }
@@ -79,13 +82,13 @@ pub(super) fn c4(history: &History) -> Vec<Violation> {
         let mut polled = 0;
         for note in history.of(call) {
             match note.what {
-                // Who polls and does not get it, as it has to be extended first, may come back.
+                // A caller may poll again if the grant first had to be extended.
                 What::Polled(_) => polled = note.at,
-                // To its client it counts when it is past its grace.
+                // The client counts the vote only once the node is past its grace.
                 What::Votes { node, up_since, .. } => {
                     has.entry(node).or_insert(note.at.max(settings.counts_from(up_since)));
                 }
-                // It has given the vote back.
+                // The request has given the vote back.
                 What::Lines { node, .. } => drop(has.remove(&node)),
                 What::Out { node, why, .. } => {
                     let since = quorum_since(&has, settings.quorum).map(|since| since.max(polled));
@@ -118,7 +121,8 @@ fn quorum_since(has: &BTreeMap<usize, Ms>, quorum: usize) -> Option<Ms> {
     since.get(quorum - 1).copied()
 }
 
-/// Whether the client was cut off from one of its voting nodes at `since`, so that it could not learn of its quorum.
+/// Whether the client was cut off from one of its voting nodes at `since`, so that it could not
+/// learn of its quorum.
 fn was_cut_off(history: &History, call: u16, votes: &BTreeMap<usize, Ms>, since: Ms) -> bool {
     let own = history.call(call).client;
     let is_cut = |voter: &usize| {
@@ -132,7 +136,7 @@ fn was_cut_off(history: &History, call: u16, votes: &BTreeMap<usize, Ms>, since:
     votes.keys().any(is_cut)
 }
 
-/// Whether no fault befell anything meanwhile.
+/// Whether no fault occurred between shortly before `from` and `to`.
 fn reached(history: &History, call: u16, from: Ms, to: Ms) -> bool {
     let client = history.call(call).client;
     let from = from.saturating_sub(5000);

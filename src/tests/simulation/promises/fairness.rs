@@ -5,26 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::broken;
 use crate::tests::simulation::history::{History, Ms, Note, Out, Violation, What};
 
-/// F1: if A's ticket was recorded by a quorum before B's request began, A is served before B. F5: the same
-/// holds between a reader and a writer.
+/// F1: if A's ticket was recorded by a quorum before B's request began, A is served before B. F5:
+/// the same holds between a reader and a writer.
 ///
-/// Recorded: `enqueue` returned. A may be passed if it left, died, or was cut off: that is when its ticket did not
-/// stand on the same quorum all the time, or only since so recently that a vote given meanwhile may not have been
-/// given back. Standing aside (C4) takes a ticket off the nodes, too. Why a ticket is missing on a node is not asked
-/// here, but by F2 and S4.
+/// A ticket is recorded when `enqueue` returns. A may be passed if it left, died, or was cut off.
+/// That is the case if its ticket was not on a quorum throughout, or arrived so recently that a
+/// vote given meanwhile may not have been given back yet. Standing aside (C4) also takes a ticket
+/// off the nodes. F2 and S4 check why a ticket is missing on a node.
 pub(super) fn f1(history: &History) -> Vec<Violation> {
     let mut found = passed(history, "F1", 0);
     found.extend(history.numbered().filter_map(|(call, _)| unrecorded(history, call)));
     found
 }
 
-/// A ticket that is out although no quorum has had it under one number. A later request could get a lower one.
+/// Finds a call whose `enqueue` returned although no quorum had the same ticket for it. A later
+/// request could get a lower one.
 fn unrecorded(history: &History, call: u16) -> Option<Violation> {
     let mut nodes: BTreeMap<u64, BTreeSet<usize>> = BTreeMap::new();
     for note in history.of(call) {
         match note.what {
             What::Lines { node, number, .. } => drop(nodes.entry(number).or_default().insert(node)),
-            // The history does not tell under which number a vote was given.
+            // The history does not record the ticket under which a vote was given.
             What::Votes { .. } => return None,
             What::Recorded(_)
                 if nodes.values().all(|on| on.len() < history.settings_of(call).quorum) =>
@@ -42,7 +43,8 @@ pub(super) fn f5(history: &History) -> Vec<Violation> {
     passed(history, "F5", 1)
 }
 
-/// F7: F1 holds between two requests for permits that do not fit side by side. Others may enter in any order.
+/// F7: F1 holds between two requests for permits that do not fit together. Others may enter in any
+/// order.
 pub(super) fn f7(history: &History) -> Vec<Violation> {
     let limit = |call: u16| {
         let rivals = history.calls.iter().filter(|it| it.resource == history.call(call).resource);
@@ -54,7 +56,7 @@ pub(super) fn f7(history: &History) -> Vec<Violation> {
     found
 }
 
-/// Pairs of calls that were served out of order, with so many `readers` among the two.
+/// Pairs of calls that were served out of order, where `readers` of the two are shared.
 fn passed(history: &History, promise: &'static str, readers: usize) -> Vec<Violation> {
     let mut found = Vec::new();
     let asked: BTreeMap<u16, Ms> = times(history, |what| match what {
@@ -101,7 +103,7 @@ fn times(history: &History, pick: impl Fn(&What) -> Option<u16>) -> BTreeMap<u16
     times
 }
 
-/// When a request came to its end without a guard.
+/// When a request ended without a guard.
 fn end_of(history: &History, call: u16) -> Ms {
     let client = history.call(call).client;
     let ends = |note: &&Note| match &note.what {
@@ -135,10 +137,11 @@ fn stood_aside(history: &History, call: u16, to: Ms) -> bool {
     false
 }
 
-/// Whether a ticket stood on a quorum from `from` to `to`, on each node of it long enough.
+/// Whether a ticket was on a quorum from `from` to `to`, and on each of those nodes for long
+/// enough.
 fn stood(history: &History, call: u16, from: Ms, to: Ms) -> bool {
     let settings = &history.settings;
-    // On each node: since when it stands there.
+    // By node: since when the ticket has been there.
     let mut since: BTreeMap<usize, Ms> = BTreeMap::new();
     let firm = |since: &BTreeMap<usize, Ms>, now: Ms| {
         let firm = |start: &&Ms| **start <= from || now.saturating_sub(**start) >= settings.slack();
@@ -170,10 +173,10 @@ fn stood(history: &History, call: u16, from: Ms, to: Ms) -> bool {
 
 /// F2: a live waiter is never evicted for waiting long.
 ///
-/// A ticket of a request that goes on may run out on a node only if its client could not reach that node, or
-/// did not run, for some part of a waiter ttl. It is a ticket once a quorum has had it.
+/// A waiter's place may expire on a node only if its client could not reach that node, or did not
+/// run, for part of a waiter ttl. A request counts as a waiter once a quorum has had it.
 pub(super) fn f2(history: &History) -> Vec<Violation> {
-    // A clock that is stepped ends places on its node.
+    // A clock step makes places expire on that node.
     let moved = |note: &Note| match note.what {
         What::ClockMoved(node) => Some(node),
         _ => None,
@@ -182,16 +185,16 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     for (call, _) in history.numbered() {
         let settings = history.settings_of(call);
-        // Keep-alives that are answered too late keep nothing alive, or hardly.
+        // Keep-alives cannot reliably keep a place if their replies come too late.
         let first = history.call(call).first;
         let lease = settings.waiter_ttl(first);
         let bound = lease + settings.node_timeout + 4 * settings.delay;
         if !settings.waits_in_time(first) || lease < 10 * settings.round_trip() {
             continue;
         }
-        // A first round that nobody polls any more is not kept alive: it is no ticket yet.
+        // An unpolled first round is not kept alive, because it has no ticket yet.
         let mut recorded = false;
-        // What it has, and what it may have been granted since it was last polled.
+        // The call's current votes, and those that it may have had since it was last polled.
         let (mut has, mut votes) = (BTreeSet::new(), BTreeSet::new());
         let in_queue = in_queue_since(history, call, settings.quorum);
         for Note { at, what } in history.of(call) {
@@ -204,7 +207,7 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
             match what {
                 What::Given(_) | What::Failed(..) | What::NotHad(_) | What::Had(..) => break,
                 What::Forgotten(_) | What::Unpolled(_) if !recorded => break,
-                // Granted once, it waits no more until it is polled (C4).
+                // Once granted, a request stops waiting until it is polled (C4).
                 What::Votes { node, .. } => {
                     votes.insert(*node);
                 }
@@ -213,7 +216,7 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
                 What::Out { node, why, .. }
                     if !moved.contains(node)
                         && votes.len() < settings.quorum
-                        // It was granted, and may have to be extended before it is had.
+                        // A grant may have to be extended before the guard is handed out.
                         && has.len() < settings.quorum
                         && in_queue.is_some_and(|since| since < *at) =>
                 {
@@ -224,7 +227,7 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
                         healthy,
                         ..
                     } = why
-                        // Before, its client may not know yet that it is in the queue.
+                        // Before `since`, the client may not know yet that it is in the queue.
                         && (*healthy).min(at - since).saturating_sub(settings.node_timeout) > bound
                     {
                         let what = format!(

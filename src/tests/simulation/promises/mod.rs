@@ -1,5 +1,6 @@
-//! The validators that read a whole history. What is broken at one moment is noted where it is seen: on a node
-//! (`server`), of a guard or a vote (`world`, `whole`), in a scenario, or at the end of a run.
+//! The validators that read a whole history. A violation that shows at a single moment is noted
+//! where it is seen: on a node (`server`), on a guard or a vote (`world`, `whole`), in a scenario,
+//! or at the end of a run.
 
 mod cancellation;
 mod fairness;
@@ -25,7 +26,7 @@ const VALIDATORS: &[fn(&History) -> Vec<Violation>] = &[
     cancellation::c4,
 ];
 
-/// All that is wrong with a history, whatever its faults void.
+/// All violations in a history, including those of promises that its faults void.
 pub(super) fn violations(history: &History) -> impl Iterator<Item = Violation> {
     let noted = history.notes.iter().filter_map(|Note { at, what }| match what {
         What::Broken(promise, calls, what) => Some(broken(promise, *at, calls, what.clone())),

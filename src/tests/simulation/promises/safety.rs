@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::broken;
 use crate::tests::simulation::history::{Call, History, Ms, Note, Violation, What};
 
-/// S1: at most one guard of a resource is valid at any time. S6: shared guards are valid only beside each other.
+/// S1: at most one guard of a resource is valid at any time. S6: a shared guard overlaps only with
+/// other shared guards.
 pub(super) fn s1(history: &History) -> Vec<Violation> {
     overlaps(history, "S1", 0)
 }
@@ -14,7 +15,7 @@ pub(super) fn s6(history: &History) -> Vec<Violation> {
     overlaps(history, "S6", 1)
 }
 
-/// Pairs of guards that are valid at once, with so many `readers` among the two.
+/// Pairs of guards that are valid at once, where `readers` of the two are shared.
 fn overlaps(history: &History, promise: &'static str, readers: usize) -> Vec<Violation> {
     let mut found = Vec::new();
     each_grant(history, |at, call, _, beside| {
@@ -27,7 +28,8 @@ fn overlaps(history: &History, promise: &'static str, readers: usize) -> Vec<Vio
     found
 }
 
-/// Visits each guard as it is handed out: the time, its call, its token, and the calls whose guards are valid beside it.
+/// Visits each guard as it is handed out, with the time, its call, its token, and the other calls
+/// whose guards are valid.
 fn each_grant(history: &History, mut visit: impl FnMut(Ms, u16, u64, &[u16])) {
     let mut valid: BTreeMap<usize, Vec<u16>> = BTreeMap::new();
     for Note { at, what } in &history.notes {
@@ -53,10 +55,11 @@ fn each_grant(history: &History, mut visit: impl FnMut(Ms, u16, u64, &[u16])) {
 /// The first number that is not exact in JSON.
 const TOO_HIGH: u64 = 1 << 53;
 
-/// S2: fencing tokens rise strictly, in order of acquisition. S7: so they do from a reader to a writer, and back.
+/// S2: fencing tokens rise strictly, in order of acquisition. S7: the same holds from a reader to a
+/// writer, and back.
 ///
-/// Where S1 is void, two requests may have votes at the same time, and then the order in which they take them is
-/// rng. What holds even so is looked at apart: whoever asks when a lease is over gets a higher token.
+/// Where S1 is void, two requests may have votes at once and take them in any order. `in_sequence`
+/// checks what still holds: a request made after a lease has ended gets a higher token.
 pub(super) fn s2(history: &History) -> Vec<Violation> {
     falls(history, "S2", 0)
 }
@@ -65,7 +68,7 @@ pub(super) fn s7(history: &History) -> Vec<Violation> {
     falls(history, "S7", 1)
 }
 
-/// Pairs of guards whose tokens do not rise, with so many `readers` among the two.
+/// Pairs of guards whose tokens do not rise, where `readers` of the two are shared.
 fn falls(history: &History, promise: &'static str, readers: usize) -> Vec<Violation> {
     // The highest token so far, by resource and kind.
     let mut highest: BTreeMap<(usize, bool), (u64, u16)> = BTreeMap::new();
@@ -126,13 +129,14 @@ pub(super) fn in_sequence(history: &History) -> Vec<Violation> {
     found
 }
 
-/// Uptime is counted in whole seconds; the grace ends no earlier than that.
+/// A node that started before this time has been up since the run began.
 const STARTED_TOGETHER: Ms = 5000;
 
-/// S5: a node that restarted gives no vote that counts until every lease that it may have forgotten is over.
+/// S5: a node that restarted gives no vote that counts until every lease that it may have forgotten
+/// is over.
 ///
-/// When a guard is handed out, a quorum of nodes that were past their grace by then have voted for it. Nodes
-/// that have been there from the beginning were started together, and are not in grace.
+/// When a guard is handed out, a quorum of nodes that are past their grace has voted for it. Nodes
+/// that have been up from the beginning started together, and have no grace.
 pub(super) fn s5(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     for Note { at, what } in &history.notes {
@@ -156,8 +160,8 @@ pub(super) fn s5(history: &History) -> Vec<Violation> {
     found
 }
 
-/// S8: the valid permits weigh no more than the largest limit that anybody has named. A permit's token is above those
-/// of the permits that were granted before it was asked for.
+/// S8: the valid permits weigh no more than the largest limit that any request has named. A
+/// permit's token is above those of the permits that were granted before it was requested.
 pub(super) fn s8(history: &History) -> Vec<Violation> {
     let permits = |call: u16| history.call(call).permits.unwrap_or_default();
     let mut found = Vec::new();

@@ -1,18 +1,18 @@
-//! What a call is told of the lock is true.
+//! Checks that what a call reports about the lock is true.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::broken;
 use crate::tests::simulation::history::{History, Note, Violation, What};
 
-/// `try_lock` finds a lock held only where it is held or asked for.
+/// `try_lock` reports a lock as held only if another call holds it or has requested it.
 pub(super) fn verdicts(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
-    // By resource: the calls that stand anywhere, each on how many nodes.
+    // By resource and call: the nodes on which the call has a vote or a place.
     let mut standing: BTreeMap<usize, BTreeMap<u16, BTreeSet<usize>>> = BTreeMap::new();
-    // Those that have asked and are not served or gone: they may stand aside, and nowhere.
+    // The pending calls. One that stands aside is on no node.
     let mut asking: BTreeSet<u16> = BTreeSet::new();
-    // Those that try, and whether anybody else has been there meanwhile.
+    // By call: whether it has overlapped with another call for its resource.
     let mut trying: BTreeMap<u16, bool> = BTreeMap::new();
     for Note { at, what } in &history.notes {
         match what {

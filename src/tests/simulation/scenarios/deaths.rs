@@ -1,10 +1,10 @@
-//! What dead and sleeping clients cost the others.
+//! What dead and paused clients cost the others.
 
 use super::*;
 
 impl Scenario<'_> {
-    /// L2: a dead holder costs what is left of its lease, plus one poll. A renewal that was under way when it died
-    /// may be carried out until its deadline.
+    /// L2: a dead holder costs the rest of its lease, plus one poll. A renewal that was in flight
+    /// when it died may still run until its deadline.
     pub(super) async fn dead_holder(&mut self) {
         self.minority_falls_sick();
         // The waiter's keep-alives are far apart, so that they do not stand in for its polls.
@@ -14,7 +14,7 @@ impl Scenario<'_> {
         self.one_may_read(&[dead, next]);
         let handed = self.rng.is(60);
         let before = self.enter();
-        // It may have been handed over: then it is a lease like any other.
+        // A lease that came by handoff must behave like any other.
         let (first, guard) = if handed {
             let (call, guard) = self.lock(before, 3000).await;
             let (first, comes) = self.waits(dead, ttl);
@@ -29,7 +29,7 @@ impl Scenario<'_> {
         let lives = self.rng.below(2 * ttl);
         sleep(Duration::from_millis(lives)).await;
         self.dies(dead);
-        // Whatever that asks for does not get out any more.
+        // The client is dead, so this release is never sent.
         drop(guard);
         let died = self.now();
         let served = self.served(waits).await;
@@ -38,7 +38,8 @@ impl Scenario<'_> {
         self.tell("L2", vec![first, second], died, served, bound, "the holder died");
     }
 
-    /// F3: all dead waiters together delay the next live one by one lease period, even if no node has noticed.
+    /// F3: all dead waiters together delay the next live one by one lease period, even if no node
+    /// has noticed.
     pub(super) async fn dead_waiters(&mut self) {
         let (holder, live) = (self.enter(), self.enter());
         let (first, guard) = self.lock(holder, 3000).await;
@@ -73,9 +74,9 @@ impl Scenario<'_> {
         let free = self.now();
         let served = self.served(waits).await;
         let settings = self.stage.settings();
-        // A keep-alive that was under way when they died may be carried out until its deadline.
+        // A keep-alive that was in flight when they died may still run until its deadline.
         let lease = self.period(3000) * 101 / 100 + settings.node_timeout;
-        // A dead reader may still join another one when the places between them end.
+        // A dead reader may still join another one when the places between them expire.
         let readers = self
             .stage
             .sim
@@ -87,7 +88,8 @@ impl Scenario<'_> {
 
     /// F3: the waiters of dead processes, which listened for their turn, cost nothing (R4).
     pub(super) async fn dead_process(&mut self) {
-        // The places of the dead last for longer than it takes the nodes to notice, and than the bound.
+        // The dead waiters' places outlast both the bound and the time that the nodes need to
+        // notice.
         let long = Settings { ephemeral: 8000, ..self.stage.settings().clone() };
         let (holder, live) = (self.enter(), self.enter());
         let processes = if self.rng.is(60) { 1 } else { self.rng.between(2, 30) };
@@ -113,7 +115,8 @@ impl Scenario<'_> {
         self.tell("F3", calls, free, served, bound, "the processes of all waiters ahead were dead");
     }
 
-    /// F3: a waiter wins a vote in its first round, waits with it, and dies. The next one needs that vote.
+    /// F3: a waiter wins a vote in its first round, waits with it, and dies. The next one needs
+    /// that vote.
     pub(super) async fn dies_with_a_first_vote(&mut self) {
         let Settings { nodes, quorum, node_timeout, .. } = *self.stage.settings();
         let minority = nodes - quorum;
@@ -134,8 +137,8 @@ impl Scenario<'_> {
         self.tell("F3", vec![second, third], died, served, bound, what);
     }
 
-    /// F3, S3: a waiter that sleeps costs one lease period, and what it is told of a vote that has expired
-    /// makes no lease.
+    /// F3, S3: a paused waiter costs one lease period, and a late push for an expired vote gives it
+    /// no lease.
     pub(super) async fn push_after_expiry(&mut self) {
         let (holder, sleeper, next) = (self.enter(), self.enter(), self.enter());
         let ephemeral = self.stage.settings().ephemeral;
@@ -149,7 +152,7 @@ impl Scenario<'_> {
             link.push_repeats = 50;
         });
         let bound = self.period(TTL) * 101 / 100 + self.poll() + self.round_trips(4);
-        // Not less, or it may wake just in time to be first again.
+        // After a shorter pause, the waiter could wake just in time to be first again.
         let sleeps = bound + self.rng.below(ephemeral / 2);
         let on = format!("client {sleeper}, for a scenario");
         self.stage.sim.with(|world| chaos::pause(world, sleeper, sleeps, on));
@@ -158,7 +161,7 @@ impl Scenario<'_> {
         let served = timeout(NEVER, comes).await.ok().and_then(Result::ok);
         let at = served.as_ref().map(|_| self.now());
         self.tell("F3", vec![first, second, third], free, at, bound, "the waiter ahead slept");
-        // Until the last of what is late has come.
+        // Wait until all delayed pushes have arrived.
         sleep(Duration::from_millis(2 * ephemeral)).await;
         if let Some(guard) = served {
             self.releases(third, guard).await;
@@ -194,7 +197,8 @@ impl Scenario<'_> {
         self.releases(first, guard).await;
     }
 
-    /// L1: an operator deletes the key of a dead reader. Its vote does not come back with the next reader.
+    /// L1: an operator deletes the key of a dead reader. Its vote does not come back with the next
+    /// reader.
     pub(super) async fn deleted_under_a_dead_reader(&mut self) {
         let (dead, reader, writer) = (self.reader(), self.reader(), self.enter());
         let (first, guard) = self.lock(dead, TTL).await;
@@ -212,7 +216,8 @@ impl Scenario<'_> {
         self.tell("L1", vec![first, second, last], free, served, bound, "the last reader had left");
     }
 
-    /// L8: the first in the queue for permits dies, and the next one waits for a lease period at most.
+    /// L8: the first in the queue for permits dies, and the next one waits for a lease period at
+    /// most.
     pub(super) async fn dead_waiter_for_permits(&mut self) {
         let (holder, dead, next) = (self.enter(), self.enter(), self.enter());
         let (first, held) = self.waits_for_permits(holder, 2, 2);

@@ -1,9 +1,10 @@
-//! A lease stays, and stays the only one, while nodes hang, restart and lose keys.
+//! A lease survives and stays exclusive while nodes hang, restart and lose keys.
 
 use super::*;
 
 impl Scenario<'_> {
-    /// S8: each client reaches another quorum, so that all get their votes although there are fewer permits.
+    /// S8: each client reaches a different quorum, so all get their votes although there are too
+    /// few permits.
     pub(super) async fn permits_on_different_quorums(&mut self) {
         let Settings { nodes, quorum, .. } = *self.stage.settings();
         let mut waiting = Vec::new();
@@ -18,7 +19,8 @@ impl Scenario<'_> {
         self.in_queue().await;
     }
 
-    /// L6: a grant that is taken late is a lease for as long as it is held, also if it is extended at once.
+    /// L6: a grant that is taken late lasts for as long as it is held, even if it is extended at
+    /// once.
     pub(super) async fn late_taker(&mut self) {
         let delay = self.rng.pick(&[1, 1, 5, 25]);
         let settings = Settings {
@@ -71,8 +73,8 @@ impl Scenario<'_> {
         self.releases(call, guard).await;
     }
 
-    /// S1, whole lease: several ask at once, or one after the other, some nodes being farther away than others;
-    /// a few round trips after each guard one node loses the key.
+    /// S1, whole lease: several clients request the lock, together or in turn, over links of
+    /// different latency. A few round trips after each grant, one node loses the key.
     pub(super) async fn one_node_meddles(&mut self) {
         const FAR: Ms = 20;
         let at_once = self.rng.is(60);
@@ -90,7 +92,7 @@ impl Scenario<'_> {
                 sleep(Duration::from_millis(10 * FAR)).await;
             }
         }
-        // It stands on a bare quorum for no longer than this.
+        // The lease rests on a bare quorum for no longer than this.
         let few = Settings { delay: FAR, ..Settings::default() };
         while !waiting.is_empty() {
             let each = waiting.iter_mut().map(|(_, (_, served))| served);
@@ -103,22 +105,23 @@ impl Scenario<'_> {
             let node = self.rng.below(self.stage.settings().nodes as u64) as usize;
             let resource = self.resource;
             self.stage.sim.with(|world| chaos::delete(world, node, resource));
-            // As long as it takes until it is renewed.
+            // Wait for the next renewal.
             sleep(Duration::from_millis(ttl / 3 + few.few())).await;
             self.is_kept(call, &guard, "one node lost its key");
             self.releases(call, guard).await;
         }
     }
 
-    /// L5: a held lease survives a restart of every node, one at a time, also with waiters in the queue.
+    /// L5: a held lease survives a restart of every node, one at a time, also with waiters in the
+    /// queue.
     pub(super) async fn rolling_restart(&mut self) {
         let ttl = self.rng.pick(&[1500, 3000, 5000]);
         let (holder, waiter) = (self.enter(), self.enter());
         self.one_may_read(&[holder, waiter]);
         let (call, guard) = self.lock(holder, ttl).await;
         let (waiting, waits) = self.waits(waiter, ttl);
-        // The first restart may come no sooner than the next one: a node that the waiter reached first must
-        // have been repaired, too.
+        // Wait as long before the first restart as between restarts: a node that the waiter reached
+        // first must be repaired, too.
         sleep(Duration::from_millis(ttl / 3 + self.stage.settings().slack())).await;
         for node in 0..self.stage.settings().nodes {
             let down = self.rng.below(ttl / 4);
@@ -135,13 +138,13 @@ impl Scenario<'_> {
         self.releases(call, guard).await;
     }
 
-    /// L5: while a minority is away, one more node restarts. Nobody counts its vote before the lease is over, so the
-    /// lease still stands on a quorum, and the node gets it again.
+    /// L5: while a minority is away, one more node restarts. No rival counts its vote before the
+    /// lease is over, so the lease keeps its quorum and is repaired on that node.
     pub(super) async fn restart_beside_a_minority_that_is_away(&mut self) {
         let settings = self.stage.settings();
         let (nodes, quorum, grace) = (settings.nodes, settings.quorum, settings.grace);
         let ttl = self.rng.pick(&[3000, 5000, 10_000, grace]);
-        // A server tells its uptime in whole seconds: of a grace that is shorter nothing may be left.
+        // A server reports its uptime in whole seconds, which may use up all of a shorter grace.
         if nodes == quorum || grace < ttl.max(4000) {
             return;
         }
@@ -160,8 +163,9 @@ impl Scenario<'_> {
         self.releases(call, guard).await;
     }
 
-    /// S1: a waiter gets some votes, and does not learn that those servers restart. The holder takes their votes again,
-    /// and then loses one more to the waiter. Both now count the same nodes, in different runs.
+    /// S1: a waiter gets some votes, and does not learn that those servers restart. The holder
+    /// takes their votes again, and then loses one more to the waiter. Both now count the same
+    /// nodes, in different incarnations.
     pub(super) async fn vote_given_twice(&mut self) {
         let settings = self.stage.settings().clone();
         let minority = settings.nodes - settings.quorum;
@@ -191,7 +195,8 @@ impl Scenario<'_> {
         }
     }
 
-    /// S1: a holder and a waiter gain and lose sight of single nodes, while servers restart and the waiter stalls.
+    /// S1: a holder and a waiter gain and lose sight of single nodes, while servers restart and the
+    /// waiter stalls.
     pub(super) async fn shifting_views(&mut self) {
         let settings = self.stage.settings().clone();
         let (nodes, long) = (settings.nodes, settings.grace);

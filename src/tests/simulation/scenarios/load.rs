@@ -1,6 +1,7 @@
-//! Very many requests at once, on nodes that carry them out one after the other.
+//! Many requests at once, on nodes that run them one after the other.
 //!
-//! Each scenario needs a long grace. A short one limits the lease period, and the nodes could not keep up with the renewals.
+//! Each scenario needs a long grace. A short one limits the lease period, and the nodes could not
+//! keep up with the renewals.
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 
@@ -9,7 +10,8 @@ use super::*;
 const LONG: Ms = 12_000;
 
 impl Scenario<'_> {
-    /// L1, C3: a burst is slow, and never refused; and what is dropped at once is cleared as fast.
+    /// L1, C3: a burst is slow but never refused, and guards that are dropped together are cleared
+    /// as fast.
     pub(super) async fn burst(&mut self) {
         if self.period(LONG) < LONG {
             return;
@@ -18,8 +20,9 @@ impl Scenario<'_> {
         // In microseconds for each request.
         let cost = self.rng.pick(&[100, 300, 1000]);
         let settings = self.stage.settings().clone();
-        // L1 assumes that a node carries out in time what is in flight, which includes the fencing rounds and renewals
-        // of the guards so far. The time is still too short for the larger bursts, if they were sent all at once.
+        // L1 assumes that a node runs the commands in flight in time, including the fencing rounds
+        // and renewals of earlier guards. This timeout would still be too short if a large burst
+        // were sent all at once.
         let node_timeout = settings.round_trip() + 2048 * cost / 1000;
         let party = self.enter_with(Settings { node_timeout, ..settings });
         let base = self.resource + 1000;
@@ -31,7 +34,7 @@ impl Scenario<'_> {
             .collect();
         self.cost(cost);
         let start = self.now();
-        // All of it is asked of each node once, extended at most twice, and taken back.
+        // On each node, every lock is requested once, extended at most twice, and released.
         let once = many as Ms * cost / 1000;
         let redlock = self.processes[party].redlock.clone();
         let ask = |(place, call): (usize, &u16)| {
@@ -76,7 +79,7 @@ impl Scenario<'_> {
         self.cost(0);
     }
 
-    /// C1, F2: very many waiters come back to a node that has forgotten them, and are dropped at once.
+    /// C1, F2: many waiters return to a node that has forgotten them, and are then dropped at once.
     pub(super) async fn crowd(&mut self) {
         if self.period(LONG) < LONG {
             return;
@@ -84,11 +87,11 @@ impl Scenario<'_> {
         let many = self.rng.between(100, 400) as usize;
         let settings = self.stage.settings().clone();
         let settings = Settings { ephemeral: 4000, ..settings };
-        // A node must be able to carry out what keeps so many places: three questions in each waiter ttl.
+        // A node must keep up with the keep-alives: three for each place in each waiter ttl.
         let lease = settings.valid(settings.ephemeral);
         let most = lease * 1000 / (8 * many as Ms);
         let cost = self.rng.pick(&[100, 300, 1000]).min(most);
-        // L1 assumes that a node carries out in time what is in flight.
+        // L1 assumes that a node runs the commands in flight in time.
         let node_timeout =
             settings.node_timeout.max(settings.round_trip() + 2 * many as Ms * cost / 1000);
         let (holder, party) =
@@ -135,7 +138,7 @@ impl Scenario<'_> {
         self.releases(first, guard).await;
     }
 
-    /// When nothing of these calls is left on any node, if that is by `end`.
+    /// Waits until no node has anything of these calls, and returns the time. Gives up at `end`.
     async fn cleared(&self, calls: &[u16], end: Ms) -> Option<Ms> {
         let (first, last) = (*calls.first()?, *calls.last()?);
         let ours = first..=last;
@@ -144,7 +147,7 @@ impl Scenario<'_> {
         self.when(end, |world, now| !world.servers.iter_mut().any(|server| left(server, now))).await
     }
 
-    /// When that is first so, if it is by `end`.
+    /// Waits until `is_so` holds, and returns the time. Gives up at `end`.
     async fn when(&self, end: Ms, is_so: impl Fn(&mut World, Ms) -> bool) -> Option<Ms> {
         while !self.stage.sim.with(|world| is_so(world, world.now())) {
             if self.now() >= end {
@@ -155,7 +158,7 @@ impl Scenario<'_> {
         Some(self.now())
     }
 
-    /// What a request costs a node from now on, in microseconds.
+    /// Sets the time that a node takes for each request, in microseconds.
     fn cost(&self, micros: Ms) {
         self.stage.sim.with(|world| {
             for server in &mut world.servers {

@@ -1,7 +1,7 @@
-//! Scenarios: what is promised of time, and of one event, is measured where nothing else goes on.
+//! Scenarios check time bounds and the effects of single events while nothing else is going on.
 //!
-//! Each run ends with a few of them, on nodes that the faults have left in whatever state, each beside a
-//! minority of nodes that is well, hung or down.
+//! Each run ends with a few scenarios, on the nodes as the faults have left them. A minority of the
+//! nodes may be hung or down.
 
 mod deaths;
 mod lease;
@@ -39,7 +39,7 @@ const TTL: Ms = 4000;
 /// A call that waits, and where its guard arrives.
 type Waiting = (u16, oneshot::Receiver<Arc<LockGuard>>);
 
-/// Plays one of these scenarios, each as often as its number says, or the one that `SCENARIO` names.
+/// Plays one of these scenarios, chosen by weight, or the one that `SCENARIO` names.
 macro_rules! one_of {
     ($scenario:ident, $($name:ident: $weight:literal),* $(,)?) => {{
         let names = [$(vec![stringify!($name); $weight]),*].concat();
@@ -58,7 +58,7 @@ struct Scenario<'a> {
     rng: &'a mut SeededRng,
     processes: &'a mut Vec<Process>,
     resource: usize,
-    /// What the minority costs at most.
+    /// The most delay that the faulty minority may add.
     sick: Ms,
     /// The clients whose requests are shared.
     readers: Vec<usize>,
@@ -99,7 +99,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// A minority is hung or down, or nothing is wrong.
+    /// Hangs or crashes a minority of the nodes, or does nothing.
     fn minority_falls_sick(&mut self) {
         let nodes = self.stage.settings().nodes;
         let first = self.rng.below(nodes as u64) as usize;
@@ -120,7 +120,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// Another client comes, to whom nothing has happened yet.
+    /// Adds a fresh client.
     fn enter(&mut self) -> usize {
         let settings = self.stage.settings().clone();
         self.enter_with(settings)
@@ -156,12 +156,12 @@ impl Scenario<'_> {
         tokio::spawn(life.gate(Part::Callers, Box::pin(task)));
     }
 
-    /// Asks for the lock, as long as it takes.
+    /// Requests the lock, with no time limit.
     fn waits(&self, party: usize, ttl: Ms) -> Waiting {
         self.asks(party, self.call(party, Kind::Lock, ttl), self.request(party, ttl).wait_forever())
     }
 
-    /// The same for `weight` of `limit` permits.
+    /// Like `waits`, for `weight` of `limit` permits.
     fn waits_for_permits(&self, party: usize, weight: u32, limit: u32) -> Waiting {
         let resource = SEMAPHORES + self.resource;
         let call = Call::new(party, resource, Kind::Lock, TTL);
@@ -214,7 +214,7 @@ impl Scenario<'_> {
         (call, recorded.await.expect("a ticket"))
     }
 
-    /// Asks without waiting, and releases what it gets at once. Returns the call if it got nothing.
+    /// Tries the lock and releases it at once. Returns the call if the try failed.
     async fn tries(&self, party: usize) -> Option<u16> {
         let call = self.call(party, Kind::TryLock, 1000);
         let (redlock, name) = (self.processes[party].redlock.clone(), self.name());
@@ -271,7 +271,7 @@ impl Scenario<'_> {
         self.stage.settings().poll
     }
 
-    /// So many round trips, with what the timers are coarser than that.
+    /// The duration of `many` round trips, plus the timer granularity.
     fn round_trips(&self, many: Ms) -> Ms {
         many * (2 * self.stage.settings().delay + 1) + 2
     }
@@ -295,7 +295,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// In a run with readers, one of these clients may be one.
+    /// In a run with readers, may make one of these clients a reader.
     fn one_may_read(&mut self, processes: &[usize]) {
         if self.stage.readers > 0 && self.rng.is(self.stage.readers) {
             self.readers.push(self.rng.pick(processes));
@@ -308,12 +308,12 @@ impl Scenario<'_> {
         reader
     }
 
-    /// Waits until the requests so far are in the queue on all nodes that answer.
+    /// Waits until the requests so far are in the queue on all nodes that reply.
     async fn in_queue(&self) {
         sleep(Duration::from_millis(self.round_trips(10) + self.sick)).await;
     }
 
-    /// Settings with which all is well at such a delay.
+    /// Settings that tolerate this message delay.
     fn patient(&self, delay: Ms) -> Settings {
         let base = self.stage.settings();
         Settings {
@@ -324,7 +324,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// From now on each node is that far from a client, and that is healthy.
+    /// Sets the delay of a client's link to each node. The delay counts as healthy.
     fn slow(&mut self, client: usize, mut delay: impl FnMut(usize) -> (Ms, Ms)) {
         for node in 0..self.stage.settings().nodes {
             self.stage.sim.with(|world| {
@@ -354,7 +354,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// A node restarts at once, and has forgotten all.
+    /// Restarts a node at once, with no data.
     fn restarts(&self, node: usize) {
         let on = format!("node {node}, for a scenario");
         let crash = |world: &mut World| chaos::crash(world, node, 0, Memory::Empty, on);

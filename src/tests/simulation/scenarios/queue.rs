@@ -5,9 +5,9 @@ use std::cell::RefCell;
 use super::*;
 
 impl Scenario<'_> {
-    /// Equal turns: any number of workers take the lock, or permits, again and again. Their numbers of turns stay
-    /// within one of each other. Workers that hold permits side by side may ask again in any order, so for them it is
-    /// enough that nobody waits for two whole rounds.
+    /// Equal turns: workers take the lock, or permits, in a loop. Their counts of turns stay within
+    /// one of each other. Workers that hold permits together may requeue in any order, so for them
+    /// it is enough that none waits for two whole rounds.
     pub(super) async fn looping(&mut self) {
         let most = self.rng.pick(&[4, 4, 12, 12, 12, 100]);
         let workers = self.rng.between(most * 2 / 3, most) as usize;
@@ -44,7 +44,8 @@ impl Scenario<'_> {
         let what =
             format!("{workers} workers, {limit:?} permits, turns {counts:?}; the widest gap");
         let calls = turns.iter().take(12).map(|(_, call)| *call).collect();
-        // F1 does not order a request that is made before another is recorded. If two such swap, one gains a turn.
+        // F1 does not order a request that is made before another is recorded. If two such swap,
+        // one gains a turn.
         let asked = |call: u16| self.stage.sim.with(|world| world.history.call(call).asked);
         let has_swapped = |pair: &[(usize, u16)]| {
             (1..=self.round_trips(2)).contains(&asked(pair[0].1).saturating_sub(asked(pair[1].1)))
@@ -76,8 +77,8 @@ impl Scenario<'_> {
         self.tell("L3", calls, start, served, bound, "several asked at once");
     }
 
-    /// C2: votes are given back while connections break, so that a node may carry that out after the request got its
-    /// vote again. Everybody is served all the same.
+    /// C2: connections break during give-backs, so a node may run one after the request has
+    /// regained its vote. Every waiter is still served.
     pub(super) async fn split_beside_resets(&mut self) {
         let asking = self.rng.between(4, 8);
         let processes: Vec<usize> = (0..asking).map(|_| self.enter()).collect();
@@ -107,13 +108,14 @@ impl Scenario<'_> {
                 return;
             };
             let mut calls = calls;
-            // As `select_all` takes it out.
+            // Remove the call in the same way as `select_all` removes its future.
             self.releases(calls.swap_remove(first), guard).await;
             waiting = calls.into_iter().zip(rest).collect();
         }
     }
 
-    /// L3: a ticket comes back while a release is on its way, so that the nodes push their votes to different waiters.
+    /// L3: a ticket comes back while a release is on its way, so that the nodes push their votes to
+    /// different waiters.
     pub(super) async fn split_by_pushes(&mut self) {
         let seldom = Settings { poll: 5000, ephemeral: 3000, ..self.patient(1) };
         let Settings { nodes, quorum, .. } = seldom;
@@ -161,13 +163,13 @@ impl Scenario<'_> {
         let back = self.now();
         let served = self.served(waits).await;
         let settings = self.stage.settings();
-        // Connections are made again, the lease of the one before has run out or is released.
+        // The client reconnects, and the previous lease expires or is released.
         let bound = 1000 + settings.slack() + settings.ephemeral + 1200;
         self.tell("L1", vec![first, second], back, served, bound, "a quorum was back");
     }
 
-    /// L1: a waiter that reaches only a minority of the nodes has some of the votes. The others are served all the
-    /// same.
+    /// L1: a waiter that reaches only a minority of the nodes has some of the votes. The others are
+    /// still served.
     pub(super) async fn reaches_a_minority(&mut self) {
         let (holder, party, next) = (self.enter(), self.enter(), self.enter());
         let (first, guard) = self.lock(holder, 4000).await;
@@ -180,7 +182,8 @@ impl Scenario<'_> {
             .await;
     }
 
-    /// L1: the way of a waiter has become too long for its `node_timeout`, so it never hears of its votes.
+    /// L1: a waiter's round trip has grown beyond its `node_timeout`, so it never learns of its
+    /// votes.
     pub(super) async fn answers_come_too_late(&mut self) {
         let (holder, next) = (self.enter(), self.enter());
         let timeout = self.rng.between(50, 250);
@@ -199,7 +202,7 @@ impl Scenario<'_> {
             .await;
     }
 
-    /// L1: a client that reaches only a minority asks again and again for a free lock. Others get it all the same.
+    /// L1: a client that reaches only a minority keeps requesting a free lock. Others still get it.
     pub(super) async fn asks_a_minority(&mut self) {
         let settings = Settings { attempts: 100, retry: 200, ..self.stage.settings().clone() };
         let (party, next) = (self.enter_with(settings), self.enter());
@@ -211,7 +214,7 @@ impl Scenario<'_> {
         let (second, waits) = self.waits(next, 4000);
         let asked = self.now();
         let served = self.served(waits).await;
-        // The other stands aside after a whole place (R2).
+        // The cut-off client stands aside after one waiter ttl (R2).
         let timeout = self.stage.settings().node_timeout;
         let bound = self.stage.settings().waiter_ttl(8000)
             + 3 * (timeout + 100)
@@ -221,7 +224,7 @@ impl Scenario<'_> {
         self.tell("L1", vec![first, second], asked, served, bound, &what);
     }
 
-    /// Nobody stuck: whoever is in front may have settings with which it can hardly take its turn.
+    /// Nobody stuck: the first waiter's settings barely let it take its turn.
     pub(super) async fn hasty_in_front(&mut self) {
         let delay = self.rng.pick(&[10, 25]);
         let base = self.patient(delay);
@@ -246,7 +249,7 @@ impl Scenario<'_> {
         self.releases(first, guard).await;
         let free = self.now();
         let life = self.processes[front].life.clone();
-        // If that is served it goes at once.
+        // If the first waiter is served, it releases at once.
         let sim = self.stage.sim.clone();
         let task = async move {
             if let Ok(guard) = comes.await {
@@ -262,19 +265,19 @@ impl Scenario<'_> {
         );
         let calls = vec![first, second, third];
         self.tell("nobody stuck", calls, free, served, 20_000, &what);
-        // It may never be served itself.
+        // The first waiter may never be served.
         self.dies(front);
     }
 
-    /// Verdicts: a client stands still for longer than a `node_timeout` once it has asked. The answers have come when
-    /// it goes on, and are only to be read.
+    /// Verdicts: a client pauses for longer than `node_timeout` after sending its request. When it
+    /// resumes, the replies are waiting to be read.
     pub(super) async fn stands_still(&mut self) {
         let party = self.enter();
         let (call, waits) = self.waits(party, TTL);
         let asks = self.rng.below(self.stage.settings().round_trip());
         sleep(Duration::from_millis(asks)).await;
         let limit = self.stage.settings().node_timeout;
-        // One that goes on just as the deadline has passed looks like one that never stood still.
+        // A client that resumes right at the deadline cannot detect its pause.
         let lasts = self.rng.between(limit + 5, limit + 500);
         let on = format!("client {party}, after it has asked");
         self.stage.sim.with(|world| chaos::pause(world, party, lasts, on));
@@ -285,15 +288,16 @@ impl Scenario<'_> {
         self.tell("verdicts", vec![call], start, served, bound, "its client stood still");
     }
 
-    /// Verdicts: an attempt ends, however long the way is for its ttl.
+    /// Verdicts: an attempt ends, however long the round trip is relative to its ttl.
     pub(super) async fn hasty_attempt(&mut self) {
-        // An answer comes within a third of the ttl, but not within a third of what can be trusted of it.
+        // A reply comes within a third of the ttl, but not within a third of the validity.
         let delay = self.rng.between(17, 40);
         let hasty =
             Settings { drift: 500, retry: self.rng.pick(&[0, 0, 50]), ..self.patient(delay) };
         let trip = 2 * delay;
         let party = self.enter_with(hasty);
-        // Those beyond the quorum are further away, so that the nodes are not asked in step.
+        // The nodes beyond the quorum are further away, so that the requests to the nodes fall out
+        // of step.
         let quorum = self.stage.settings().quorum;
         let further = self.rng.between(1, delay);
         self.slow(party, |node| {
@@ -325,8 +329,8 @@ impl Scenario<'_> {
         self.tell("verdicts", calls, start, Some(start + endless), 0, &what);
     }
 
-    /// From now on `party` reaches only a minority of the nodes, and nobody reaches some of the others. Returns how
-    /// many it reaches.
+    /// Cuts `party` off from all but a minority of the nodes, and crashes some of the others.
+    /// Returns how many nodes it still reaches.
     fn cut_off(&mut self, party: usize) -> usize {
         let (nodes, quorum) = {
             let settings = self.stage.settings();
@@ -350,7 +354,8 @@ impl Scenario<'_> {
         reached
     }
 
-    /// The lock is released, and the second in the queue has it as soon as if the first were dead, whose way is so long.
+    /// Releases the lock, and checks that the second waiter gets it as soon as if the first were
+    /// dead. `way` is the first waiter's one-way delay.
     async fn next_is_served(
         &mut self,
         party: usize,
@@ -380,10 +385,11 @@ impl Scenario<'_> {
         let served = self.served(waits).await;
         let settings = self.stage.settings();
         let period = self.period(4000) * 101 / 100 + settings.node_timeout;
-        // Answers that come too late cost the connections as well. A new one stands after four round trips, and what
-        // was given over the old one is released over that.
+        // Late replies also end the connections. A new connection takes four round trips, and then
+        // releases the votes given over the old one.
         let mut bound = period + self.poll() + self.round_trips(10) + 10 * way;
-        // A waiter whose commands arrive, but whose answers come too late, prolongs its vote until it stands aside (F3).
+        // A waiter whose commands arrive, but whose replies come too late, prolongs its vote until
+        // it stands aside (F3).
         let own = self.stage.sim.with(|world| world.history.own[party].clone());
         if own.node_timeout < 2 * way {
             bound += own.waiter_ttl(4000);
@@ -392,8 +398,8 @@ impl Scenario<'_> {
         drop(over);
     }
 
-    /// L4: a free permit takes one round for the votes and one for the scan, although the nearest node is in its grace
-    /// and sends no list.
+    /// L4: a free permit takes one round for the votes and one for the scan, although the nearest
+    /// node is in its grace and sends no list.
     pub(super) async fn scan_beside_a_grace(&mut self) {
         let far = self.rng.between(20, 100);
         let party = self.enter_with(Settings { poll: 10, ..self.patient(far) });

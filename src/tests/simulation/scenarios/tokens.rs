@@ -8,11 +8,11 @@ const WAITER_TTL: Ms = 1500;
 const SHARED: usize = 0;
 
 impl Scenario<'_> {
-    /// S2: the only node that has heard of a token and can be asked forgets it, and its clock is behind.
+    /// S2: the only reachable node that knows a token loses it, and its clock is behind.
     pub(super) async fn forgotten_token(&mut self) {
         let settings = self.stage.settings().clone();
         let mut nodes: Vec<usize> = (0..settings.nodes).collect();
-        // Steps, and what the clocks have drifted since.
+        // The skew includes both steps and drift.
         let apart = self.stage.sim.with(|world| {
             let now = world.now();
             let clock = |node: &usize| world.servers[*node].micros(now);
@@ -23,11 +23,11 @@ impl Scenario<'_> {
             return;
         }
         let party = self.enter();
-        // Between the one that is behind and those that are ahead.
+        // `others` lie between the slowest clock and those that are ahead.
         let (behind, others) = (nodes[0], nodes[1..=settings.nodes - settings.quorum].to_vec());
         let ahead = nodes[1 + others.len()..].to_vec();
         let pauses = [self.rng.below(600), self.rng.below(200)];
-        // Whatever has restarted before has not started together with what restarts now.
+        // Wait, so that this restart does not look simultaneous with earlier ones.
         sleep(Duration::from_secs(6)).await;
         self.restarts(others[0]);
         sleep(Duration::from_millis(600 + pauses[0])).await;
@@ -36,14 +36,14 @@ impl Scenario<'_> {
         }
         let (call, guard) = self.lock(party, 1000).await;
         self.releases(call, guard).await;
-        // What they were asked comes too late by then.
+        // Let the deadlines of the hung nodes' pending commands pass.
         sleep(Duration::from_millis(2 * settings.node_timeout)).await;
         for node in &others {
             self.stage.sim.with(|world| chaos::wake(world, *node));
         }
         sleep(Duration::from_millis(pauses[1])).await;
         self.restarts(behind);
-        // Nothing is known of those any more, not even their clocks.
+        // The client loses the nodes that are ahead, including its readings of their clocks.
         let cut = |scenario: &Self, cut: bool| {
             scenario.stage.sim.with(|world| {
                 for node in &ahead {
@@ -53,16 +53,16 @@ impl Scenario<'_> {
             });
         };
         cut(self, true);
-        // Until it is connected again.
+        // Wait for the client to reconnect.
         sleep(Duration::from_millis(400)).await;
         let (call, guard) = self.lock(party, 1000).await;
         self.releases(call, guard).await;
         cut(self, false);
     }
 
-    /// S2: a node comes back with a state of any age, while now this and now that node is away.
+    /// S2: a node restarts with a snapshot of any age, while changing nodes are unreachable.
     pub(super) async fn old_snapshot(&mut self) {
-        // Where a clock was far ahead, counters are, and a loss of memory may repeat them.
+        // A clock that was far ahead leaves counters ahead, and losing data may then repeat them.
         let moved = |note: &Note| matches!(note.what, What::ClockMoved(_));
         if self.stage.sim.with(|world| world.history.notes.iter().any(moved)) {
             return;
@@ -83,7 +83,7 @@ impl Scenario<'_> {
                 self.stage.sim.with(|world| chaos::restart_with(world, forgets, store, on));
                 sleep(self.stage.past_grace()).await;
             }
-            // Some minority is away, and not always the same.
+            // A different minority is away in each step.
             let first = self.rng.below(nodes);
             let minority = nodes - self.stage.settings().quorum as u64;
             let away = (first..first + minority).map(|node| (node % nodes) as usize);
@@ -96,13 +96,14 @@ impl Scenario<'_> {
                 self.releases(call, guard).await;
             }
             self.stage.sim.with(|world| away.for_each(|node| chaos::wake(world, node)));
-            // Until it is connected again.
+            // Wait for the client to reconnect.
             let pause = 600 + self.rng.below(300);
             sleep(Duration::from_millis(pause)).await;
         }
     }
 
-    /// S2: one clock is ahead. Whom a client reaches changes, and in between nobody asks for minutes.
+    /// S2: one clock is ahead. The reachable nodes change, and the lock is idle for minutes in
+    /// between.
     pub(super) async fn seldom_used_beside_a_far_clock(&mut self) {
         let nodes = self.stage.settings().nodes;
         let minority = nodes - self.stage.settings().quorum;
@@ -112,8 +113,8 @@ impl Scenario<'_> {
         let party = self.enter();
         let others: Vec<usize> = (0..nodes).filter(|node| *node != far).collect();
         for _ in 0..self.rng.between(5, 9) {
-            // A client that is cut off from all others starts counters from the clock that is ahead. One that others
-            // only do not answer knows better.
+            // A client that is cut off from all other nodes starts counters from the clock that is
+            // ahead. If the other nodes merely hang, the client still knows their clocks.
             let alone = self.rng.is(30);
             let away = if alone { others.len() } else { minority };
             let first = self.rng.below(others.len() as u64) as usize;
@@ -137,8 +138,8 @@ impl Scenario<'_> {
         self.set_right(far, ahead);
     }
 
-    /// S2: a client stalls for minutes between reading its clock and writing a command. The answers then say little
-    /// about the clocks of the nodes.
+    /// S2: a client stalls for minutes between reading its clock and writing a command. The replies
+    /// then say little about the clocks of the nodes.
     pub(super) async fn stalls_before_writing(&mut self) {
         let (party, next, nodes) =
             (self.enter_patiently(), self.enter(), self.stage.settings().nodes);
@@ -165,8 +166,8 @@ impl Scenario<'_> {
         self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(party, node)));
     }
 
-    /// S2, R9: one counter of a quorum is ahead, and the token that it gives never reaches the one node that the next
-    /// quorum shares. The hint makes counters agree so well that random faults do not come to this.
+    /// S2, R9: one counter of a quorum is ahead, and its token never reaches the one node that the
+    /// next quorum shares. The hint keeps counters so close that random faults never produce this.
     pub(super) async fn token_that_is_not_written(&mut self) {
         let [late, other] = self.enter_on_two_quorums();
         self.counters_run_ahead(1..2);
@@ -182,7 +183,8 @@ impl Scenario<'_> {
         self.releases(call, guard).await;
     }
 
-    /// S2, R12: the counters of one name are ahead, so a guard of two names has a token that the other has not reached.
+    /// S2, R12: the counters of one name are ahead, so a guard of two names has a token that the
+    /// other has not reached.
     pub(super) async fn one_token_for_two_names(&mut self) {
         let (both, next) = (self.enter(), self.enter());
         let resources = [self.resource, self.resource + 10];
@@ -210,7 +212,8 @@ impl Scenario<'_> {
         self.releases(call, guard).await;
     }
 
-    /// F1: the counters of one quorum are ahead, so a later request gets a low proposal from the other nodes.
+    /// F1: the counters of one quorum are ahead, so a later request gets a low proposal from the
+    /// other nodes.
     pub(super) async fn ticket_from_counters_ahead(&mut self) {
         let (holder, [early, other]) = (self.enter(), self.enter_on_two_quorums());
         let (first, guard) = self.lock(holder, TTL).await;
@@ -226,7 +229,7 @@ impl Scenario<'_> {
         self.note(What::Given(second));
     }
 
-    /// Sets these nodes' counters above every hint, as a client would that saw a clock which is ahead.
+    /// Sets these nodes' counters above every hint, as a client would after seeing a fast clock.
     fn counters_run_ahead(&self, nodes: Range<usize>) {
         let counter = format!("{{{}}}:redlock-fifo:seq", self.name());
         self.stage.sim.with(|world| {
@@ -239,7 +242,8 @@ impl Scenario<'_> {
         });
     }
 
-    /// S2: a vote expires while the token is on its way, and a stranded keep-alive wins the vote again.
+    /// S2: a vote expires while the token is on its way, and a stranded keep-alive wins the vote
+    /// again.
     pub(super) async fn vote_won_again_while_fencing(&mut self) {
         let (holder, [late, other]) = (self.enter(), self.enter_on_two_quorums());
         let (first, guard) = self.lock(holder, TTL).await;
@@ -266,8 +270,8 @@ impl Scenario<'_> {
         join(takes, meanwhile).await;
     }
 
-    /// The clock of a node that was far ahead is right again, and its memory empty: it would keep what it has for
-    /// as long as it was ahead.
+    /// Corrects the clock of a node that was far ahead. The node also restarts empty, because its
+    /// keys would otherwise last longer by `ahead`.
     fn set_right(&self, node: usize, ahead: Ms) {
         self.stage.sim.with(|world| {
             world.servers[node].change(|server| server.step -= ahead as i64 * 1000);
@@ -297,7 +301,8 @@ impl Scenario<'_> {
         })
     }
 
-    /// Replaces the client's connection to [`SHARED`] with one that `detains` its commands, or with a sound one.
+    /// Replaces the client's connection to [`SHARED`] with one that `detains` its commands, or with
+    /// a healthy one.
     async fn detain(&self, party: usize, detains: bool) {
         self.stage.sim.with(|world| {
             world.change_link(party, SHARED, |link| link.blocks_commands = detains);
