@@ -39,7 +39,8 @@ pub enum Kind {
     Rlock,
     Postgres,
     Etcd,
-    /// The two commands of the simplest Redis lock, sent to all nodes. It cannot wait for a held lock.
+    /// The two commands of the simplest Redis lock, sent to all nodes. It cannot wait for a held
+    /// lock.
     Floor,
 }
 
@@ -193,7 +194,8 @@ pub fn redis_client(port: u16) -> Result<redis::Client> {
     Ok(redis::Client::open(url(port).into_connection_info()?.set_tcp_settings(settings))?)
 }
 
-/// Lets `duration` pass, and returns when it began. A thread sleeps, because Tokio's timer would add up to 1 ms.
+/// Lets `duration` pass, and returns when it began. A thread sleeps, because Tokio's timer would
+/// add up to 1 ms.
 async fn work(duration: Duration) -> Instant {
     let began = Instant::now();
     if !duration.is_zero() {

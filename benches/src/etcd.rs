@@ -1,6 +1,8 @@
-//! A client for etcd's lock service. It speaks gRPC over `h2`, because the usual crates need `protoc` to build.
+//! A client for etcd's lock service. It speaks gRPC over `h2`, because the usual crates need
+//! `protoc` to build.
 //!
-//! The few messages are written by hand. Their fields are numbered as in etcd's `rpc.proto` and `v3lock.proto`.
+//! The few messages are written by hand. Their fields are numbered as in etcd's `rpc.proto` and
+//! `v3lock.proto`.
 
 use bytes::Bytes;
 use h2::client::SendRequest;

@@ -1,4 +1,5 @@
-//! Measures redlock-fifo beside other locks, on servers that it starts itself. A run takes about five minutes.
+//! Measures redlock-fifo beside other locks, on servers that it starts itself. A run takes about
+//! five minutes.
 //!
 //! ```text
 //! apt-get install redis-server postgresql etcd-server
@@ -45,7 +46,8 @@ async fn run(names: Vec<String>) -> Result<()> {
     };
     publish(header().await?);
 
-    // A fresh primary with a replica grants no lock for 30 s. That time passes during the other workloads.
+    // A fresh primary with a replica grants no lock for 30 s. That time passes during the other
+    // workloads.
     let pairs = is_wanted("failover").then(|| [Pair::start(), Pair::start()]);
     let mut chart = None;
     if is_wanted("free") {

@@ -1,7 +1,9 @@
-//! A TCP relay that stands for a network: bytes leave it a fixed delay after they entered, in both directions.
+//! A TCP relay that stands for a network: bytes leave it a fixed delay after they entered, in both
+//! directions.
 //!
-//! Tokio's timers count whole milliseconds, so each relay is a thread that waits in `poll`, which takes nanoseconds.
-//! A thread wakes up to 0.1 ms late. The relay shortens its waits until half of the deliveries are early.
+//! Tokio's timers count whole milliseconds, so each relay is a thread that waits in `poll`, which
+//! takes nanoseconds. A thread wakes up to 0.1 ms late. The relay shortens its waits until half of
+//! the deliveries are early.
 
 use std::{
     collections::VecDeque,
@@ -48,7 +50,8 @@ impl Relay {
         relay
     }
 
-    /// Closes all connections and sends new ones to `port`, like the address of a managed primary in a failover.
+    /// Closes all connections and sends new ones to `port`, like the address of a managed primary
+    /// in a failover.
     pub fn point_to(&self, port: u16) {
         self.target.store(port, Ordering::SeqCst);
         // A connection wakes the thread.

@@ -179,7 +179,8 @@ async fn etcd(members: usize, network: Network) -> Result<Vec<Node>> {
     Ok(nodes)
 }
 
-/// A server under a shell. The shell stops it and removes its directory when this program ends, however it ends.
+/// A server under a shell. The shell stops it and removes its directory when this program ends,
+/// however it ends.
 struct Daemon {
     shell: Child,
     pid: String,

@@ -312,7 +312,8 @@ pub async fn failover([planned, crashing]: [Pair; 2]) -> Result<String> {
     Ok(section("A failover", &about, "lock | event | longest gap", &rows))
 }
 
-/// The longest time without an acquisition, from `fault` until the lock has worked again for a while.
+/// The longest time without an acquisition, from `fault` until the lock has worked again for a
+/// while.
 async fn gap(
     kind: Kind,
     ports: Vec<u16>,
@@ -354,14 +355,16 @@ async fn start(kinds: &[Kind], nodes: usize, network: Network) -> Result<Vec<Sub
     Ok(subjects)
 }
 
-/// A client that has held lock 0 once. Some clients connect or load their scripts only at first use.
+/// A client that has held lock 0 once. Some clients connect or load their scripts only at first
+/// use.
 async fn warm_client(kind: Kind, ports: Vec<u16>) -> Result<Arc<Client>> {
     let client = Client::connect(kind, ports).await?;
     client.cycle(0, Duration::ZERO).await?.released?;
     Ok(Arc::new(client))
 }
 
-/// Runs a subject's turn as a task, so that an error, a panic or a hang costs only that subject's figure.
+/// Runs a subject's turn as a task, so that an error, a panic or a hang costs only that subject's
+/// figure.
 async fn guarded<T: Send + 'static>(
     kind: Kind,
     limit: Duration,

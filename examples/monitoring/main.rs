@@ -1,8 +1,8 @@
 //! Keeps locks of all three kinds busy and serves their metrics, until you stop it.
 //!
-//! `cargo run -p monitoring` runs on three nodes in memory, or on the servers in `REDIS_URLS`. It listens on
-//! `METRICS_ADDRESS`, which defaults to `127.0.0.1:9464`. To scrape it and evaluate the alerts, run
-//! `prometheus --config.file examples/monitoring/prometheus.yml`.
+//! `cargo run -p monitoring` runs on three nodes in memory, or on the servers in `REDIS_URLS`. It
+//! listens on `METRICS_ADDRESS`, which defaults to `127.0.0.1:9464`. To scrape it and evaluate the
+//! alerts, run `prometheus --config.file examples/monitoring/prometheus.yml`.
 
 use std::{env, error::Error, time::Duration};
 

@@ -1,8 +1,8 @@
 //! Five callers queue for one lock. Ann works for four times the ttl, and Cleo hangs up.
 //!
-//! `cargo run -p quickstart` runs on three nodes in memory. On servers of yours:
+//! `cargo run -p quickstart` runs on three nodes in memory. To use your own servers, run
 //! `REDIS_URLS=redis://a,redis://b,redis://c cargo run -p quickstart`.
-#![allow(clippy::disallowed_methods)] // The library itself takes the time from one place only.
+#![allow(clippy::disallowed_methods)] // The rule on clocks applies only to the library.
 
 use std::{env, sync::LazyLock, time::Duration};
 
@@ -26,7 +26,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         ("Dan", 200, 10_000),
         ("Eve", 200, 10_000),
     ] {
-        // This returns once the place is recorded: later callers are served later.
+        // `enqueue` returns once the place is recorded, so later callers are served later.
         let ticket = redlock.lock("quickstart", TTL).enqueue().await?;
         log(who, &format!("in the queue, {} waiting ahead", ticket.position()));
         callers.push(tokio::spawn(call(who, ticket, ms(work), ms(hang_up))));
@@ -47,7 +47,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Waits for the turn, works and releases; leaves the queue after `hang_up`. Tells when it was served.
+/// Waits for the lock, works and releases, or leaves the queue after `hang_up`. Returns when the
+/// caller was served, if it was.
 async fn call(
     who: &'static str,
     mut ticket: Ticket,

@@ -17,7 +17,8 @@ fn set_balance(database: &Connection, guard: &LockGuard, id: i64, balance: i64) 
     Ok(database.execute(sql, (token, id, balance))? == 1)
 }
 
-/// The first holder reads, and then misses its renewals. It tries to write before and after the next holder does.
+/// The first holder reads, and then misses its renewals. It tries to write before and after the
+/// next holder does.
 pub(crate) async fn demo(redlock: &redlock_fifo::FifoRedlock) -> crate::Outcome {
     let database = Connection::open_in_memory()?;
     database.execute_batch(

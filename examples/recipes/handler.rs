@@ -37,7 +37,8 @@ async fn charge(bank: Bank, invoice: u64, _fencing_token: u64) {
     bank.lock().await.push(invoice);
 }
 
-/// The bank is slow. Two callers hang up, a third is served, and the work of a fourth loses its lease.
+/// The bank is slow. Two callers hang up, a third is served, and the work of a fourth loses its
+/// lease.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     use crate::{http, until_waiting};
 

@@ -1,6 +1,7 @@
 //! A leader that finishes its step on SIGTERM, and followers that know its address.
 //!
-//! With `REDIS_URLS`, `cargo run -p recipes -- leader ADDRESS` runs one candidate. Each step waits for Enter.
+//! With `REDIS_URLS`, `cargo run -p recipes -- leader ADDRESS` runs one candidate. Each step waits
+//! for Enter.
 
 use std::{error::Error, time::Duration};
 

@@ -1,9 +1,10 @@
 //! The recipes of the manual, as programs that assert their outcome.
 //!
-//! `cargo run -p recipes -- NAME` runs one recipe, and `all` runs them all. The nodes are in memory unless
-//! you set `REDIS_URLS=redis://a,redis://b,redis://c`.
+//! `cargo run -p recipes -- NAME` runs one recipe, and `all` runs them all. The nodes are in memory
+//! unless you set `REDIS_URLS=redis://a,redis://b,redis://c`.
 //!
-//! Each file starts with the code that `src/docs/recipes.md` shows. The function `demo` after it runs that code.
+//! Each file starts with the code that `src/docs/recipes.md` shows. The function `demo` after it
+//! runs that code.
 
 mod deploy_queue;
 mod fencing;

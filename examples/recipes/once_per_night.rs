@@ -1,4 +1,5 @@
-//! Runs a job once per night, however many replicas start it and however far apart their clocks are.
+//! Runs a job once per night, however many replicas start it and however far apart their clocks
+//! are.
 
 use std::{collections::HashMap, time::Duration};
 

@@ -49,7 +49,8 @@ async fn fulfil(redlock: &FifoRedlock, id: u64) -> Result<(), Error> {
     vendor.acquire(TTL).run(|_| async { println!("shipped order {id}") }).await
 }
 
-/// SIGTERM arrives while one request is halfway through its work, and another waits for the same order.
+/// SIGTERM arrives while one request is halfway through its work, and another waits for the same
+/// order.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     use crate::{http, until_waiting};
 

@@ -54,7 +54,7 @@ async fn next(holders: &mut Holders) -> Vec<RequestInfo> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_tells_of_each_change_and_outlasts_an_outage() {
+async fn a_watch_reports_each_change_and_outlasts_an_outage() {
     let cluster = MemoryCluster::new(3);
     let (redlock, follower) = (client(&cluster).await, client(&cluster).await);
     let mut leaders = follower.admin().watch("r");

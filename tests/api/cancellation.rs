@@ -1,5 +1,5 @@
-//! Futures dropped at their first, second, … poll, whatever the nodes do meanwhile: nothing is left
-//! behind, and the next caller has the lock.
+//! Drops futures at their first, second, … poll, under each node fault. Nothing may be left behind,
+//! and the next caller must get the lock.
 
 use std::{task::Poll, time::Duration};
 
@@ -57,12 +57,12 @@ impl NodeFault {
         }
     }
 
-    /// Whether a quorum can be had meanwhile.
+    /// Whether a quorum stays reachable during this fault.
     fn spares_a_quorum(self) -> bool {
         self != Self::AllHang
     }
 
-    /// How long the next caller may have to wait for what was dropped to be gone.
+    /// How long the next caller may have to wait for the cleanup after a drop.
     fn delay(self) -> Duration {
         match self {
             Self::None => Duration::ZERO,
@@ -87,7 +87,7 @@ impl Scene {
         Self { client: client.expect("memory nodes"), next: next.expect("memory nodes"), cluster }
     }
 
-    /// The lock is to be had by the next caller; nothing is left when all is over.
+    /// Asserts that the next caller gets the lock, and that nothing is left afterwards.
     async fn finish(self, fault: NodeFault, case: &str) {
         if !fault.spares_a_quorum() {
             fault.heal(&self.cluster);
@@ -107,8 +107,8 @@ impl Scene {
     }
 }
 
-/// Polls a future so often, each time once something has woken it, and then drops it. What it came to,
-/// if it did.
+/// Polls a future up to `polls` times, once per wake-up, and then drops it. Returns its output if
+/// it completed.
 async fn poll_and_drop<F: Future>(polls: usize, future: F) -> Option<F::Output> {
     let mut task = tokio_test::task::spawn(future);
     for poll in 1..=polls {
@@ -125,8 +125,8 @@ async fn poll_and_drop<F: Future>(polls: usize, future: F) -> Option<F::Output> 
     None
 }
 
-/// Drops what `act` does at each of its polls, under each fault. `prepare` comes before that, and
-/// `after` has what it made.
+/// Drops the future of `act` at each of its polls, under each fault. `prepare` runs first, and
+/// `after` receives the results of both.
 async fn sweep<P, T>(
     prepare: impl AsyncFn(&Scene) -> P,
     act: impl AsyncFn(&Scene, &mut P) -> T,
@@ -138,7 +138,7 @@ async fn sweep<P, T>(
             let case = format!("{fault:?}, dropped after {polls} polls");
             let scene = Scene::new().await;
             let mut prepared = prepare(&scene).await;
-            // The votes beyond the quorum come in as well.
+            // Let the votes beyond the quorum arrive as well.
             settle().await;
             fault.befall(&scene.cluster);
             let outcome = poll_and_drop(polls, act(&scene, &mut prepared)).await;
@@ -265,7 +265,7 @@ async fn acquire_then_the_ticket() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_called_again_has_kept_the_place() {
+async fn acquire_called_again_keeps_the_place() {
     for fault in [NodeFault::None, NodeFault::OneIsSlow, NodeFault::OneHangs] {
         for polls in 1..=MOST_POLLS {
             let scene = Scene::new().await;
@@ -347,7 +347,7 @@ async fn acquire_of_a_semaphore() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c4_several_locks_of_which_nobody_polls_for_the_last_block_nobody() {
+async fn c4_an_unpolled_lock_all_that_waits_for_its_last_name_blocks_nobody() {
     for polled in [0, 30] {
         let scene = Scene::new().await;
         let held = scene.next.lock("r", TTL).await.unwrap();
@@ -359,7 +359,7 @@ async fn c4_several_locks_of_which_nobody_polls_for_the_last_block_nobody() {
         assert!(start.elapsed() <= EPHEMERAL, "{:?}", start.elapsed());
         let behind = scene.next.lock("q", TTL).enqueue().await.unwrap();
         drop((guard, held));
-        // It is first again.
+        // The `lock_all` call is first in the queue again.
         drop(all.await.unwrap());
         drop(behind);
         scene.finish(NodeFault::None, "polled again").await;
@@ -416,7 +416,7 @@ async fn run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_called_again_waits_for_the_same() {
+async fn shutdown_called_again_waits_for_the_same_work() {
     for polls in 1..=3 {
         let scene = Scene::new().await;
         drop(hold(&scene).await);

@@ -1,4 +1,4 @@
-//! What the caller is told: every cause has an error of its own, and none of them looks like "locked".
+//! The errors that a caller sees: each cause has its own, and none of them looks like "locked".
 
 use futures::FutureExt;
 use redlock_fifo::ErrorKind;
@@ -9,7 +9,7 @@ use std::{pin::pin, time::Duration};
 use crate::rig::{Outcome, TIMEOUT, TTL, millis, secs, settle, with_defaults};
 
 #[tokio::test(start_paused = true)]
-async fn the_set_patience_ends_after_so_many_polls() {
+async fn a_wait_times_out_after_the_configured_number_of_polls() {
     let cluster = MemoryCluster::new(3);
     let client = FifoRedlock::builder()
         .memory(&cluster)
@@ -30,7 +30,7 @@ async fn the_set_patience_ends_after_so_many_polls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_is_said_to_be_full() {
+async fn a_full_queue_is_reported_as_full() {
     let cluster = MemoryCluster::new(3);
     let client =
         FifoRedlock::builder().memory(&cluster).fifo_queue_length(2).connect().await.unwrap();

@@ -1,5 +1,5 @@
-//! The natural ways to write work under a lock. Each must compile in a spawned task and in an axum handler, whose futures
-//! have to be `Send`; that is where closures that borrow used to fail.
+//! The natural ways to write work under a lock. Each must compile in a spawned task and in an axum
+//! handler. Both need `Send` futures, which is hard for closures that borrow.
 
 use std::{io, sync::Arc};
 

@@ -33,7 +33,8 @@ async fn a_handoff_is_one_call_per_node_with_no_extension_after_it() {
     }
 }
 
-/// The pushes of a handoff arrive one after another. The first must not start a poll, however long the wait has been.
+/// The pushes of a handoff arrive one after another. The first must not start a poll, however long
+/// the wait has been.
 #[tokio::test(start_paused = true)]
 async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
     let cluster = nodes(&[2, 4, 6]);
@@ -42,7 +43,7 @@ async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
     let head = redlock.lock("r", TTL).enqueue().await.expect("room");
     let mut waiter = redlock.lock("r", TTL).enqueue().await.expect("room");
     drop(head);
-    // Longer than the poll interval of a first waiter, which this one does not know that it has become.
+    // Longer than the first waiter's poll interval. This waiter does not know that it is first.
     sleep(secs(1)).await;
     let calls = || cluster.nodes().map(|node| node.calls()).sum::<u64>();
     let before = calls();
@@ -59,11 +60,11 @@ fn set_latencies(cluster: &MemoryCluster, slow: u32) {
     }
 }
 
-/// How long a request takes that meets a release: the nodes in `asked` are slow for the one, those in
-/// `told` for the other, and `delay` lies between them, the release first if `release_first`.
+/// How long a request takes when it races with a release. The nodes in `asked` are slow for the
+/// request, and those in `told` for the release. The two start `delay` apart.
 async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Duration {
     let cluster = MemoryCluster::new(3);
-    // Nobody polls or keeps alive within the time that matters: only a push can tell in time.
+    // No poll or keep-alive is due during the test, so only a push can notify the waiter in time.
     let client = async || {
         let builder = FifoRedlock::builder().memory(&cluster);
         let builder = builder.fifo_retry_delay(TTL).fifo_ephemeral_ttl(TTL);
@@ -96,7 +97,7 @@ async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Du
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_meets_a_release_is_told_of_its_turn() {
+async fn a_request_that_races_with_a_release_is_notified_of_its_turn() {
     for asked in 0..8 {
         for told in 0..8 {
             for millis in [0, 1, 3, 4] {
@@ -134,7 +135,7 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
     }
 }
 
-/// A handoff of `r` from one client to another.
+/// Hands `r` from one client to another, and returns the new guard.
 async fn handed_over(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
     let (one, two) = (client(cluster).await, client(cluster).await);
     let held = one.lock("r", ttl).await.unwrap();
@@ -144,7 +145,7 @@ async fn handed_over(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
     next.acquire().await.unwrap()
 }
 
-/// A deletion on one node is the like of its restart.
+/// A deletion on one node has the same effect as a restart of that node.
 #[tokio::test(start_paused = true)]
 async fn s1_a_deletion_on_one_node_after_a_handoff_lets_no_waiter_in() {
     for ttl in [TTL, GRACE] {
@@ -195,7 +196,7 @@ async fn l5_a_lease_that_was_handed_over_survives_a_restart_of_any_node_at_any_t
     }
 }
 
-/// Requests that come every so often, equally near to all nodes, and give up soon.
+/// Starts a request at each interval. The requests are equally near all nodes and give up soon.
 fn newcomers(cluster: &MemoryCluster, latencies: [u64; 3], every: Duration) -> JoinHandle<()> {
     let cluster = cluster.clone();
     tokio::spawn(async move {
@@ -215,7 +216,7 @@ fn newcomers(cluster: &MemoryCluster, latencies: [u64; 3], every: Duration) -> J
 
 /// The token is written to nodes that are near and far, while newcomers raise the counters.
 #[tokio::test(start_paused = true)]
-async fn l3_a_handoff_does_not_chase_the_numbers_of_newcomers() {
+async fn l3_a_handoff_does_not_chase_the_tickets_of_newcomers() {
     let latencies = [11, 43, 101];
     for every in [7, 20] {
         for phase in [0, 3] {

@@ -5,16 +5,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// From top to bottom. The modules of one line do not import each other, except in the line of `client`.
+/// The layers, from top to bottom. Modules in one layer do not import each other, except in the
+/// layer of `client`.
 const LAYERS: &[&[&str]] = &[
-    // A client names the operators' calls, and they name the client.
+    // `client` and `admin` import each other.
     &["admin", "client"],
     &["lock"],
     &["driver", "testing"],
     &["node"],
     &["health", "settings", "telemetry"],
     &["runtime"],
-    // The core: it names no node, no clock, no telemetry, and nothing of tokio's.
+    // The core imports no node, no clock, no telemetry, and nothing from tokio.
     &["proto"],
     &["error"],
 ];
@@ -106,7 +107,7 @@ fn only_the_nodes_name_the_redis_crate() {
     }
 }
 
-/// The core decides, and does nothing: it can be run without a runtime.
+/// The core only makes decisions, so it runs without a runtime.
 #[test]
 fn the_core_waits_for_nothing_locks_nothing_and_reads_no_clock() {
     let core = ["proto/", "settings.rs"];

@@ -1,4 +1,4 @@
-//! A lease: how long it is trusted, how it is extended, and how it ends.
+//! A lease: how long it is valid, how it is extended, and how it ends.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::rig::{
 };
 
 #[tokio::test(start_paused = true)]
-async fn s3_lost_is_said_before_any_node_gives_the_lease_away() {
+async fn s3_a_loss_is_reported_before_any_node_gives_the_lease_away() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let ttl = millis(300);
@@ -30,7 +30,7 @@ async fn s3_lost_is_said_before_any_node_gives_the_lease_away() {
     assert_eq!(guard.lost().await, LeaseLost::Expired);
 }
 
-/// Returns as soon as node 0 has renewed `name`, and so before the client has the answer.
+/// Returns as soon as node 0 has renewed `name`, before the client receives the reply.
 async fn until_renewed(cluster: &MemoryCluster, name: &str) {
     let mut left = cluster.node(0).ttl(name);
     loop {
@@ -43,21 +43,21 @@ async fn until_renewed(cluster: &MemoryCluster, name: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s3_an_answer_that_is_read_after_a_stall_revives_no_lease() {
+async fn s3_a_reply_that_is_read_after_a_stall_revives_no_lease() {
     let cluster = nodes(&[50; 3]);
     let guards = held(&client(&cluster).await, 200, 10_000).await;
     sleep(TTL).await;
     until_renewed(&cluster, "l0").await;
-    // The earlier votes expire while the answers wait to be read.
+    // The earlier votes expire while the replies wait to be read.
     tokio::time::advance(TTL * 3 / 4).await;
     sleep(millis(200)).await;
     assert!(!guards[0].is_held());
 }
 
-/// Keys that are deleted by hand void S1 until the holder is told: then it must be told.
+/// Deleting keys by hand voids S1 until the holder notices. From then on, the lease must stay lost.
 #[tokio::test(start_paused = true)]
 async fn s1_a_lease_whose_quorum_is_gone_does_not_come_back() {
-    // Each node's answer comes by itself, and the first ones while the others are still believed in.
+    // The replies arrive one by one, the first while the other nodes' votes still count.
     for lags in [[0, 0, 0], [0, 20, 40], [40, 0, 20], [20, 40, 0]] {
         let cluster = MemoryCluster::new(3);
         let (first, second) = (client(&cluster).await, client(&cluster).await);
@@ -74,9 +74,10 @@ async fn s1_a_lease_whose_quorum_is_gone_does_not_come_back() {
     }
 }
 
-/// A key that is deleted on a running node is another matter: then somebody else may get the vote at once.
+/// Unlike a restarted node, a running node whose key is deleted may vote for another client at
+/// once.
 #[tokio::test(start_paused = true)]
-async fn s1_a_vote_that_a_running_node_lost_counts_no_more() {
+async fn s1_a_vote_that_a_running_node_lost_no_longer_counts() {
     let cluster = MemoryCluster::new(3);
     sleep(10 * TTL).await;
     let redlock = client(&cluster).await;
@@ -118,7 +119,8 @@ async fn a_lease_that_is_revoked_node_by_node_names_that_cause() {
             let taken = tokio::spawn(async move { operator.admin().revoke("r", &id, how).await });
             settle().await;
             lengthen(&cluster, Duration::ZERO);
-            // A holder that learns of it early releases the other nodes before the operator reaches them.
+            // A holder that notices early releases the other nodes before the operator reaches
+            // them.
             let taken = taken.await.unwrap().unwrap();
             assert!(taken || latencies[1] > 0 && !guard.is_held(), "{taken:?}");
             let lost = timeout(ttl, guard.lost()).await;
@@ -128,7 +130,7 @@ async fn a_lease_that_is_revoked_node_by_node_names_that_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s5_a_ttl_above_the_grace_is_kept_by_the_nodes_and_trusted_for_a_grace_at_a_time() {
+async fn s5_a_ttl_above_the_grace_is_stored_in_full_but_valid_for_one_grace_at_a_time() {
     let ttl = 10 * GRACE;
     for auto_extend in [true, false] {
         let cluster = nodes(&[2; 3]);
@@ -141,7 +143,8 @@ async fn s5_a_ttl_above_the_grace_is_kept_by_the_nodes_and_trusted_for_a_grace_a
             assert!((GRACE / 2..GRACE).contains(&guard.remaining()), "{:?}", guard.remaining());
             sleep(secs(7)).await;
         }
-        // A majority forgets while the holder is cut off. The next holder must not overlap with it.
+        // A majority could restart while the holder is cut off, so the lease must end within a
+        // grace.
         cluster.nodes().for_each(|node| node.stop());
         let cut_off = Instant::now();
         assert_eq!(guard.lost().await, LeaseLost::Expired);
@@ -177,7 +180,7 @@ async fn an_extension_that_is_dropped_after_its_first_poll_is_carried_out() {
     assert!(guard.remaining() > secs(15), "{:?}", guard.remaining());
 }
 
-/// Where a node without the vote is repaired in between.
+/// A node that lacks the vote is repaired during the extension.
 #[tokio::test(start_paused = true)]
 async fn an_extension_gives_what_was_asked_for() {
     for (drift, auto_extend, far) in [
@@ -241,14 +244,14 @@ async fn l6_a_short_extension_costs_no_lease_that_is_renewed() {
     guard.extend(millis(100)).await.unwrap();
     let mut lost = guard.lost();
     assert!(timeout(millis(60_000), &mut lost).await.is_err(), "it is lost");
-    // It may be polled again when it has completed.
+    // The future may be polled again after it has completed.
     guard.release().await.unwrap();
     assert_eq!((&mut lost).await, LeaseLost::Released);
     assert_eq!(lost.await, LeaseLost::Released);
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_no_quorum_never_names_as_many_answers_as_are_needed() {
+async fn l6_a_no_quorum_error_never_reports_a_quorum_of_replies() {
     for nodes in [3, 5, 7] {
         let cluster = MemoryCluster::new(nodes);
         let redlock = with_defaults(&cluster).await;
@@ -291,9 +294,9 @@ async fn c3_a_release_that_arrives_after_the_lease_has_run_out_is_no_loss() {
     }
 }
 
-/// One node never voted, and another has just forgotten its vote, which counts all the same.
+/// One node never voted. Another has just lost its vote in a restart, but that vote still counts.
 #[tokio::test(start_paused = true)]
-async fn l5_a_release_does_not_say_lost_of_a_lease_that_stood() {
+async fn l5_releasing_a_valid_lease_reports_no_loss() {
     for after in (3300..3500).chain(4000..4200).step_by(25) {
         let cluster = nodes(&[1; 3]);
         sleep(secs(60)).await;
@@ -366,9 +369,9 @@ async fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
     cluster.node(0).delete("pants");
     cluster.node(1).delete("pants");
     guard.verify().await.unwrap();
-    // A minority is put right; a majority is not.
+    // The client repairs a minority, but not a majority.
     settle().await;
-    // Nor by what is still under way for the minority.
+    // Let the minority's repair finish, so that it cannot restore a key deleted below.
     sleep(millis(500)).await;
     (0..3).for_each(|node| cluster.node(node).delete("pants"));
     assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
@@ -376,7 +379,7 @@ async fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_quorum_nobody_can_tell_and_the_lease_lives_on() {
+async fn without_a_quorum_the_outcome_is_unknown_and_the_lease_lives_on() {
     let cluster = MemoryCluster::new(3);
     let client = with_defaults(&cluster).await;
     let ttl = Duration::from_secs(3);

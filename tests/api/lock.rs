@@ -54,7 +54,8 @@ async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_wait
     }
 }
 
-/// As after a freeze in which a middlebox forgot the connections: the first calls go unanswered.
+/// The first calls get no reply, as after a freeze during which a middlebox dropped the
+/// connections.
 #[tokio::test(start_paused = true)]
 async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
     for down in [false, true] {
@@ -104,14 +105,14 @@ async fn l3_split_votes_resolve_without_a_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_hang_cost_no_more_than_the_patience() {
+async fn hung_nodes_cost_no_more_than_the_timeout() {
     let cluster = MemoryCluster::new(3);
     let client = with_defaults(&cluster).await;
     cluster.nodes().for_each(|node| node.pause());
     let patience = millis(100);
     let start = Instant::now();
     let outcome = client.lock("r", TTL).wait_timeout(patience).await;
-    // They may have been about to answer.
+    // The nodes may have been about to reply, so the error does not blame them.
     assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
     assert_eq!(start.elapsed(), patience);
     let outcome = client.lock("other", TTL).wait_timeout(TTL).await;
@@ -119,7 +120,7 @@ async fn nodes_that_hang_cost_no_more_than_the_patience() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_question_that_is_under_way_when_the_patience_ends_is_no_failure() {
+async fn a_request_in_flight_at_the_timeout_is_not_a_node_failure() {
     let cluster = MemoryCluster::new(3);
     let client = with_defaults(&cluster).await;
     let _held = client.lock("r", TTL).await.unwrap();
@@ -150,18 +151,18 @@ async fn a_node_that_was_not_waited_for_is_no_failure() {
     assert_eq!(failed, ["redis://memory-0:6379/0", "redis://memory-1:6379/0"]);
 }
 
-/// Python's settings count polls, which may be shorter than the way to the nodes.
+/// The Python-style settings count polls, which may add up to less than a round trip.
 #[tokio::test(start_paused = true)]
-async fn a_set_patience_below_the_round_trip_ends_no_round() {
+async fn a_timeout_below_the_round_trip_aborts_no_round() {
     for (pause, latency) in [(1, 2), (2, 30), (60, 70), (90, 70), (150, 70)] {
         let cluster = nodes(&[latency; 3]);
-        // Their counters differ: the token is written before the guard is out, which is another round.
+        // The counters differ, so writing the token takes another round before the guard exists.
         cluster.node(1).step_clock(0.5);
         let builder = FifoRedlock::builder().memory(&cluster);
         let builder = builder.retry_delay(millis(pause));
         let builder = builder.fifo_retry_count(1).fifo_retry_delay(millis(0));
         let client = builder.connect().await.expect("memory nodes");
-        // More than are asked for at once.
+        // These are more requests than the client sends at once.
         let locks = (0..100).map(|n| client.lock(format!("l{n}"), TTL).into_future());
         let guards = join_all(locks).await;
         let refused = guards.iter().find_map(|guard| guard.as_ref().err());
@@ -173,9 +174,10 @@ async fn a_set_patience_below_the_round_trip_ends_no_round() {
     }
 }
 
-/// The clocks are not what they were taken for, so the first call comes too late by them and is sent again.
+/// The client's estimate of the nodes' clocks is wrong, so the first call misses its deadline and
+/// is sent again.
 #[tokio::test(start_paused = true)]
-async fn a_set_patience_below_the_round_trip_ends_no_call_that_is_sent_again() {
+async fn a_timeout_below_the_round_trip_aborts_no_resent_call() {
     let cluster = nodes(&[300; 3]);
     let builder = FifoRedlock::builder().memory(&cluster);
     let builder = builder.fifo_retry_count(1).retry_delay(millis(10));
@@ -188,7 +190,7 @@ async fn a_set_patience_below_the_round_trip_ends_no_call_that_is_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l1_who_gives_up_when_answers_are_overdue_is_told_that_no_node_answered() {
+async fn l1_a_timeout_with_overdue_replies_reports_that_no_node_replied() {
     for patience in [501, 700, 2000] {
         let cluster = MemoryCluster::new(3);
         let redlock = with_defaults(&cluster).await;
@@ -206,7 +208,7 @@ async fn l1_who_gives_up_when_answers_are_overdue_is_told_that_no_node_answered(
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_quorum_says_how_many_have_answered() {
+async fn no_quorum_says_how_many_nodes_replied() {
     let cluster = MemoryCluster::new(3);
     sleep(millis(60_000)).await;
     let one = with_defaults(&cluster).await;
@@ -228,9 +230,9 @@ async fn no_quorum_says_how_many_have_answered() {
     }
 }
 
-/// The way is so long for the ttl that no command about the lease is ever answered in time.
+/// The round trip is so long, relative to the ttl, that no reply about the lease arrives in time.
 #[tokio::test(start_paused = true)]
-async fn l1_a_grant_that_cannot_be_made_whole_ends_every_call() {
+async fn l1_every_call_ends_even_if_its_grant_cannot_be_completed() {
     for latencies in [[25, 60, 15], [25, 40, 45], [20, 30, 50], [30, 30, 30]] {
         for ttl in [100, 120, 135].map(millis) {
             let cluster = nodes(&latencies);
@@ -250,7 +252,7 @@ async fn l1_a_grant_that_cannot_be_made_whole_ends_every_call() {
     }
 }
 
-/// More requests than may be in flight, with a patience of two polls.
+/// Sends more requests than may be in flight, with a timeout of two polls.
 #[tokio::test(start_paused = true)]
 async fn l1_none_of_a_burst_on_free_locks_is_refused() {
     let builder = FifoRedlock::builder().memory(&nodes(&[400; 3])).fifo_retry_count(2);
@@ -268,7 +270,7 @@ async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
     let (released, dropped) = (brief("shorts").await.unwrap(), brief("trousers").await.unwrap());
     let shorts = other.lock("shorts", TTL).await.unwrap();
     let trousers = other.lock("trousers", TTL).await.unwrap();
-    // A node that had it not yet is asked again in the background.
+    // A node that has not voted yet gets another request in the background.
     settle().await;
     let held = [values(&cluster, "shorts"), values(&cluster, "trousers")];
 

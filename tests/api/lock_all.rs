@@ -9,12 +9,12 @@ use crate::rig::{
     Outcome, RawKeys, TTL, assert_invalid, client, millis, nodes, secs, settle, with_defaults,
 };
 
-/// The calls to one node while `count` names are waited for, and while they are held. The last name is taken at first.
+/// Counts the calls to one node while the client waits for `count` names, and while it holds them.
 async fn calls_for(count: usize) -> [u64; 2] {
     let cluster = nodes(&[2; 3]);
     let redlock = client(&cluster).await;
     let names: Vec<_> = (0..count).map(|name| format!("r{name:03}")).collect();
-    // Each name is free a little later than the one before it, so none is had together with another.
+    // Each name becomes free a little after the previous one, so no two are acquired together.
     for (name, place) in names.iter().zip(1..) {
         cluster.nodes().for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
     }
@@ -32,7 +32,7 @@ async fn the_calls_grow_linearly_with_the_names() {
     assert!(many[0] <= 10 * few[0] && many[1] <= 10 * few[1], "{few:?}, then {many:?}");
 }
 
-/// As in a `select!` loop whose other arm takes 7 s.
+/// The caller is polled as in a `select!` loop whose other arm takes 7 s.
 #[tokio::test(start_paused = true)]
 async fn f6_c4_a_caller_that_is_seldom_polled_keeps_its_place() {
     let cluster = nodes(&[1; 3]);
@@ -50,7 +50,7 @@ async fn f6_c4_a_caller_that_is_seldom_polled_keeps_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_sent_if_one_of_many_names_cannot_be_had() {
+async fn nothing_is_sent_if_one_of_many_names_is_refused() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let names = (0..40).map(|name| name.to_string()).chain([String::new()]);
@@ -60,9 +60,10 @@ async fn nothing_is_sent_if_one_of_many_names_cannot_be_had() {
     assert!(cluster.node(0).used().is_empty());
 }
 
-/// The first name is deleted while the call waits for the second, which is taken again as soon as the call lets go.
+/// The first name is deleted while the call waits for the second. Another client retakes the second
+/// name as soon as the call releases it.
 #[tokio::test(start_paused = true)]
-async fn l1_a_call_that_has_to_start_again_and_again_ends_with_its_patience() {
+async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
     let cluster = nodes(&[2; 3]);
     let (redlock, other) = (with_defaults(&cluster).await, client(&cluster).await);
     let mut held = other.lock("b", TTL).await.unwrap();
@@ -97,7 +98,7 @@ async fn f6_a_call_keeps_its_leases_if_the_node_hangs_while_it_raises_its_token(
     sleep(secs(1)).await;
     let later = tokio::spawn(other.lock("a", TTL));
     sleep(secs(1)).await;
-    // The handoff of "b" arrives with the release's answer, and the raise is sent then.
+    // The handoff of "b" arrives with the reply to the release. The call then raises its token.
     held.release().await.unwrap();
     cluster.node(0).pause();
     sleep(millis(600)).await;
@@ -141,7 +142,7 @@ async fn a_try_that_was_slow_does_not_keep_its_names_for_a_second_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_locks_are_had_and_released_together() {
+async fn several_locks_are_acquired_and_released_together() {
     let cluster = MemoryCluster::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let guard = client.lock_all(["b", "a", "b"], TTL).await.unwrap();
@@ -197,7 +198,7 @@ async fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c5_whoever_gives_up_waiting_for_several_locks_leaves_none_behind() {
+async fn c5_a_caller_that_gives_up_on_several_locks_leaves_none_behind() {
     let cluster = MemoryCluster::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let held = other.lock("b", TTL).await.unwrap();

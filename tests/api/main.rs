@@ -1,6 +1,6 @@
 //! The public API, a file per feature, on memory nodes: no server is needed, and time is virtual.
 
-// A test may fail by panicking, and measures the time that the code under test must not read.
+// Tests may panic and read the clock, unlike the code under test.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod admin;

@@ -1,4 +1,5 @@
-//! The manual reads the same in the repository and in rustdoc, and its recipes match their programs.
+//! The manual reads the same in the repository and in rustdoc, and its recipes match their
+//! programs.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! What memory nodes promise besides being nodes: failing to connect, and restarts.
+//! How memory nodes simulate failed connections and restarts.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn a_client_needs_a_quorum_to_begin_with() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_ends_what_was_under_way() {
+async fn a_restart_fails_the_calls_in_flight() {
     let cluster = MemoryCluster::new(3);
     let builder = FifoRedlock::builder().memory(&cluster);
     let builder = builder.restart_grace(Duration::ZERO);

@@ -1,4 +1,4 @@
-//! The metrics: what a recorder gets, each compared with the page that lists them.
+//! The metrics that a recorder receives, checked against the page that lists them.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -106,7 +106,7 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
 
 /// Otherwise an alert on an increase would miss the first event.
 #[tokio::test(start_paused = true)]
-async fn what_has_not_happened_yet_is_there_as_zero() {
+async fn counters_are_exported_as_zero_before_their_first_event() {
     let ledger = Arc::new(Ledger::default());
     let recorded = Recorded(ledger.clone());
     let _recorder = set_default_local_recorder(&recorded);
@@ -216,7 +216,7 @@ async fn split_votes_are_counted() {
     let client = async || with_defaults(&cluster).await;
     let (one, two) = (client().await, client().await);
     let slow = |place, millis| cluster.node(place).set_latency(Duration::from_millis(millis));
-    // Each is first on one node.
+    // Each client reaches a different node first.
     let first = tokio::spawn({
         slow(0, 2);
         slow(1, 20);

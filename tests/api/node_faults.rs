@@ -26,7 +26,7 @@ async fn l4_a_hung_or_dead_minority_costs_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s4_what_a_hung_node_was_asked_does_nothing_when_it_wakes() {
+async fn s4_a_request_to_a_hung_node_has_no_effect_when_the_node_wakes() {
     let cluster = MemoryCluster::new(3);
     let (one, two) = (client(&cluster).await, client(&cluster).await);
     cluster.node(0).pause();
@@ -41,9 +41,9 @@ async fn s4_what_a_hung_node_was_asked_does_nothing_when_it_wakes() {
     assert_no_residue(&cluster, &[&one, &two]).await;
 }
 
-/// What one node forgot is put back all the same, two round trips after it was found out.
+/// The holder restores a node's lost vote two round trips after it notices the loss.
 #[tokio::test(start_paused = true)]
-async fn l5_what_a_minority_forgot_is_put_back_at_once() {
+async fn l5_votes_that_a_minority_lost_are_restored_at_once() {
     for lags in [[0, 0, 0], [0, 20, 40], [40, 0, 20], [20, 40, 0]] {
         let cluster = MemoryCluster::new(3);
         let redlock = client(&cluster).await;
@@ -60,7 +60,7 @@ async fn l5_what_a_minority_forgot_is_put_back_at_once() {
     }
 }
 
-/// No script runs when a vote expires, so no push tells the holder.
+/// No script runs when a vote expires, so no push notifies the holder.
 #[tokio::test(start_paused = true)]
 async fn l5_a_holder_takes_a_dead_requests_vote_as_soon_as_it_expires() {
     for left in [30, 250, 1010] {
@@ -73,7 +73,7 @@ async fn l5_a_holder_takes_a_dead_requests_vote_as_soon_as_it_expires() {
     }
 }
 
-/// Two ask at once, the counters differ, and a node hangs after it has voted.
+/// Two clients request the lock at once, the counters differ, and a node hangs after it has voted.
 async fn split_beside_a_node_that_hangs(differ: bool, hangs: bool) -> Duration {
     let cluster = MemoryCluster::new(3);
     let clients = join_all((0..3).map(|_| client(&cluster))).await;
@@ -119,13 +119,14 @@ async fn l4_a_node_that_hangs_after_its_vote_does_not_hold_a_split_vote_up() {
     }
 }
 
-/// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
+/// How many waves a client needs to send `count` requests to a silent node, given its limit on
+/// requests in flight (L1, L4, C3).
 fn waves(count: usize) -> u32 {
     u32::try_from(count.div_ceil(256).max(1)).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn l1_requests_that_no_quorum_answers_fail_a_wave_at_a_time() {
+async fn l1_requests_without_a_quorum_of_replies_fail_a_wave_at_a_time() {
     for (count, hung) in [(1, 2), (100, 3), (600, 2)] {
         let cluster = MemoryCluster::new(3);
         let redlock = with_defaults(&cluster).await;
@@ -141,7 +142,7 @@ async fn l1_requests_that_no_quorum_answers_fail_a_wave_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l1_a_burst_asks_a_node_again_that_was_silent_when_the_burst_began() {
+async fn l1_a_burst_retries_a_node_that_was_silent_when_the_burst_began() {
     // Nodes 0 and 1 hang in turn, each from one of these times to the next.
     for times in [&[0, 600, 1200][..], &[0, 550, 900], &[0, 600, 1200, 1900, 3000]] {
         let cluster = nodes(&[200, 200, 2]);
@@ -158,11 +159,11 @@ async fn l1_a_burst_asks_a_node_again_that_was_silent_when_the_burst_began() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c3_a_lease_that_was_once_longer_is_taken_back_for_as_long() {
+async fn c3_a_release_is_retried_for_the_longest_ttl_that_the_lease_had() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
-    // From now on it is renewed for a second, but nothing shortens what the nodes have.
+    // Renewals now use a ttl of one second, but the keys on the nodes keep their longer expiry.
     guard.extend(secs(1)).await.unwrap();
     settle().await;
     cluster.node(2).pause();
@@ -172,7 +173,8 @@ async fn c3_a_lease_that_was_once_longer_is_taken_back_for_as_long() {
     assert_no_residue(&cluster, &[&redlock]).await;
 }
 
-/// The three votes come one after another, so each has another counter. The first node cannot be given the token.
+/// The three votes arrive one after another, each with a different counter. The token cannot be
+/// written to the first node.
 #[tokio::test(start_paused = true)]
 async fn l4_a_node_that_votes_and_stops_does_not_hold_the_token_up() {
     let cluster = MemoryCluster::new(3);

@@ -1,4 +1,4 @@
-//! What concerns several partitions at once.
+//! Behaviour that involves several partitions.
 
 use std::time::Duration;
 
@@ -123,7 +123,7 @@ async fn health_needs_a_quorum_in_each_open_partition() {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_lets_work_take_a_lock_in_another_partition_and_waits_for_it() {
-    // The second lock is in a partition that is not open yet, or in one that had nothing left to wait for.
+    // The second lock's partition is either not open yet, or has already finished its shutdown.
     for (outer, inner) in [(NAMES[0], NAMES[1]), (NAMES[1], NAMES[0])] {
         let cluster = MemoryCluster::new(NODES);
         let (client, since) = (connect(&cluster).await, Instant::now());

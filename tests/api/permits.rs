@@ -1,4 +1,4 @@
-//! Semaphores: weights, limits, how well the permits are used, and what can be seen of them.
+//! Semaphores: weights, limits, utilisation and inspection.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ async fn available_is_exact_right_after_an_acquisition_and_a_release() {
     for round in 0..150 {
         vary();
         let permit = vendor.acquire(TTL).await.unwrap();
-        // The question may overtake what the client has sent in the background.
+        // The query could overtake the client's background requests.
         settle().await;
         vary();
         assert_eq!(vendor.available().await, Ok(4), "round {round}");
@@ -183,7 +183,7 @@ async fn s3_a_permit_starts_with_most_of_its_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_lock_stands_in_the_queues_of_a_semaphore() {
+async fn no_lock_enters_the_queues_of_a_semaphore() {
     let redlock = client(&nodes(&[1])).await;
     for name in ["s:redlock-fifo:permits", "{s:redlock-fifo:permits}:redlock-fifo:queue"] {
         assert_invalid(redlock.lock(name, TTL).await, "redlock-fifo");
@@ -191,7 +191,7 @@ async fn no_lock_stands_in_the_queues_of_a_semaphore() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c2_a_wait_for_a_permit_that_is_cancelled_all_the_time_comes_to_its_end() {
+async fn c2_a_wait_for_a_permit_completes_despite_repeated_cancellation() {
     let cluster = nodes(&[20, 20, 20]);
     let semaphore = with_defaults(&cluster).await.semaphore("s", 1);
     let acquire = async || {
@@ -208,7 +208,7 @@ async fn c2_a_wait_for_a_permit_that_is_cancelled_all_the_time_comes_to_its_end(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_permit_is_had_at_once_or_not_at_all() {
+async fn a_try_gets_a_permit_at_once_or_not_at_all() {
     let cluster = MemoryCluster::new(3);
     let client = with_defaults(&cluster).await;
     let vendor = client.semaphore("vendor", 20);
@@ -217,7 +217,7 @@ async fn a_permit_is_had_at_once_or_not_at_all() {
         permits.extend(vendor.acquire(TTL).try_acquire().await.unwrap());
     }
     assert!(vendor.acquire(TTL).try_acquire().await.unwrap().is_none());
-    // The name is its own.
+    // A lock with the same name is unrelated to the semaphore.
     drop(client.try_lock("vendor", TTL).await.unwrap().expect("unrelated"));
 
     let outcomes = [

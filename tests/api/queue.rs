@@ -71,7 +71,7 @@ async fn f1_order_holds_beyond_the_queue_length() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f1_a_ticket_is_out_only_when_a_quorum_has_its_number() {
+async fn f1_enqueue_returns_only_after_a_quorum_has_recorded_the_ticket() {
     let cluster = MemoryCluster::new(3);
     let [holder, first, second] =
         [client(&cluster).await, client(&cluster).await, client(&cluster).await];
@@ -79,7 +79,8 @@ async fn f1_a_ticket_is_out_only_when_a_quorum_has_its_number() {
     settle().await;
     let_node_1_run_ahead(&cluster).await;
 
-    // The first hears of nodes 0 and 1 in time, the second of nodes 0 and 2, and overtakes on the way.
+    // The first client gets timely replies from nodes 0 and 1, and the second from nodes 0 and 2.
+    // The second request overtakes the first in transit.
     cluster.node(0).set_latency(millis(40));
     cluster.node(2).set_latency(millis(80));
     let mut one = first.lock("r", TTL).enqueue().await.unwrap();
@@ -99,7 +100,7 @@ async fn f1_a_ticket_is_out_only_when_a_quorum_has_its_number() {
     assert_no_residue(&cluster, &[&holder, &first, &second]).await;
 }
 
-/// A waiter in second place, and the nodes hang for less than half of the waiter ttl.
+/// The nodes hang for less than half of the waiter ttl while a waiter is in second place.
 async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) {
     let cluster = MemoryCluster::new(3);
     let make = || patient(&cluster).node_timeout(millis(node_timeout));
@@ -144,7 +145,7 @@ async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) 
 }
 
 #[tokio::test(start_paused = true)]
-async fn f2_a_hang_that_is_shorter_than_the_waiter_lease_costs_no_place() {
+async fn f2_a_hang_that_is_shorter_than_the_waiter_ttl_costs_no_place() {
     let mut bad = Vec::new();
     for (timeout, from) in
         [(500u64, 1300u64), (2000, 1300), (2300, 1300), (3000, 1300), (500, 2700)]
@@ -160,7 +161,7 @@ async fn f2_a_hang_that_is_shorter_than_the_waiter_lease_costs_no_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f2_a_short_place_is_whole_however_old_the_reading_of_the_clocks_is() {
+async fn f2_a_short_waiter_ttl_lasts_in_full_however_old_the_clock_reading_is() {
     let cluster = MemoryCluster::new(3);
     let holder = client(&cluster).await;
     let _held = holder.lock("r", TTL).await.unwrap();
@@ -172,7 +173,7 @@ async fn f2_a_short_place_is_whole_however_old_the_reading_of_the_clocks_is() {
     assert_eq!(second.position(), 1);
 }
 
-/// Five waiters of a client whose runtime is gone: nobody keeps or takes back what it left.
+/// Leaves five waiters of a client whose runtime has ended. Nothing renews or removes their places.
 async fn leave_dead_waiters(cluster: &MemoryCluster) {
     let other = cluster.clone();
     let died = std::thread::spawn(move || {
@@ -186,19 +187,20 @@ async fn leave_dead_waiters(cluster: &MemoryCluster) {
         });
         Instant::now()
     });
-    // That thread runs on the real clock, and so do the places that it took. The paused clock has to catch up.
+    // That thread and its places use the real clock, so the paused clock has to catch up.
     tokio::time::sleep_until(died.join().unwrap()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn f3_waiters_that_died_unnoticed_cost_one_duration_together() {
+async fn f3_waiters_that_died_unnoticed_cost_one_lease_period_together() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     leave_dead_waiters(&cluster).await;
     let released = Instant::now();
     drop(guard);
-    // The last keep-alive comes shortly before the end of that lease, and the next one long after it.
+    // The last keep-alive comes shortly before the end of that lease, and the next one long after
+    // it.
     sleep(millis(1650)).await;
     let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     let guard = ticket.acquire().await.unwrap();
@@ -236,9 +238,9 @@ async fn f1_idle_waiters_keep_their_order_and_learn_that_the_queue_has_moved() {
     assert!(start.elapsed() <= millis(15) * MANY as u32, "one trip each: {:?}", start.elapsed());
 }
 
-/// Its calls still reach the nodes, but the answers come too late for a waiter with so short a ttl.
+/// The waiter's calls still reach the nodes, but the replies come too late for its short ttl.
 #[tokio::test(start_paused = true)]
-async fn l1_f2_a_waiter_without_timely_answers_stands_aside_and_keeps_its_number() {
+async fn l1_f2_a_waiter_without_timely_replies_stands_aside_and_keeps_its_ticket() {
     let cluster = nodes(&[2; 3]);
     let (hasty, other) = (client(&cluster).await, client(&cluster).await);
     let held = other.lock("r", TTL).await.unwrap();
@@ -257,7 +259,7 @@ async fn l1_f2_a_waiter_without_timely_answers_stands_aside_and_keeps_its_number
     assert!(third.acquire().now_or_never().is_none());
 }
 
-/// A waiter that got the vote of one node gives it back to whoever comes first, however seldom it polls.
+/// A waiter that got one node's vote returns it to the request ahead, however seldom it polls.
 #[tokio::test(start_paused = true)]
 async fn l1_l6_a_waiter_that_polls_hourly_keeps_no_vote_from_others() {
     for (poll, ttl) in [(3_600_000, 1000), (60_000, 1000), (200, 100)] {
@@ -270,7 +272,7 @@ async fn l1_l6_a_waiter_that_polls_hourly_keeps_no_vote_from_others() {
         sleep(millis(20)).await;
         let last = tokio::spawn(waiting.lock("r", TTL).wait_forever());
         for n in 0..4 {
-            // For longer than the lease has, there.
+            // Node 0 hangs until the lease has expired there.
             cluster.node(0).pause();
             sleep(millis(ttl * 13 / 10 + 37 * n % 20)).await;
             cluster.node(0).resume();

@@ -1,4 +1,5 @@
-//! L6: while a quorum answers in time, an auto-extended lease is not lost, whatever else its client does.
+//! L6: an auto-extended lease survives while a quorum replies in time, whatever else its client
+//! does.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ async fn asks_again_and_again(guard: &LockGuard, step: Duration, until: Instant)
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_asking_whether_it_is_valid_in_a_loop_keeps_no_lease_from_being_renewed() {
+async fn l6_verifying_in_a_loop_stops_no_renewal() {
     let cases = [(50, 20, 3), (50, 49, 3), (20, 5, 2), (2, 1, 1)];
     for (round_trip, step, ttl) in cases {
         let ttl = secs(ttl);
@@ -40,7 +41,7 @@ async fn l6_asking_whether_it_is_valid_in_a_loop_keeps_no_lease_from_being_renew
 
 /// The round trip is about as long as a call may take.
 #[tokio::test(start_paused = true)]
-async fn l6_asking_whether_a_lease_is_valid_delays_no_renewal() {
+async fn l6_verifying_a_lease_delays_no_renewal() {
     let ttl = millis(1605);
     for pause in [1, 400, 700, 900, 1040] {
         let cluster = nodes(&[450; 3]);
@@ -57,7 +58,7 @@ async fn l6_asking_whether_a_lease_is_valid_delays_no_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_a_question_that_is_polled_once_and_kept_stops_no_renewal() {
+async fn l6_a_verify_that_is_polled_once_and_kept_stops_no_renewal() {
     for latency in [10, 50, 200] {
         let cluster = nodes(&[latency; 3]);
         let redlock = client(&cluster).await;
@@ -122,7 +123,7 @@ fn count_lost(guards: &[LockGuard]) -> usize {
     guards.iter().filter(|guard| !guard.is_held()).count()
 }
 
-/// Leases that are lost while all nodes answer each question within `latency` of a `node_timeout` of 500 ms.
+/// Counts the leases lost while all nodes reply after `latency`, with a `node_timeout` of 500 ms.
 async fn lost_at(count: usize, latency: u64, ttl: u64) -> usize {
     let cluster = nodes(&[5; 3]);
     let redlock = client(&cluster).await;
@@ -135,7 +136,7 @@ async fn lost_at(count: usize, latency: u64, ttl: u64) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_many_leases_stand_a_longer_way() {
+async fn l6_many_leases_survive_a_rise_in_latency() {
     let mut lost = Vec::new();
     // The second case has more leases than there may be renewals in flight.
     for (count, ttl, latency) in [(300, 10_000, 490), (3500, 10_000, 450)] {
@@ -148,7 +149,7 @@ async fn l6_many_leases_stand_a_longer_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_leases_of_two_lengths_stand_a_longer_way() {
+async fn l6_leases_of_two_lengths_survive_a_rise_in_latency() {
     let cluster = nodes(&[5; 3]);
     let redlock = client(&cluster).await;
     let mut guards = held(&redlock, 300, 10_000).await;
@@ -161,7 +162,7 @@ async fn l6_leases_of_two_lengths_stand_a_longer_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_many_leases_stand_a_way_that_varies() {
+async fn l6_many_leases_survive_varying_latency() {
     let mut lost = Vec::new();
     for count in [1, 40] {
         for (low, high) in [(5u64, 400u64), (50, 450), (5, 250), (100, 490)] {
@@ -185,7 +186,7 @@ async fn l6_many_leases_stand_a_way_that_varies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_a_renewal_leaves_time_for_an_answer() {
+async fn l6_a_renewal_leaves_time_for_a_reply() {
     let mut lost = Vec::new();
     for ttl in [100u64, 300, 1000, 1300, 1500] {
         for back in [1u64, 2, 10] {
@@ -213,7 +214,7 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
         let redlock = unbounded(&cluster).await;
         let other = with_defaults(&cluster).await;
         let _q = other.lock("q", 10 * TTL).await.unwrap();
-        // Slow, and in time.
+        // This node is slow, but replies in time.
         cluster.node(2).set_latency(millis(450));
         let waiters: Vec<_> =
             (0..crowd).map(|_| tokio::spawn(redlock.lock("q", 10 * TTL).wait_forever())).collect();
@@ -231,7 +232,7 @@ async fn l6_a_renewal_does_not_wait_behind_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l6_f2_a_longer_way_costs_no_lease_and_no_place() {
+async fn l6_f2_a_rise_in_latency_costs_no_lease_and_no_place() {
     let mut fails = Vec::new();
     let ttl = secs(10);
     for (crowd, latency) in [(0, 450), (300, 450)] {

@@ -19,7 +19,7 @@ async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     let (one, two) = (client(&cluster).await, client(&cluster).await);
     let ttl = secs(20);
     let guard = one.lock("r", ttl).auto_extend(false).await.unwrap();
-    // One of the holder's nodes forgets, another cannot be asked: two are left, and one of them forgot.
+    // One node restarts and another stops. Only two nodes reply, and one of them has lost its vote.
     cluster.node(0).restart();
     cluster.node(1).stop();
     let refused = two.try_lock("r", ttl).await;
@@ -34,7 +34,8 @@ async fn s5_a_node_that_restarted_gives_no_vote_that_counts() {
     assert!(timeout(secs(40), next).await.is_ok());
 }
 
-/// The holder is cut off, so it repairs nothing. The restarts look like a new deployment to any other client.
+/// The holder is cut off, so it repairs nothing. The restarts look like a new deployment to any
+/// other client.
 #[tokio::test(start_paused = true)]
 async fn s5_a_waiter_that_saw_all_nodes_restart_waits_out_the_grace() {
     for age in [0, 100].map(secs) {
@@ -70,7 +71,7 @@ async fn s5_nodes_that_started_together_vote_at_once() {
     assert!(late.is_empty(), "{late:?}");
 }
 
-/// It knows an older node only from being connected, as it has asked for nothing yet.
+/// The client has sent no request yet, so it knows the older node only from connecting to it.
 #[tokio::test(start_paused = true)]
 async fn s5_a_client_that_was_idle_knows_the_node_that_is_away_now() {
     for comes_later in [false, true] {
@@ -95,7 +96,7 @@ async fn s5_a_client_that_was_idle_knows_the_node_that_is_away_now() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s5_a_late_answer_of_an_earlier_run_does_not_end_the_grace() {
+async fn s5_a_late_reply_from_an_earlier_incarnation_does_not_end_the_grace() {
     let mut early = Vec::new();
     for late in (900..1300).step_by(50) {
         let cluster = MemoryCluster::new(3);
@@ -128,13 +129,14 @@ async fn s5_a_late_answer_of_an_earlier_run_does_not_end_the_grace() {
     );
 }
 
-/// Nobody can have the lock before that, so no time to wait is lost.
+/// Nobody can get the lock during the grace, so that time does not count against a waiter's
+/// timeout.
 #[tokio::test(start_paused = true)]
 async fn l1_all_that_wait_for_the_end_of_a_grace_are_served() {
     for sick in [false, true] {
         let cluster = nodes(&[2; 3]);
         sleep(secs(100)).await;
-        // Two of them find room in the queue, and the others wait for it.
+        // Two waiters fit in the queue, and the others wait for room.
         let builder = FifoRedlock::builder().memory(&cluster).fifo_queue_length(2);
         let redlock = builder.connect().await.unwrap();
         for node in 0..2 {
@@ -197,7 +199,8 @@ async fn l5_a_lease_survives_a_restart_of_every_node() {
     assert_no_residue(&cluster, &clients.iter().collect::<Vec<_>>()).await;
 }
 
-/// Nobody else asks. One node is `far`, and another restarts `after` the guard is out.
+/// The lock is uncontended. One node is `far` ms away, and another restarts `after` ms after the
+/// grant.
 async fn survives_a_restart(far: u64, after: u64) -> bool {
     let cluster = MemoryCluster::new(3);
     sleep(10 * TTL).await;
@@ -235,7 +238,7 @@ async fn l5_a_lease_survives_restarts_while_a_minority_is_away() {
     assert_eq!(guard.verify().await, Ok(()));
 }
 
-/// The same without auto-extension, where nothing would make up for it.
+/// Without auto-extension, no later renewal would restore the lost vote.
 #[tokio::test(start_paused = true)]
 async fn l5_a_lease_that_was_extended_by_hand_survives_a_restart_of_any_node() {
     for place in 0..3 {
@@ -253,9 +256,9 @@ async fn l5_a_lease_that_was_extended_by_hand_survives_a_restart_of_any_node() {
     }
 }
 
-/// The answer came before, and the verdict waits for another node.
+/// A node replies and then restarts, while the verdict still waits for another node.
 #[tokio::test(start_paused = true)]
-async fn l5_a_restart_between_an_answer_and_the_verdict_is_noticed() {
+async fn l5_a_restart_between_a_reply_and_the_verdict_is_noticed() {
     for auto_extend in [true, false] {
         let cluster = nodes(&[2, 100, 100]);
         let redlock = client(&cluster).await;
@@ -273,7 +276,7 @@ async fn l5_a_restart_between_an_answer_and_the_verdict_is_noticed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l5_a_late_answer_of_an_earlier_run_does_not_hide_that_the_vote_is_gone() {
+async fn l5_a_late_reply_from_an_earlier_incarnation_does_not_hide_a_lost_vote() {
     let mut missing = Vec::new();
     for auto in [true, false] {
         let cluster = MemoryCluster::new(3);
@@ -310,8 +313,8 @@ async fn on_two_nodes(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
     guard
 }
 
-/// Node 0 restarts just before a first request of another reaches it. When the lease stands there, if it does
-/// within `most`.
+/// Restarts node 0 just before another client's first request reaches it. Returns how long the
+/// lease takes to reappear there, or `None` after `most`.
 async fn comes_back(cluster: &MemoryCluster, most: Duration) -> Option<Duration> {
     sleep(millis(9)).await;
     cluster.node(0).restart();
@@ -327,7 +330,7 @@ async fn comes_back(cluster: &MemoryCluster, most: Duration) -> Option<Duration>
 }
 
 #[tokio::test(start_paused = true)]
-async fn l5_by_a_first_round_that_has_failed_and_is_not_polled() {
+async fn l5_a_repair_outwaits_a_failed_first_round_that_is_not_polled() {
     let cluster = nodes(&[20; 3]);
     let guard = on_two_nodes(&cluster, TTL).await;
     let hurried = patient(&cluster).node_timeout(millis(30));
@@ -337,14 +340,14 @@ async fn l5_by_a_first_round_that_has_failed_and_is_not_polled() {
     }
     let mut lock = hurried.lock("r", TTL);
     assert!((&mut lock).now_or_never().is_none());
-    // If that round gets the vote before the holder does, it keeps it until it stands aside (R2).
+    // If that round gets the vote before the holder, it keeps the vote until it stands aside (R2).
     assert!(comes_back(&cluster, EPHEMERAL + millis(500)).await.is_some());
     drop(guard);
 }
 
-/// A request that was on its way to a node when it restarted died with it, as its connection did.
+/// A restart closes the node's connections, so a request in flight is lost.
 #[tokio::test(start_paused = true)]
-async fn c3_what_was_on_its_way_to_a_node_that_restarts_is_not_carried_out() {
+async fn c3_a_request_in_flight_to_a_node_that_restarts_is_not_executed() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     sleep(10 * TTL).await;
@@ -360,7 +363,7 @@ async fn c3_what_was_on_its_way_to_a_node_that_restarts_is_not_carried_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c1_nothing_is_left_on_a_node_that_comes_up_as_it_is_asked() {
+async fn c1_nothing_is_left_on_a_node_that_comes_up_during_a_request() {
     let cluster = MemoryCluster::new(3);
     let redlock = with_defaults(&cluster).await;
     sleep(secs(1)).await;

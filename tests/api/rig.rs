@@ -1,4 +1,4 @@
-//! What several files need: clients on memory nodes, and a clock that stands outside of the paused one.
+//! Shared helpers: clients on memory nodes, and a watchdog on the real clock.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ pub(crate) fn calls(cluster: &MemoryCluster) -> u64 {
     cluster.nodes().map(|node| node.calls()).sum()
 }
 
-/// Nothing may be left once the clients are shut down.
+/// Shuts the clients down, and asserts that nothing is left on the nodes.
 pub(crate) async fn assert_no_residue(cluster: &MemoryCluster, clients: &[&FifoRedlock]) {
     for client in clients {
         client.shutdown(TIMEOUT).await.unwrap();
@@ -85,12 +85,12 @@ pub(crate) fn nodes(latencies: &[u64]) -> MemoryCluster {
     cluster
 }
 
-/// From now on calls to any node take `latency`.
+/// Sets the latency of every node.
 pub(crate) fn lengthen(cluster: &MemoryCluster, latency: Duration) {
     cluster.nodes().for_each(|node| node.set_latency(latency));
 }
 
-/// Every order of the numbers from 0 to below `count`.
+/// All permutations of `0..count`.
 pub(crate) fn orders(count: usize) -> Vec<Vec<usize>> {
     let mut orders = vec![Vec::new()];
     for next in 0..count {
@@ -122,8 +122,8 @@ pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryCluster) {
     cluster.node(1).command(&["SET", "{r}:redlock-fifo:seq", &ahead, "PX", "80000"]).unwrap();
 }
 
-/// Runs a behaviour that must not keep a task busy. A task that never yields stops the paused clock as well, so
-/// a clock outside of it has to tell.
+/// Runs `behaviour`, and fails if it spins. A task that never yields also stops the paused clock,
+/// so the time limit uses the real clock.
 pub(crate) fn ends(behaviour: impl AsyncFnOnce() + Send + 'static) {
     let (done, finished) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -139,8 +139,8 @@ pub(crate) fn ends(behaviour: impl AsyncFnOnce() + Send + 'static) {
     assert_eq!(finished, Ok(()), "a task spins, or the behaviour failed");
 }
 
-/// Runs `work` in a process of its own, as far as the nodes can tell, and then kills that process. Its runtime ends
-/// first, so nothing that `work` returns is released.
+/// Runs `work` in a process of its own, as far as the nodes can tell, and then kills that process.
+/// Its runtime ends first, so nothing that `work` returns is released.
 pub(crate) async fn dies<T: Send>(
     builder: Builder,
     work: impl AsyncFnOnce(FifoRedlock) -> T + Send,

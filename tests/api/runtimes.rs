@@ -39,7 +39,7 @@ fn a_client_whose_runtime_ended_at_once_says_so() {
     assert_eq!(outcome.unwrap().kind(), Err(ErrorKind::Stopped));
 }
 
-/// What was asked is on its way when the runtime that asked is no longer driven.
+/// The inspection is in flight when its caller's runtime stops being driven.
 #[test]
 fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
     let home = other();
@@ -124,16 +124,17 @@ async fn positions_end_when_the_ticket_is_used() {
     }
 }
 
-/// The client's runtime is not driven any more when its calls have had one answer and need another.
+/// The client's runtime stops being driven after its calls have received one reply and need
+/// another.
 #[test]
-fn calls_beside_a_blocked_runtime_end_with_the_patience() {
+fn calls_beside_a_blocked_runtime_end_at_their_timeout() {
     for call in ["enqueue", "try_lock"] {
         let cluster = MemoryCluster::new(3);
         let home = small();
         let builder = FifoRedlock::builder().memory(&cluster).fifo_retry_count(2);
         let redlock = home.block_on(builder.connect()).unwrap();
         let ahead = home.block_on(with_defaults(&cluster));
-        // The counters differ: whoever asks writes the highest to a quorum.
+        // The counters differ, so a request must write the highest one to a quorum.
         cluster.node(0).pause();
         cluster.node(2).pause();
         for _ in 0..3 {
@@ -187,7 +188,8 @@ fn a_client_whose_runtime_ended_in_a_panic_says_that_it_has_stopped() {
     assert_eq!(small().block_on(kept.unwrap().lock("r", TTL)).kind(), Err(ErrorKind::Stopped));
 }
 
-/// A subscriber that panics when a renewal is reported, which happens on the client's background task.
+/// A subscriber that panics when a renewal is reported, which happens on the client's background
+/// task.
 struct PanicsAtRenewal;
 impl tracing::Subscriber for PanicsAtRenewal {
     fn enabled(&self, m: &tracing::Metadata<'_>) -> bool {
@@ -220,7 +222,7 @@ async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time(
     assert!(kept >= 2, "S3: before a quorum is free");
 }
 
-/// What is sent is sent in the order in which it was decided on, however busy the runtime.
+/// The client sends commands in the order in which it decided on them, however busy the runtime is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c3_shutdown_leaves_nothing_behind_a_crowd_that_comes_and_goes() {
     let cluster = MemoryCluster::new(3);

@@ -1,4 +1,4 @@
-//! Settings and arguments that cannot work are refused, and those at the edge of what can work do.
+//! Settings and arguments that cannot work are refused, and borderline ones work.
 
 use std::{sync::mpsc, time::Duration};
 
@@ -46,7 +46,7 @@ async fn one_address_is_one_node_however_it_is_spelt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_url_that_cannot_be_read_is_named_by_its_place_and_not_repeated() {
+async fn an_invalid_url_is_named_by_its_index_and_not_echoed() {
     for url in [
         "",
         "cat://hog",
@@ -115,7 +115,7 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
     assert!(client.lock("x".repeat(16 * 1024), TTL).await.is_ok());
 }
 
-/// Whether a lease of this ttl is refused as such, or lives on for many of them.
+/// Whether a lease with this ttl is either refused as invalid or survives many ttls.
 async fn is_refused_or_lives(ttl: Duration, round_trip: u64) -> bool {
     let cluster = nodes(&[round_trip; 3]);
     let redlock = client(&cluster).await;
@@ -128,7 +128,7 @@ async fn is_refused_or_lives(ttl: Duration, round_trip: u64) -> bool {
     }
 }
 
-/// Two milliseconds are what a round trip takes on a local network that is busy.
+/// A round trip on a busy local network takes two milliseconds.
 #[test]
 fn l6_a_ttl_is_refused_or_long_enough_to_be_renewed() {
     ends(async || {
@@ -145,14 +145,15 @@ fn l6_a_ttl_is_refused_or_long_enough_to_be_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prefix_with_a_hash_tag_of_its_own_is_taken() {
+async fn a_prefix_with_its_own_hash_tag_is_accepted() {
     let cluster = MemoryCluster::new(3);
     let redlock = patient(&cluster).key_prefix("{billing}:").connect().await.unwrap();
     let guard = redlock.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
 }
 
-/// Runs on a thread of its own, in real time: a task that never yields would keep the test from failing.
+/// Runs on a thread of its own, in real time: a task that never yields would keep the test from
+/// failing.
 #[test]
 fn l1_attempts_without_a_pause_let_others_run() {
     let (done, finished) = mpsc::channel();

@@ -38,7 +38,7 @@ impl Wake for ShutsDown {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c3_who_hears_of_a_loss_and_shuts_down_waits_for_the_release() {
+async fn c3_a_shutdown_right_after_a_loss_waits_for_the_release() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
@@ -68,7 +68,7 @@ async fn c3_a_shutdown_beside_a_hung_node_takes_two_node_timeouts() {
     }
 }
 
-/// The lease was long once, and is short by now.
+/// The lease had a long ttl at first, and has a short one now.
 #[tokio::test(start_paused = true)]
 async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
     let (short, long) = (millis(10_000), millis(120_000));
@@ -172,7 +172,7 @@ async fn l4_a_hung_or_dead_minority_is_not_waited_for_beyond_the_limit_and_is_no
 }
 
 #[tokio::test(start_paused = true)]
-async fn s3_at_the_limit_a_guard_is_told_and_its_lease_runs_out_by_itself() {
+async fn s3_at_the_limit_a_guard_is_notified_and_its_lease_expires() {
     let cluster = MemoryCluster::new(3);
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let guard = redlock.lock("r", TTL).await.unwrap();
@@ -217,7 +217,7 @@ async fn c3_a_node_that_was_never_reached_confirms_no_release() {
     assert_eq!(cluster.node(1).used(), [""; 0]);
 }
 
-/// As long as a lease may be, it is not what one node's silence costs.
+/// One silent node must not delay the shutdown for a whole lease.
 #[tokio::test(start_paused = true)]
 async fn c3_shutdown_beside_a_dead_node_is_done_when_a_quorum_has_confirmed() {
     for nodes in [3, 5] {
@@ -251,7 +251,7 @@ async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
     release.await.unwrap().unwrap();
 }
 
-/// One that nobody polls any more ends with the lease.
+/// A release that is no longer polled ends when the lease expires.
 #[tokio::test(start_paused = true)]
 async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
     let cluster = MemoryCluster::new(3);

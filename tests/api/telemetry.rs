@@ -1,4 +1,4 @@
-//! What the client tells of itself: events, levels and fields, each compared with the page that lists them.
+//! The client's events, levels and fields, checked against the page that lists them.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -38,7 +38,7 @@ async fn client(cluster: &MemoryCluster) -> FifoRedlock {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_healthy_run_is_told_at_debug_only() {
+async fn a_healthy_client_logs_at_debug_only() {
     let (listener, _guard) = Listener::listen();
     let redlock = client(&MemoryCluster::new(3)).await;
     let first = redlock.lock("a", TTL).await.unwrap();
@@ -80,7 +80,7 @@ async fn a_healthy_run_is_told_at_debug_only() {
     assert!(!acquired.fields.contains_key("ticket"), "it never stood in the queue");
     assert_eq!((in_queue.number("position"), behind.number("position")), (0, 1));
     assert!(in_queue.number("ticket") < behind.number("ticket"));
-    // Validity less a third of the ttl, on a grid of an eighth of that.
+    // The margin is the validity minus a third of the ttl, rounded to an eighth of that third.
     assert!((5800..6300).contains(&renewed.number("margin_ms")), "{renewed:?}");
     assert_eq!((left.number("position"), left.number("wait_ms")), (1, 4000));
     assert_eq!((released.number("held_ms"), released.number("fencing_token")), (4000, one));
@@ -111,7 +111,7 @@ async fn every_renewal_is_logged_once_on_any_number_of_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
+async fn a_lost_lease_reports_which_nodes_failed_and_how_long_it_was_held() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
@@ -129,7 +129,7 @@ async fn a_lost_lease_tells_which_nodes_failed_and_for_how_long_it_was_held() {
     assert!(lost.get("help").contains("`faults`"), "{lost:?}");
     assert!((16_000..19_000).contains(&lost.number("held_ms")), "{lost:?}");
     assert!(lost.number("overdue_ms") < 5, "{lost:?}");
-    // Of one that is down each call would say so.
+    // Only the hung node's calls are logged. A node that is down would add an event for every call.
     let told = listener.told();
     let failed = told.iter().filter(|told| told.name() == "call failed");
     let failed: BTreeSet<_> = failed.map(|told| (told.get("node"), told.get("error"))).collect();
@@ -148,7 +148,7 @@ async fn a_lease_that_ends_by_max_hold_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_was_lost_in_a_pause_tells_how_long_that_was() {
+async fn a_lease_that_was_lost_in_a_pause_reports_how_long_the_pause_was() {
     let redlock = client(&MemoryCluster::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let guard = redlock.lock("a", TTL).await.unwrap();
@@ -161,7 +161,7 @@ async fn a_lease_that_was_lost_in_a_pause_tells_how_long_that_was() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_whose_keys_were_deleted_is_told_as_such() {
+async fn a_lease_whose_keys_were_deleted_reports_that_cause() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
@@ -199,7 +199,7 @@ async fn a_grant_that_nobody_polls_is_warned_of_once_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_without_a_guard_tells_its_error() {
+async fn a_call_without_a_guard_logs_its_error() {
     let redlock = client(&MemoryCluster::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let held = redlock.lock("a", TTL).await.unwrap();
@@ -241,9 +241,9 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     assert_eq!(suppressed, [0, 2]);
 }
 
-/// Its process stood still past the end of the lease, and nobody has looked since.
+/// The process stalled past the end of the lease, and nothing has checked the lease since.
 #[tokio::test(start_paused = true)]
-async fn s3_a_guard_that_is_dropped_after_its_lease_ran_out_is_told_as_lost() {
+async fn s3_a_guard_that_is_dropped_after_its_lease_expired_is_reported_as_lost() {
     let (listener, _guard) = Listener::listen();
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
@@ -257,7 +257,8 @@ async fn s3_a_guard_that_is_dropped_after_its_lease_ran_out_is_told_as_lost() {
     assert!(!names.contains(&"lock released".to_owned()), "{names:?}");
 }
 
-/// Whether a client on three nodes, one of which hangs, says that it has stopped, when its runtime ends with `work`.
+/// Whether a client logs that it has stopped when its runtime ends after `work`. One of its three
+/// nodes hangs.
 fn stops_after(work: impl AsyncFnOnce(FifoRedlock)) -> bool {
     let (listener, _guard) = Listener::listen();
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -272,7 +273,7 @@ fn stops_after(work: impl AsyncFnOnce(FifoRedlock)) -> bool {
 }
 
 #[test]
-fn a_client_that_has_released_everything_ends_without_a_word() {
+fn a_client_that_has_released_everything_ends_silently() {
     assert!(!stops_after(async |redlock| {
         redlock.lock("a", TTL).await.unwrap().release().await.unwrap();
     }));

@@ -77,7 +77,8 @@ async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
     let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     settle().await;
     cluster.nodes().for_each(|node| node.set_latency(millis(100)));
-    // Nobody takes it: its votes are given up, but no node has heard of that when it leaves.
+    // Nobody takes the grant, so the client gives up its votes. The ticket leaves before that
+    // release reaches any node.
     sleep(EPHEMERAL + millis(1)).await;
     assert!(cluster.nodes().all(|node| node.get("r").is_some()));
     ticket.leave().await.unwrap();
@@ -98,7 +99,7 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
     let granted = Instant::now();
     let guard = next.acquire().await.unwrap();
     assert!(granted.elapsed() <= EPHEMERAL + millis(500));
-    // Polled again, it is first in the queue again.
+    // When the future is polled again, it is first in the queue again.
     assert_pending!(forgotten.poll());
     settle().await;
     let last = two.lock("r", TTL).enqueue().await.unwrap();
@@ -122,7 +123,8 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     let mut first = one.lock("r", TTL).enqueue().await.unwrap();
     cluster.node(2).set_latency(Duration::ZERO);
     sleep(EPHEMERAL * 2).await;
-    // Nobody took it, so it was passed on. Whoever asks now hears nothing of node 1.
+    // Nobody took the grant, so it was passed on. The next requests get no timely reply from node
+    // 1.
     cluster.node(1).set_latency(millis(80));
     let guard = two.lock("r", TTL).await.unwrap();
     let mut second = two.lock("r", TTL).enqueue().await.unwrap();
@@ -139,9 +141,9 @@ async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
     assert_no_residue(&cluster, &[&one, &two]).await;
 }
 
-/// Its turn has come and gone when the call is polled again. The ticket is a place in the queue all the same.
+/// The turn has passed by the time `enqueue` is polled again. The ticket must still have a place.
 #[tokio::test(start_paused = true)]
-async fn f1_c4_a_ticket_whose_call_was_left_unpolled_stands_in_queue() {
+async fn f1_c4_a_ticket_whose_call_was_left_unpolled_is_in_the_queue() {
     let cluster = nodes(&[1; 3]);
     let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let mut enqueue = Box::pin(one.lock("r", TTL).enqueue());
@@ -152,9 +154,9 @@ async fn f1_c4_a_ticket_whose_call_was_left_unpolled_stands_in_queue() {
     ticket.acquire().await.unwrap().release().await.unwrap();
 }
 
-/// A future that is polled now and then, more often than its turn lasts, and somebody behind it.
+/// A future is polled at intervals shorter than its turn, while another request waits behind it.
 #[tokio::test(start_paused = true)]
-async fn l1_c4_a_lock_that_is_polled_now_and_then_is_had() {
+async fn l1_c4_a_lock_that_is_polled_now_and_then_is_acquired() {
     let cases = [
         (false, 10_000, 600),
         (false, 10_000, 4900),
@@ -176,7 +178,8 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_had() {
             let mut lock = lock.wait_forever();
             assert!((&mut lock).now_or_never().is_none());
             sleep(millis(50)).await;
-            // Whoever is behind may be served first if it comes later than its turn lasts.
+            // The request behind may be served first if the next poll comes after the turn has
+            // ended.
             let next = two.lock("r", TTL).wait_forever().into_future();
             let next = tokio::spawn(async { next.await?.release().await });
             sleep(millis(50)).await;
@@ -190,7 +193,7 @@ async fn l1_c4_a_lock_that_is_polled_now_and_then_is_had() {
                 }
             }
             let guard = guard.unwrap_or_else(|| panic!("{auto_extend}, {ttl}, {every}: not had"));
-            // What is renewed may begin with what is left of a handoff.
+            // An auto-extended lease may start with only the time that is left from the handoff.
             let enough = auto_extend || guard.remaining() >= millis(ttl) / 2;
             assert!(enough, "{:?}", guard.remaining());
             guard.release().await.unwrap();
@@ -226,9 +229,9 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
     }
 }
 
-/// It has no caller meanwhile, so nobody but the client itself can bring it back.
+/// No caller polls the ticket, so the client must restore its place in the background.
 #[tokio::test(start_paused = true)]
-async fn f2_a_ticket_that_nobody_awaits_is_back_in_queue_after_an_outage() {
+async fn f2_a_ticket_that_nobody_awaits_is_back_in_the_queue_after_an_outage() {
     let cluster = MemoryCluster::new(3);
     sleep(10 * TTL).await;
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
@@ -245,7 +248,7 @@ async fn f2_a_ticket_that_nobody_awaits_is_back_in_queue_after_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn enqueue_fails_when_the_quorum_goes_before_it_has_recorded_the_number() {
+async fn enqueue_fails_if_the_quorum_is_lost_before_it_records_the_ticket() {
     let cluster = MemoryCluster::new(3);
     let redlock = with_defaults(&cluster).await;
     let_node_1_run_ahead(&cluster).await;
@@ -259,7 +262,8 @@ async fn enqueue_fails_when_the_quorum_goes_before_it_has_recorded_the_number() 
     assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
 }
 
-/// The nodes confirmed a release when it first stood aside. That must not pass for an answer the second time.
+/// The nodes confirmed a release when the ticket first stood aside. That confirmation must not
+/// count as a reply the second time.
 #[tokio::test(start_paused = true)]
 async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
     let cluster = MemoryCluster::new(3);
@@ -318,7 +322,7 @@ async fn an_attempt_and_work_have_the_options_of_their_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_wait_for_as_long_as_the_client_is_told() {
+async fn requests_wait_for_as_long_as_the_client_is_configured_to() {
     let cluster = MemoryCluster::new(3);
     let client =
         FifoRedlock::builder().memory(&cluster).wait_timeout(millis(1500)).connect().await.unwrap();
@@ -331,7 +335,7 @@ async fn requests_wait_for_as_long_as_the_client_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f7_c2_the_ticket_for_a_permit_tells_its_position_and_keeps_its_place() {
+async fn f7_c2_the_ticket_for_a_permit_reports_its_position_and_keeps_its_place() {
     let cluster = MemoryCluster::new(3);
     let semaphore = with_defaults(&cluster).await.semaphore("s", 1);
     let held = semaphore.acquire(TTL).await.unwrap();

@@ -1,4 +1,4 @@
-//! A request gives up only for a reason that is true.
+//! When a request gives up, and whether its error names the real cause.
 
 use futures::future::join_all;
 use redlock_fifo::{ErrorKind, FifoRedlock, LockRequest, testing::MemoryCluster};
@@ -30,7 +30,7 @@ async fn f2_nobody_gives_up_in_a_moving_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f2_a_waiter_still_gives_up_in_a_queue_that_stands() {
+async fn f2_a_waiter_still_gives_up_in_a_stalled_queue() {
     let redlock = with_defaults(&nodes(&[2; 3])).await;
     let (_holder, asked) = (redlock.lock("r", TTL).await.unwrap(), Instant::now());
     for outcome in join_all((0..300).map(|_| redlock.lock("r", secs(1)))).await {
@@ -97,7 +97,7 @@ async fn a_stall_beyond_the_time_limit_does_not_fail_a_request_for_a_free_lock()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_limit_that_ends_before_the_answers_blames_no_node() {
+async fn a_limit_that_ends_before_the_replies_blames_no_node() {
     let redlock = client(&nodes(&[20; 3])).await;
     let outcome = redlock.lock("r", TTL).wait_timeout(millis(5)).enqueue().await;
     assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");

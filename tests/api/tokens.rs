@@ -1,4 +1,4 @@
-//! S2: tokens rise across restarts, however far apart the clocks of the nodes are within what is promised.
+//! S2: tokens rise across restarts, for any clock skew that the guarantee allows.
 
 use redlock_fifo::testing::MemoryCluster;
 use tokio::time::{sleep, timeout};
@@ -43,11 +43,12 @@ async fn s2_unequal_counters_are_written_to_a_quorum_first() {
     assert!(two.lock("r", TTL).await.unwrap().fencing_token() > token);
 }
 
-/// One node's clock is `ahead`. A node restarts and misses a lease by a hang; then another forgets it.
+/// One node's clock is `ahead`. A node restarts, hangs and misses a lease. Then another node
+/// forgets that lease.
 async fn tokens(ahead: f64, pauses: [u64; 2]) -> (u64, u64) {
     let cluster = MemoryCluster::new(3);
     cluster.node(2).step_clock(ahead);
-    // This is no new deployment.
+    // Age the nodes, so that they do not look like a new deployment.
     sleep(secs(100)).await;
     let redlock = client(&cluster).await;
     cluster.node(1).restart();
@@ -84,7 +85,7 @@ async fn s2_tokens_rise_over_a_restart_in_a_new_deployment() {
         let cluster = MemoryCluster::new(3);
         cluster.node(2).step_clock(ahead);
         let redlock = client(&cluster).await;
-        // Past the seconds within which nodes have started together.
+        // Wait out the window in which nodes count as having started together.
         sleep(secs(7)).await;
         cluster.node(1).pause();
         let guard = redlock.lock("r", TTL).await.unwrap();
@@ -128,9 +129,9 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
     assert!(guard.fencing_token() > first);
 }
 
-/// One node's clock is further ahead than any counter can be, and no two clocks that can be asked agree.
+/// One node's clock is beyond the range of a counter, and no two reachable clocks agree.
 #[tokio::test(start_paused = true)]
-async fn l1_a_clock_that_is_centuries_ahead_rules_no_counter() {
+async fn l1_a_clock_that_is_centuries_ahead_sets_no_counter() {
     let cluster = MemoryCluster::new(3);
     cluster.node(2).step_clock(150.0 * 365.0 * 86_400.0);
     sleep(secs(100)).await;

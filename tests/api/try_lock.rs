@@ -1,4 +1,4 @@
-//! `try_lock` takes a free lock, and answers soon whatever the nodes do.
+//! `try_lock` takes a free lock, and returns soon whatever the nodes do.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::rig::{
     with_defaults,
 };
 
-/// In how many of 100 rounds none of five simultaneous tries wins. The tries reach the nodes in a seeded order.
+/// Counts the rounds, out of 100, in which none of five simultaneous tries wins. The tries reach
+/// the nodes in a seeded order.
 async fn rounds_without_a_winner<F>(attempt: impl Fn(FifoRedlock) -> F) -> usize
 where
     F: Future<Output = Result<Option<LockGuard>, Error>> + Send + 'static,
@@ -52,7 +53,7 @@ async fn l3_one_of_five_simultaneous_tries_of_several_names_wins() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn l4_a_node_in_its_grace_costs_a_try_lock_nothing_in_any_order_of_answers() {
+async fn l4_a_node_in_its_grace_costs_a_try_lock_nothing_in_any_order_of_replies() {
     for count in [3, 5] {
         for order in orders(count) {
             let latencies: Vec<u64> = order.iter().map(|&place| 5 * place as u64 + 1).collect();
@@ -108,11 +109,11 @@ async fn l4_try_lock_does_not_wait_for_a_grace() {
     }
 }
 
-/// Neither that it is held nor that there is no quorum would be true.
+/// Reporting either a held lock or a missing quorum would be wrong.
 #[tokio::test(start_paused = true)]
-async fn l4_try_lock_that_is_polled_after_its_votes_have_ended_asks_again() {
+async fn l4_try_lock_that_is_polled_after_its_votes_have_expired_tries_again() {
     let ttl = millis(300);
-    // Just after what can be trusted of the votes, and long after it was given up.
+    // Poll just after the votes' validity has ended, and long after the client gave them up.
     for pause in [298, 5000].map(millis) {
         let cluster = nodes(&[10, 10, 10]);
         let redlock = with_defaults(&cluster).await;
@@ -129,7 +130,7 @@ async fn l4_try_lock_that_is_polled_after_its_votes_have_ended_asks_again() {
 
 /// An attempt that is polled within its turn, but only just.
 #[tokio::test(start_paused = true)]
-async fn c4_try_lock_that_is_polled_now_and_then_has_what_is_free() {
+async fn c4_try_lock_that_is_polled_now_and_then_gets_a_free_lock() {
     for (ttl, gap, drift) in [(5000, 4970, 0.01), (5000, 3000, 0.5), (1000, 990, 0.01)] {
         let cluster = nodes(&[1; 3]);
         let builder = FifoRedlock::builder().memory(&cluster);
@@ -146,12 +147,13 @@ async fn c4_try_lock_that_is_polled_now_and_then_has_what_is_free() {
     }
 }
 
-/// How often a client fills its limit of requests in flight to send `count` of them to a silent node (L1, L4, C3).
+/// How many waves a client needs to send `count` requests to a silent node, given its limit on
+/// requests in flight (L1, L4, C3).
 fn waves(count: usize) -> u32 {
     u32::try_from(count.div_ceil(256).max(1)).unwrap()
 }
 
-/// Two attempts split the votes of the nodes that answer. Tells how long one of them takes.
+/// Two attempts split the votes of the nodes that reply. Returns how long one of them takes.
 async fn split_attempts(busy: usize) -> Duration {
     let cluster = MemoryCluster::new(3);
     let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);

@@ -112,8 +112,8 @@ fn work_may_borrow_and_be_sent() {
     assert_eq!(total.len(), 1);
 }
 
-/// Python kept a random generator in memory, and processes forked from one another shared its ids. Ours
-/// come from the system at each call; the one feature that would change that brings `rand` into `uuid`.
+/// The Python package kept a random generator in memory, so forked processes produced the same ids.
+/// Our ids come from the operating system at each call, unless a feature adds `rand` to `uuid`.
 #[test]
 fn ids_do_not_come_from_memory_that_a_fork_copies() {
     let lock = include_str!("../../Cargo.lock");

@@ -27,7 +27,7 @@ fn kinds(redlock: &FifoRedlock) -> [LockRequest; 5] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_kind_has_every_way_to_end() {
+async fn every_kind_of_request_supports_every_way_to_run() {
     let cluster = nodes(&[1; 3]);
     let redlock = client(&cluster).await;
     for way in 0..5 {
@@ -123,7 +123,7 @@ async fn a_leader_takes_the_options_of_its_request() {
         assert!(timeout(secs(10), request.lead(work)).await.is_err());
         assert_eq!(terms.swap(0, Ordering::Relaxed), expected);
     }
-    // Only a limit of the request's own ends the candidacy.
+    // Only the request's own time limit ends the candidacy.
     let _leader = redlock.lock("r", TTL).max_hold(None).await.unwrap();
     assert!(timeout(secs(60), redlock.lock("r", TTL).lead(work)).await.is_err());
     let error = redlock.lock("r", TTL).wait_timeout(secs(2)).lead(work).await.unwrap_err();
@@ -135,7 +135,7 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
     let cluster = nodes(&[1; 3]);
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let busy = other.lock("busy", TTL).await.unwrap();
-    // One job is in the queue for its second lock when the shutdown begins, and one asks afterwards.
+    // One job is queued for its second lock when the shutdown begins. The other requests it later.
     let job = |name: &str, pause| {
         let inner = redlock.clone();
         tokio::spawn(redlock.lock(name, TTL).run(async move |_| {
@@ -247,7 +247,7 @@ async fn s3_work_takes_no_step_after_its_lease_even_if_no_timer_has_fired() {
     let redlock = FifoRedlock::in_memory(3);
     for request in [redlock.lock("r", millis(200)), redlock.lock_all(["a", "b"], millis(200))] {
         let work = async |_| {
-            // This moves the clock and yields once, as work does that has blocked.
+            // This advances the clock and yields once, like work that has blocked its thread.
             let mut has_blocked = false;
             let block = std::future::poll_fn(|cx| {
                 if std::mem::replace(&mut has_blocked, true) {
@@ -316,7 +316,7 @@ async fn a_lasting_refusal_ends_an_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_leads_steps_down_when_the_lease_is_lost_and_leads_again() {
+async fn a_leader_steps_down_when_the_lease_is_lost_and_leads_again() {
     let cluster = MemoryCluster::new(3);
     let client = with_defaults(&cluster).await;
     let terms = Mutex::new(Vec::new());
@@ -332,7 +332,7 @@ async fn whoever_leads_steps_down_when_the_lease_is_lost_and_leads_again() {
     assert_eq!(lead.await.unwrap(), 3);
     let terms = terms.into_inner().unwrap();
     assert!(terms.is_sorted_by(|one, next| one < next), "{terms:?}");
-    // As beside a server.
+    // `lead` also works in a spawned task, as it would run beside a server.
     let other = client.clone();
     let lead =
         async move { other.lock("leader", TTL).lead(async |term| term.fencing_token()).await };

@@ -1,6 +1,7 @@
-//! Whether the real packages of other Redlock clients exclude us, and we them. Run by `tests/interop/run`.
+//! Checks that other Redlock packages and this crate exclude each other. Run by
+//! `tests/interop/run`.
 
-// A test may fail by panicking, and measures the time that the code under test must not read.
+// Tests may panic and read the clock, unlike the code under test.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod peer;
@@ -17,7 +18,7 @@ use test_support::Server;
 const NAME: &str = "invoice:42";
 const TTL: Duration = Duration::from_secs(10);
 
-/// How long a test waits for what must come, on however busy a machine.
+/// How long a test waits for an expected event, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A peer's ttl, in milliseconds, that outlasts the test.
@@ -39,8 +40,8 @@ fn values(servers: &[Server]) -> Vec<Option<String>> {
     servers.iter().map(value).collect()
 }
 
-/// The values once they are the same on all nodes, and `locked` or not. Clients return as soon as a majority has
-/// answered, so the last node may lag.
+/// Waits until all nodes have the same value, which is set if `locked`. Clients return as soon as a
+/// majority has replied, so the last node may lag.
 async fn settled(servers: &[Server], locked: bool) -> Vec<Option<String>> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -60,7 +61,7 @@ async fn ours(servers: &[Server], guard: &LockGuard) -> Vec<Option<String>> {
     values
 }
 
-/// While we hold, it gets nothing; when we have released, it does.
+/// The peer gets the lock only after we have released it.
 async fn it_is_excluded_by_us(package: Package) {
     let servers = servers();
     let redlock = client(&servers).await;
@@ -77,7 +78,7 @@ async fn it_is_excluded_by_us(package: Package) {
     settled(&servers, false).await;
 }
 
-/// While it holds, we get nothing and take nothing from it; when it unlocks, whoever waits is served.
+/// While the peer holds the lock, we neither get it nor disturb it. Its unlock lets our waiter in.
 async fn it_excludes_us(package: Package) {
     let servers = servers();
     let redlock = client(&servers).await;
@@ -101,13 +102,13 @@ async fn it_excludes_us(package: Package) {
     guard.release().await.unwrap();
 }
 
-/// What it does too late, when its lock has expired and we have it, does us no harm.
+/// The peer unlocks after its lock has expired and we have taken it. Our lease must survive.
 async fn its_late_unlock_does_not_harm_us(package: Package) {
     let servers = servers();
     let redlock = client(&servers).await;
     let mut peer = Peer::start(package, &servers);
     let locked = Instant::now();
-    // On a busy machine so short a lock may end before the peer has it.
+    // On a busy machine, such a short lock may expire before the peer has acquired it.
     while !peer.locks(NAME, 1000) {
         assert!(locked.elapsed() < TIMEOUT, "it never gets the free lock");
     }
@@ -120,8 +121,8 @@ async fn its_late_unlock_does_not_harm_us(package: Package) {
     guard.release().await.unwrap();
 }
 
-/// Both lock again and again: never are two inside at once. Each goes on until it has had a turn. How the turns are
-/// shared depends on the machine, so that is only printed.
+/// Both sides lock repeatedly until each has had a turn, and never hold the lock at once. The share
+/// of turns depends on the machine, so it is only printed.
 async fn at_most_one_is_inside(package: Package) {
     for (tasks, gap) in [(1, Duration::from_millis(30)), (3, Duration::ZERO)] {
         let (servers, store) = (servers(), Server::start_tcp(&[]));

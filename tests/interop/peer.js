@@ -1,4 +1,4 @@
-// A peer that does what lines on its input say and answers each with one line.
+// A peer that reads one command per input line and replies to each with one line.
 //
 // Arguments: redlock4 or redlock5, and the ports of the servers.
 
@@ -10,19 +10,19 @@ const nodes = ports.map((port) => new Redis({ host: "127.0.0.1", port: Number(po
 const settings = { retryCount: 0, retryDelay: 10, retryJitter: 0 };
 const module_ = require(kind);
 const redlock = new (module_.default ?? module_)(nodes, settings);
-// It says there what each single try met, too.
+// The client also emits this event for each failed attempt.
 redlock.on(kind === "redlock4" ? "clientError" : "error", () => {});
 
 const lock = (name, ttl) =>
   (kind === "redlock4" ? redlock.lock(name, ttl) : redlock.acquire([name], ttl)).catch((error) => {
-    // Whatever else goes wrong must not pass for "somebody has it".
+    // No other error may be mistaken for a held lock.
     if (!["LockError", "ExecutionError"].includes(error.name)) throw error;
     return null;
   });
 const unlock = (held) => (kind === "redlock4" ? held.unlock() : held.release()).catch(() => {});
 const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
-// Locks again and again; how often, and how often somebody else was inside.
+// Locks repeatedly. Counts the acquisitions, and those that overlapped with another holder.
 async function contend(name, seconds, port) {
   const store = new Redis({ host: "127.0.0.1", port: Number(port) });
   const until = performance.now() + seconds * 1000;

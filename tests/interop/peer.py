@@ -1,4 +1,4 @@
-"""A peer that does what lines on its input say and answers each with one line.
+"""A peer that reads one command per input line and replies to each with one line.
 
 Arguments: redlock-py or redlock-fifo, and the ports of the servers.
 """
@@ -18,12 +18,12 @@ nodes = [{"host": "127.0.0.1", "port": int(port)} for port in ports]
 if kind == "redlock-py":
     redlock = Redlock(nodes, retry_count=1, retry_delay=0.01)
 else:
-    # A short ladder: the way from its top to the lock takes one step a rung.
+    # Keep the queue short, because a waiter advances only one position per step.
     redlock = FIFORedlock(nodes, retry_delay=0.01, fifo_retry_count=2, fifo_retry_delay=0.01, fifo_queue_length=2)
 
 
 def contend(name, seconds, store):
-    """Locks again and again; how often, and how often somebody else was inside."""
+    """Locks repeatedly. Counts the acquisitions, and those that overlapped with another holder."""
     store = redis.StrictRedis(host="127.0.0.1", port=int(store))
     until, served, met = time.monotonic() + float(seconds), 0, 0
     while served == 0 or time.monotonic() < until:

@@ -18,7 +18,7 @@ pub(crate) enum Package {
     Redlock5,
 }
 
-/// One process. It ends with its input, that is with the test.
+/// A peer process. It exits when its input closes at the end of the test.
 #[derive(Debug)]
 pub(crate) struct Peer {
     child: Child,
@@ -55,24 +55,24 @@ impl Peer {
         peer
     }
 
-    /// Whether it got the lock, at the first try.
+    /// Whether the peer gets the lock at the first try.
     pub(crate) fn locks(&mut self, name: &str, ttl: u64) -> bool {
         self.order(&format!("lock {name} {ttl}"));
         self.answer() == "yes"
     }
 
-    /// Has it unlock what it locked last.
+    /// Makes the peer release its latest lock.
     pub(crate) fn unlock(&mut self) {
         self.order("unlock");
         assert_eq!(self.answer(), "done");
     }
 
-    /// Has it lock again and again, for some seconds.
+    /// Makes the peer lock repeatedly for `seconds`.
     pub(crate) fn contend(&mut self, name: &str, seconds: u64, store: &Server) {
         self.order(&format!("contend {name} {seconds} {}", port(store)));
     }
 
-    /// How often it had the lock, and how often it met somebody inside.
+    /// How often the peer held the lock, and how often it overlapped with another holder.
     pub(crate) fn contended(&mut self) -> (u64, u64) {
         let answer = self.answer();
         let (served, met) = answer.split_once(' ').expect("two numbers");

@@ -1,4 +1,5 @@
-//! Locks on a real cluster: how clients find their shard, and what a slot move does to a script.
+//! Locks on a real cluster: how clients find their shard, and what moving a hash slot does to a
+//! script.
 
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ async fn any_member_leads_to_the_locks_and_they_work_as_on_one_server() {
     }
     guard.release().await.unwrap();
 
-    // This waiter does not ask again before the test gives up, so only a push can wake it.
+    // This waiter does not poll before the test gives up, so only a push can wake it.
     let patient = builder(&url).fifo_retry_delay(HOUR / 10).fifo_ephemeral_ttl(HOUR);
     let patient = connect(patient).await;
     let guard = soon("a lock", clients[0].lock("door", HOUR)).await.unwrap();
@@ -99,7 +100,7 @@ async fn a_cluster_that_is_named_wrongly_is_refused_with_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_a_release_during_a_slot_move_is_not_applied_by_half() {
+async fn s8_a_release_during_a_hash_slot_move_is_not_half_applied() {
     let cluster = Cluster::start(2).await;
     let client = connect(builder(&cluster.shards[0].primary.url())).await;
     let record = cluster.record();

@@ -1,4 +1,4 @@
-//! How many commands it costs, as the servers counted them.
+//! How many commands each operation costs, as counted by the servers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,19 +10,19 @@ use test_support::{
 };
 use tokio::time::sleep;
 
-/// What the scripts call; the servers count that too, and it is no round trip.
+/// The commands that scripts call. Servers count them too, but they are not round trips.
 const WITHIN_SCRIPTS: &str = "get set del pttl pexpire zadd zrem zrange zrank zrangebyscore zremrangebyscore \
                               zscore time publish pubsub pubsub|numsub";
 
-/// Forgets what was sent so far.
+/// Resets the servers' command counts.
 fn reset(servers: &[Server]) {
     for server in servers {
         server.command(&["CONFIG", "RESETSTAT"]);
     }
 }
 
-/// What the server was sent since then: how many script calls, how many signs of life were asked for, and which other
-/// commands.
+/// Returns the script calls, the heartbeats and the other commands that the server has received
+/// since the last reset.
 fn sent(server: &Server) -> (u64, u64, Vec<String>) {
     let mut calls: BTreeMap<String, u64> = server.commandstats();
     let scripts = calls.remove("evalsha").unwrap_or_default();
@@ -31,10 +31,10 @@ fn sent(server: &Server) -> (u64, u64, Vec<String>) {
             let [time, write] = ["time", "set"].map(|name| calls.remove(name).unwrap_or_default());
             time.max(write)
         }
-        // The scripts ask for it as well.
+        // The scripts call this command as well.
         _ => 0,
     };
-    // Redis 6 does not name subcommands; the driver introduces itself where the server knows how.
+    // Redis 6 does not name subcommands. The driver sends `CLIENT SETINFO` on connecting.
     let own = ["keys", "config|resetstat", "config", "info", "client|setinfo", "client"];
     let others = calls.into_keys();
     let others = others
@@ -59,7 +59,7 @@ async fn an_uncontended_cycle_takes_two_calls_per_node() {
         let mut counted = Vec::new();
         for turn in 0..20 {
             reset(&servers);
-            // Names that no node has a counter of, too: all must start it alike.
+            // Also use names without a counter, which all nodes must initialise to the same value.
             let name = if turn < 10 { "r" } else { &format!("r{turn}") };
             let guard = lock(&redlock, name, LONG).await;
             calls_until(&servers, 1).await;
@@ -76,7 +76,7 @@ async fn an_idle_client_sends_nothing_but_heartbeats() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     cycle(&redlock).await;
-    // The slowest node may still have the release before it.
+    // The slowest node may not have processed the release yet.
     until("released on all", || residue(&servers, "r").is_empty()).await;
     reset(&servers);
     sleep(Duration::from_secs(6)).await;
@@ -85,7 +85,7 @@ async fn an_idle_client_sends_nothing_but_heartbeats() {
         let calls = server.commandstats();
         let [time, info, write] =
             ["time", "info", "set"].map(|name| *calls.get(name).unwrap_or(&0));
-        // The reset, and this reading, may each fall between the two.
+        // The reset and this reading may each fall between the write and the read.
         assert!(write > 0 && time + info <= write + 1, "{calls:?}");
         let (scripts, beats, others) = sent(server);
         assert_eq!((scripts, others), (0, Vec::new()));
@@ -133,13 +133,14 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
     for server in &servers {
         let (scripts, _, others) = sent(server);
         println!("{scripts} calls in one ttl");
-        // One for each would make 1800: a renewal each second, and a poll of each head every 200 ms.
+        // Unbatched, there would be 1800: a renewal each second, and a poll of each head every 200
+        // ms.
         assert!(scripts <= 180, "{scripts}");
         assert_eq!(others, [""; 0]);
     }
 }
 
-/// So long that no renewal and no poll falls into a count.
+/// Long enough that no renewal or poll happens while a test counts calls.
 const LONG: Duration = Duration::from_secs(1800);
 
 /// How long a test watches for calls that should not come.
@@ -160,28 +161,31 @@ async fn quiet_client(servers: &[Server]) -> FifoRedlock {
     redlock
 }
 
-/// Waits until each server has that many keys beside its counters, and returns the script calls of each.
+/// Waits until each server has `keys` keys besides its counters, and returns each one's script
+/// calls.
 async fn calls_until(servers: &[Server], keys: usize) -> Vec<u64> {
     let held = |server: &Server| server.keys().iter().filter(|key| !key.ends_with(":seq")).count();
     until("all nodes have caught up", || servers.iter().all(|server| held(server) == keys)).await;
     servers.iter().map(|server| sent(server).0).collect()
 }
 
-/// The calls of each node at the first quartile of the turns. On a busy machine, a request asks again for a late answer.
+/// The calls per node in the turn at the first quartile. On a busy machine, late replies cause
+/// retries in some turns.
 fn typical(mut turns: Vec<Vec<u64>>) -> Vec<u64> {
     println!("calls of each node in each turn: {turns:?}");
     turns.sort_by_key(|calls| calls.iter().sum::<u64>());
     turns.swap_remove(turns.len() / 4)
 }
 
-/// The runtime has one thread here; with more, the client may start to send while the caller is still adding names.
+/// The runtime has one thread here; with more, the client may start to send while the caller is
+/// still adding names.
 #[tokio::test]
 async fn lock_all_of_128_free_names_takes_one_call_per_node() {
     let (servers, redlock) = quiet(3).await;
     reset(&servers);
     let all = redlock.lock_all((0..128).map(|name| format!("r{name}")), LONG);
     let all = all.await.expect("free");
-    // A node is asked again if the others take 10 ms longer, which never concerns the slowest.
+    // A node gets a second call if the others take 10 ms longer, so the slowest never does.
     assert_eq!(calls_until(&servers, 128).await.iter().min(), Some(&1));
     all.release().await.expect("held");
 }
@@ -206,7 +210,7 @@ async fn a_free_permit_and_its_release_take_two_calls_on_one_node_and_three_on_m
     }
 }
 
-/// The release is the only call: the next holder neither asks for its vote nor extends it.
+/// The release is the only call: the next holder neither requests its vote nor extends it.
 #[tokio::test]
 async fn a_handoff_takes_one_call_per_node_and_no_extension() {
     for count in [1, 3] {
@@ -221,7 +225,7 @@ async fn a_handoff_takes_one_call_per_node_and_no_extension() {
             reset(&servers);
             guard.release().await.expect("held");
             guard = ticket.acquire().await.expect("served");
-            // Asking a server blocks this thread, which has the last push to read first.
+            // Querying a server blocks this thread, so let the client read the last push first.
             sleep(SETTLE).await;
             until_in_queue(&servers, 0).await;
             counted.push(servers.iter().map(|server| sent(server).0).collect());

@@ -1,6 +1,6 @@
 //! How a client starts while its servers are away, and what `health` says of them.
 //!
-//! Events are heard on the thread that emits them, so the runtimes here have one thread.
+//! Events are captured on the thread that emits them, so the runtimes here have one thread.
 
 use std::time::Duration;
 
@@ -106,7 +106,7 @@ async fn an_idle_client_notices_a_server_that_refuses_writes() {
     }
 }
 
-/// Renewals need no memory, so their answers do not show the problem.
+/// Renewals need no memory, so their replies do not show the problem.
 #[tokio::test]
 async fn a_client_that_only_renews_notices_a_server_without_memory() {
     let servers = servers(1);
@@ -153,7 +153,7 @@ async fn a_policy_that_was_changed_is_noticed_when_the_node_is_back() {
         server.command(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         until("it is back", || told(&listener, "node is back").len() >= times).await;
     };
-    // Each by itself evicts nothing.
+    // Neither setting causes evictions without the other.
     set("maxmemory-policy", "allkeys-lfu");
     back(1).await;
     set("maxmemory-policy", "noeviction");

@@ -35,7 +35,7 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
             server.command(&words);
         }
         match redlock.try_lock(&name, TTL).await {
-            // A counter that is no whole number is overwritten.
+            // A counter that is not an integer is overwritten.
             Ok(tried) => assert!(tried.is_none(), "S1: {words:?}"),
             Err(error) => {
                 assert!(error.to_string().contains(&format!("`{name}`")), "{words:?}: {error}")
@@ -61,7 +61,7 @@ async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
 }
 
 #[tokio::test]
-async fn a_name_that_somebody_else_uses_is_told_at_once() {
+async fn a_name_that_somebody_else_uses_is_reported_at_once() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let ttl = Duration::from_secs(9);
@@ -78,7 +78,7 @@ async fn a_name_that_somebody_else_uses_is_told_at_once() {
         let seen = redlock.admin().inspect(name).await;
         assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");
     }
-    // One node is a minority, whatever is there.
+    // One node is only a minority, whatever its key contains.
     servers[0].command(&["SET", "mixed", "theirs"]);
     redlock.lock("mixed", ttl).await.unwrap().release().await.unwrap();
     for server in &servers {
@@ -109,7 +109,8 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
     redlock.shutdown(TTL / 2).await.expect("refusals are no reason to wait for a duration");
 }
 
-/// Of one batch, one key is somebody else's: the script ends there, and what it did before is done.
+/// One key in a batch belongs to another program. The script fails there, but its earlier writes
+/// stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_beside_a_key_of_another_type_is_no_lost_lease() {
     let servers = servers(1);
@@ -135,7 +136,7 @@ async fn a_search_for_names_ends_when_it_is_dropped() {
     redlock.admin().list().await.unwrap();
     let whole = scans();
     assert!(redlock.admin().list().now_or_never().is_none());
-    // A search that went on would keep pace with this one.
+    // If the dropped search had continued, it would keep pace with this one.
     redlock.admin().list().await.unwrap();
     assert!(scans() < whole * 5 / 2, "{} steps, {whole} for one search", scans());
 }

@@ -1,7 +1,7 @@
-//! What only real servers can show, through the public API: logins, TLS, full disks, other programs' keys, and the
-//! number of calls.
+//! What only real servers can show, through the public API: logins, TLS, full disks, other
+//! programs' keys, and the number of calls.
 
-// A test may fail by panicking, and measures the time that the code under test must not read.
+// Tests may panic and read the clock, unlike the code under test.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! Other implementations of Redlock on the same servers, by the bare commands that they send.
+//! Other Redlock implementations on the same servers, simulated by the commands that they send.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use test_support::{Server, TIMEOUT, client, servers, until_in_queue};
 const TTL: Duration = Duration::from_secs(10);
 const UNLOCK: &str = r#"if redis.call("get",KEYS[1]) == ARGV[1] then return redis.call("del",KEYS[1]) else return 0 end"#;
 
-/// What redlock-py and its kin send to lock; whether this server granted it.
+/// Locks as redlock-py and similar clients do. Returns whether this server granted the lock.
 fn peer_locks(server: &Server, ttl: &str) -> bool {
     server.command(&["SET", "r", "a peer", "NX", "PX", ttl]) == Value::Okay
 }
 
-/// What they send to unlock; whether the lock was theirs.
+/// Unlocks as those clients do. Returns whether the peer held the lock.
 fn peer_unlocks(server: &Server) -> bool {
     server.number(&["EVAL", UNLOCK, "1", "r", "a peer"]) == 1
 }
@@ -30,7 +30,7 @@ async fn s1_a_peer_that_unlocks_lets_our_waiters_in() {
     let waiter = tokio::spawn(redlock.lock("r", TTL).wait_forever());
     until_in_queue(held, 1).await;
     assert!(held[..2].iter().all(peer_unlocks));
-    // On one more the peer still has it: now a quorum is ours to have.
+    // The peer still holds the third node, but a quorum is now free.
     let guard = waiter.await.expect("no panic").expect("served");
     assert!(guard.is_held());
     assert!(peer_unlocks(&servers[2]), "what the peer had was left alone");
@@ -53,10 +53,10 @@ async fn s1_our_guard_excludes_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_whose_value_is_no_text_is_told_as_the_holder() {
+async fn a_peer_with_a_binary_value_is_reported_as_the_holder() {
     let servers = servers(3);
     let redlock = client(&servers).await;
-    // As rslock, whose values are random bytes.
+    // rslock uses random bytes as values.
     let lock = r#"return redis.call("set", KEYS[1], "a\255\0", "NX", "PX", 60000)"#;
     for server in &servers {
         assert_eq!(server.command(&["EVAL", lock, "1", "r"]), Value::Okay);

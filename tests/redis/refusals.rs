@@ -22,7 +22,8 @@ enum Cause {
 }
 
 impl Cause {
-    /// Those that stop the scripts of the server under test. Redis 6 lets scripts write however few replicas it has.
+    /// The causes that stop scripts on the server under test. Redis 6 lets scripts write however
+    /// few replicas it has.
     fn all() -> Vec<Self> {
         let is_old = Server::start().is_redis_6();
         if is_old { vec![Self::Misconf] } else { vec![Self::Misconf, Self::NoReplicas] }
@@ -44,7 +45,7 @@ impl Cause {
         assert_eq!(refusal(server).as_deref(), Some(self.code()));
     }
 
-    /// Makes it take writes again.
+    /// Makes a server accept writes again.
     async fn pass(self, server: &Server) {
         match self {
             Self::Misconf => server.mend_disk().await,
@@ -61,7 +62,7 @@ impl Cause {
         join_all(servers.iter().map(|server| self.pass(server))).await;
     }
 
-    /// Whether this is why too few of three nodes answered, and nothing else.
+    /// Whether this cause alone explains why the three nodes gave no quorum.
     fn is_why<T: Debug>(self, outcome: &Result<T, Error>) -> bool {
         let refused = NodeError::Refused(self.code().to_owned());
         let failures = causes(outcome);
@@ -78,7 +79,7 @@ fn refusal(server: &Server) -> Option<String> {
     const TRY: &str = "local told = redis.pcall('DEL', KEYS[1])
         return type(told) == 'table' and told.err or ''";
     let told = server.text(&["EVAL", TRY, "1", "nobody's"]);
-    // Redis 6 names the queue of the script first.
+    // Redis 6 puts the script's line number before the code.
     let code = told.rsplit(": -").next()?.trim_start_matches('-').split(' ').next();
     code.filter(|code| !code.is_empty()).map(str::to_owned)
 }
@@ -94,7 +95,7 @@ fn votes(servers: &[Server]) -> Vec<Option<String>> {
     servers.iter().map(|server| vote(server).expect("a text")).collect()
 }
 
-/// A queue for `r`, in order, that all servers know of.
+/// Builds a queue for `r` that all servers have recorded, and returns its tickets in order.
 async fn line(clients: &[FifoRedlock], servers: &[Server], length: usize) -> Vec<Ticket> {
     let mut line = Vec::new();
     for turn in 0..length {
@@ -126,7 +127,7 @@ async fn serve(line: &mut [Ticket], mut last: u64) -> u64 {
     last
 }
 
-/// Ends all clients. Nothing may be left on the servers then.
+/// Shuts all clients down, and asserts that nothing is left on the servers.
 async fn end(clients: Vec<FifoRedlock>, servers: &[Server]) {
     for client in clients {
         client.shutdown(TIMEOUT).await.expect("nothing is held");
@@ -162,7 +163,7 @@ async fn l6_f2_a_minority_that_refuses_to_write_takes_no_lease_and_no_place() {
         let guard = clients[0].lock("r", TTL).await.expect("free");
         let mut line = line(&clients[1..], &servers, 4).await;
         cause.befall(&servers[2]).await;
-        // That takes longer than any lease of before.
+        // The refusal outlasts every earlier lease.
         until("what stood there has run out", || {
             votes(&servers)[2].is_none() && waiting(&servers[2]) == 0
         })
@@ -225,7 +226,7 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
         }
 
         cause.pass_all(&servers).await;
-        // Its places are lost (F2), but not its tickets: each is served, and none beside another.
+        // The waiters lose their places (F2) but keep their tickets, and are served one at a time.
         let turns = line.iter_mut().map(async |ticket| {
             let guard = timeout(TIMEOUT, ticket.acquire()).await;
             let guard = guard.expect("served").expect("served");
@@ -253,8 +254,8 @@ async fn s1_s3_servers_that_all_refuse_to_write_end_a_lease_in_time_and_serve_ag
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes_again() {
-    /// Of leases and of places, so that all of them outlast what is refused.
+async fn c1_c3_l6_refused_writes_are_retried_as_soon_as_servers_accept_writes_again() {
+    /// The ttl of leases and of waiters, long enough to outlast the refusals.
     const LONG: Duration = Duration::from_secs(60);
     for cause in Cause::all() {
         let servers = servers(3);
@@ -301,7 +302,7 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
             assert!(guard.is_held(), "S3: {guard:?}");
             guard.release().await.expect("a quorum confirms");
         }
-        // What is refused is sent again within a second, and does not wait for the end of the lease.
+        // A refused command is sent again within a second, long before the lease would expire.
         assert!(now() - since < LONG / 2, "C3: {:?}", now() - since);
         kept.extend(LONG).await.expect("L6: it stands");
         kept.release().await.expect("a quorum confirms");
@@ -309,7 +310,7 @@ async fn c1_c3_l6_what_was_refused_is_made_up_for_as_soon_as_servers_take_writes
     }
 }
 
-/// A queue of five keeps its places and its order while two servers refuse for some leases of theirs.
+/// A queue of five keeps its places and order while two servers refuse writes for several ttls.
 async fn keeps_its_order(servers: &[Server], refuse: impl FnOnce(), recover: impl FnOnce()) {
     let (holding, one, two) = (client(servers).await, client(servers).await, client(servers).await);
     let held = holding.lock("r", 6 * TTL).await.expect("free");

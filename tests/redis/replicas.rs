@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// Asserts that the primary confirms a lease as soon as it can be asked.
+/// Asserts that the primary confirms a lease as soon as it is reachable.
 async fn assert_kept(guard: &LockGuard) {
     soon("the lease is confirmed", async {
         while let Err(error) = guard.verify().await {
@@ -50,7 +50,7 @@ async fn l6_a_lease_survives_a_primary_without_memory() {
     let client = connect(unhurried().nodes([primary.url()]).restart_grace(Duration::ZERO)).await;
     let guard = soon("a lock", client.lock("r", TIMEOUT)).await.unwrap();
     primary.run("CONFIG SET maxmemory 1");
-    // After this time, only a confirmation that the full server has stored lets its replies count.
+    // After this time, the primary's replies count only if it has stored a confirmation while full.
     sleep(TTL).await;
     assert_kept(&guard).await;
 }

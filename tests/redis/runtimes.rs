@@ -20,7 +20,7 @@ use tokio::{
 
 const TTL: Duration = Duration::from_secs(1);
 
-/// What is to come at once, on however busy a machine.
+/// The time limit for events that should be immediate, even on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
 /// Runs `work` on a plain thread.
@@ -128,7 +128,7 @@ async fn s3_lost_completes_within_a_second_after_a_suspend() {
     assert_eq!(lost.expect("no panic"), LeaseLost::Expired);
 }
 
-/// What a client leaves behind whose runtime has ended.
+/// The handles that remain after a client's runtime has ended.
 struct Left {
     redlock: FifoRedlock,
     guard: LockGuard,
@@ -188,8 +188,8 @@ async fn every_call_of_a_guard_and_a_ticket_says_that_the_clients_runtime_has_en
     says_so("release", guard.release()).await;
 }
 
-/// Ends with a holder, a waiter in a task, a ticket, a lock that was polled once, and one that never was.
-/// Their handles outlive it.
+/// Ends `runtime` while it has a holder, a waiter in a task, a ticket, a lock future that was
+/// polled once, and one that never was. Their handles outlive the runtime.
 async fn ends_in_the_middle(runtime: Runtime, servers: &[Server]) {
     let urls: Vec<String> = servers.iter().map(Server::url).collect();
     let ended = std::thread::spawn(move || {
@@ -225,7 +225,7 @@ async fn c1_a_runtime_that_ends_leaves_leases_that_run_out_and_no_connection() {
         let next = client(&servers).await;
         let asked = now();
         let guard = next.lock("r", TTL).wait_forever().await.unwrap();
-        // What is left of the lease, and of the places of all who waited behind it.
+        // The wait covers the rest of the lease and the places of the waiters behind it.
         assert!(now() - asked < 3 * TTL, "{:?}", now() - asked);
         guard.release().await.unwrap();
         next.shutdown(TIMEOUT).await.expect("nothing is held");

@@ -11,13 +11,13 @@ use test_support::{
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// What the lock's user and the sentinels' user need.
+/// The rights that the lock's user and the sentinels' user need.
 const DATA_RIGHTS: &str = "~* &redlock-fifo:* +select +info +time +script|load +evalsha +subscribe +publish \
     +pubsub|numsub +client|setname +get +set +del +pttl +pexpire +zadd +zrem +zcard +zrange +zrank +zrangebyscore \
     +zremrangebyscore +zscore";
 const SENTINEL_RIGHTS: &str = "+sentinel|get-master-addr-by-name +sentinel|master +sentinel|myid";
 
-/// The two passwords, as they are and as a URL has them.
+/// The two passwords, plain and percent-encoded.
 const DATA_PASSWORD: (&str, &str) = ("hunter2/@,:+", "hunter2%2F%40%2C%3A%2B");
 const SENTINEL_PASSWORD: (&str, &str) = ("hunter3&#=+%", "hunter3%26%23%3D%2B%25");
 

@@ -28,7 +28,7 @@ async fn refusal(url: &str) -> WrongServer {
     }
 }
 
-/// Everything that a client asks of a node, with a handoff that comes by push.
+/// Exercises every request that a client sends to a node, including a handoff by push.
 async fn all_works(url: &str) {
     let client = || {
         let nodes = patient().nodes([url]);
@@ -82,7 +82,7 @@ async fn a_server_whose_scripts_are_flushed_all_the_time() {
     flushing.join().expect("no panic");
 }
 
-/// By the steps of the page.
+/// Follows the steps in the manual.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
     let servers = servers(3);
@@ -149,7 +149,7 @@ async fn databases_of_a_server_have_locks_of_their_own() {
     zeroth.shutdown(TIMEOUT).await.expect("nothing is held");
 }
 
-/// The rules of the user in the documentation, one each.
+/// The ACL rules of the documented user.
 fn documented() -> Vec<&'static str> {
     let (_, rules) = SETTINGS.split_once("ACL SETUSER lock ").expect("the user");
     let (rules, _) = rules.split_once("```").expect("the end of it");
@@ -162,7 +162,7 @@ fn login(server: &Server, rules: &[&str]) -> String {
     server.url().replace("redis://", "redis://lock:password@")
 }
 
-/// What users were not allowed to do.
+/// The entries of the server's ACL log.
 fn denied(server: &Server) -> Vec<String> {
     let log: Vec<Vec<redis::Value>> =
         redis::from_redis_value(server.command(&["ACL", "LOG"])).expect("a log");
@@ -181,18 +181,18 @@ async fn a_user_with_exactly_the_documented_rights() {
     let rules = documented();
     assert!(rules.len() > 20, "{rules:?}");
     all_works(&login(&server, &rules)).await;
-    // What the driver says of itself is refused, and not needed.
+    // The driver's `CLIENT SETINFO` is refused, which is harmless.
     let mut denied = denied(&server);
     denied.retain(|what| what != "client" && what != "client|setinfo");
     assert_eq!(denied, [""; 0]);
-    // With a database one more.
+    // Selecting a database needs one more right.
     let with_select = [rules, vec!["+select"]].concat();
     all_works(&format!("{}/3", login(&server, &with_select))).await;
 }
 
-/// Each is missed, and named, but for those that a client can do without.
+/// Removing a right causes an error that names it, unless a client can do without that right.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_documented_right_is_more_than_is_needed() {
+async fn every_documented_right_is_needed() {
     let server = Server::start_tcp(&[]);
     let rules = documented();
     let rights = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
@@ -219,7 +219,7 @@ async fn a_command_that_was_renamed_away_is_named() {
     }
 }
 
-/// How long the waiters of one client took after the holder of another released, in turn.
+/// How long each waiter of one client takes to get the lock after another client releases it.
 async fn handoffs(servers: &[Server], waiting: Builder) -> Vec<Duration> {
     let holding = builder(servers).connect().await.expect("connected");
     let waiting: FifoRedlock = waiting.connect().await.expect("connected");
@@ -247,7 +247,7 @@ async fn handoffs(servers: &[Server], waiting: Builder) -> Vec<Duration> {
     handoffs
 }
 
-/// How often a client that is not told of its turn asks.
+/// The poll interval of a client that receives no pushes.
 const POLL: Duration = Duration::from_millis(500);
 
 async fn comes_with_a_poll(servers: &[Server], waiting: Builder) {
@@ -257,7 +257,7 @@ async fn comes_with_a_poll(servers: &[Server], waiting: Builder) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_over_resp2_asks_for_its_turn() {
+async fn a_waiter_over_resp2_polls_for_its_turn() {
     let servers = servers(3);
     let urls = servers.iter().map(|server| format!("{}?protocol=resp2", server.url()));
     comes_with_a_poll(&servers, patient().nodes(urls)).await;
@@ -268,7 +268,7 @@ fn driver(server: &Server) -> redis::Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_over_connection_managers_asks_for_its_turn() {
+async fn a_waiter_over_connection_managers_polls_for_its_turn() {
     let servers = servers(3);
     let mut waiting = patient();
     for server in &servers {

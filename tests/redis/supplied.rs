@@ -1,4 +1,4 @@
-//! A `ConnectionManager` as a node: it reconnects without a word, and must keep every safety promise all the same.
+//! A `ConnectionManager` as a node. It reconnects silently, yet every safety promise must hold.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use test_support::{
 };
 use tokio::time::timeout;
 
-/// The ttl as well.
+/// The restart grace, which the tests also use as the ttl.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// With RESP3, a manager notices a closed connection by itself, so that no command has to fail.

@@ -1,4 +1,4 @@
-//! Servers that are reached by TLS, and who is not let in.
+//! Connections over TLS, and the certificates that are refused.
 
 use std::{
     env, fs,
@@ -58,7 +58,8 @@ struct Encrypted {
 }
 
 impl Encrypted {
-    /// One that shows `identity`, and asks for a certificate of `authority` if `asks` says so.
+    /// Starts a server that presents `identity`. If `asks` is set, it requires a client certificate
+    /// from `authority`.
     fn start(identity: &Identity, authority: &Authority, asks: bool) -> Self {
         let files = std::env::temp_dir().join(format!("redlock-fifo-tls-{}", fresh_name()));
         fs::create_dir_all(&files).expect("a directory");
@@ -112,7 +113,7 @@ fn fixed(
     move || identity.clone()
 }
 
-/// What is wrong with the TLS of the one node of `builder`.
+/// Returns the TLS problem of the only node of `builder`.
 async fn problem(builder: Builder) -> String {
     match builder.connect().await {
         Err(BuildError::WrongServer { problem: WrongServer::Tls(reason), node, .. }) => {
@@ -160,7 +161,7 @@ async fn a_server_of_another_authority_is_refused() {
     let client = || patient().nodes([node.url("localhost")]);
     let reason = problem(client().tls_ca_pem(ours.pem.clone())).await;
     assert!(reason.contains("UnknownIssuer"), "{reason}");
-    // Nor does the platform know it.
+    // The platform does not trust that authority either.
     problem(client()).await;
     let both = [ours.pem, other.pem].concat();
     connect(client().tls_ca_pem(both)).await;
@@ -180,7 +181,7 @@ async fn a_certificate_for_another_host_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_shows_its_certificate_where_it_is_asked_for() {
+async fn a_client_presents_its_certificate_when_the_server_requires_one() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let node = Encrypted::start(&ours.sign(&["localhost"]), &ours, true);
     let client = || {
@@ -234,13 +235,13 @@ async fn l6_f2_certificates_are_replaced_under_a_lease_and_a_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_speak_tls_is_refused() {
+async fn a_client_without_tls_is_refused() {
     let authority = Authority::new("ours");
     let plain = Server::start_tcp(&[]);
     let url = plain.url().replace("redis://", "rediss://");
     let client = |url| patient().nodes([url]).connect_timeout(Duration::from_millis(1500));
     let plain = client(url).tls_ca_pem(authority.pem.clone());
-    // It waits for the end of a queue that never comes.
+    // The server waits for the end of a line that never comes.
     let refused = plain.connect().await.expect_err("no node");
     assert!(matches!(refused, BuildError::Unreachable { .. }), "{refused:?}");
 
@@ -283,7 +284,7 @@ async fn a_certificate_of_an_old_version_is_refused_as_such() {
 }
 
 #[tokio::test]
-async fn what_is_no_certificate_or_key_is_refused_without_showing_it() {
+async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
     let authority = Authority::new("ours");
     let (mine, yours) = (authority.sign(&["a"]), authority.sign(&["b"]));
     let secrets = [&mine.key, &yours.key].map(|key| key.lines().nth(1).expect("its text"));
@@ -298,7 +299,7 @@ async fn what_is_no_certificate_or_key_is_refused_without_showing_it() {
             client().tls_client_pem(fixed(mine.certificate.clone(), yours.key.clone())),
             "tls_client_pem",
         ),
-        // Whoever sets them believes that the connections are encrypted.
+        // A user who sets TLS options expects encrypted connections.
         (patient().nodes(["redis://a"]).tls_ca_pem(authority.pem.clone()), "tls_ca_pem"),
     ];
     for (place, (builder, expected)) in cases.into_iter().enumerate() {
@@ -317,7 +318,7 @@ async fn what_is_no_certificate_or_key_is_refused_without_showing_it() {
             assert!(!shown.contains(secret), "{place}: {shown}");
         }
     }
-    // A socket needs no TLS, and is none.
+    // A Unix socket needs no TLS.
     let socket = servers(1);
     connect(patient().nodes([socket[0].url()])).await;
 }

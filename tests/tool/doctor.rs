@@ -30,8 +30,8 @@ fn doctor(nodes: &str, options: &str) -> (String, Option<i32>) {
     (told, code)
 }
 
-/// Checks that the errors and warnings are exactly the `expected` ones, and that the expected notes are there. Each is
-/// written as `level check: part of the problem`. Returns the report.
+/// Checks that the errors and warnings are exactly the `expected` ones, and that the expected notes
+/// are there. Each is written as `level check: part of the problem`. Returns the report.
 #[track_caller]
 fn finds(nodes: &str, options: &str, expected: &[&str]) -> Value {
     let (told, code) = doctor(nodes, &format!("--json {options}"));
@@ -59,7 +59,7 @@ fn run(server: &Server, line: &str) {
     server.command(&line.split_whitespace().collect::<Vec<_>>());
 }
 
-/// The queue of `INFO` that counts all changes to keys.
+/// The line of `INFO` that counts all changes to keys.
 fn changes(server: &Server) -> String {
     let info = server.text(&["INFO", "persistence"]);
     info.lines().find(|line| line.starts_with("rdb_changes_since")).expect("a count").to_owned()

@@ -10,7 +10,7 @@ use super::{command, outcome};
 
 const NAMES: [&str; 3] = ["invoice:0", "invoice:1", "invoice:2"];
 
-/// Adds the user `ann`, and leaves the default user no script.
+/// Adds the user `ann`, and forbids the default user to run scripts.
 fn restrict(server: &Server) {
     server.command(&["ACL", "SETUSER", "ann", "on", ">sec,ret", "~*", "&*", "+@all"]);
     server.command(&["ACL", "SETUSER", "default", "-evalsha"]);

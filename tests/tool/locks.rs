@@ -26,20 +26,20 @@ use super::{command, outcome, start};
 
 const TTL: Duration = Duration::from_secs(10);
 
-/// What it prints, and its exit code; it has nothing to complain of.
+/// Runs the program, asserts that stderr is empty, and returns stdout and the exit code.
 pub(super) fn ask(servers: &[Server], args: &[&str]) -> (String, Option<i32>) {
     let (told, complaints, code) = outcome(start(servers, args));
     assert_eq!(complaints, "", "{args:?}");
     (told, code)
 }
 
-/// The same as JSON.
+/// Like `ask`, with the output as JSON.
 pub(super) fn read(servers: &[Server], args: &[&str]) -> (Value, Option<i32>) {
     let (told, code) = ask(servers, &[args, &["--json"]].concat());
     (serde_json::from_str(&told).expect("JSON"), code)
 }
 
-/// The queues that it prints, without indentation and times.
+/// The lines that the program prints, without indentation and times.
 pub(super) fn outline(servers: &[Server], args: &[&str]) -> Vec<String> {
     let (told, code) = ask(servers, args);
     assert_eq!(code, Some(0), "{told}");
@@ -92,7 +92,7 @@ async fn all_locks_are_listed_by_name() {
     assert_eq!((&first["name"], &first["waiting"]), (&json!("a b"), &json!(1)));
     assert_eq!(first["holders"][0]["client"], json!("web-1"));
 
-    // Somebody who has seen enough.
+    // The reader closes the pipe early, as `head` does.
     let mut cut = start(&servers, &["list"]);
     drop(cut.stdout.take());
     assert_eq!(outcome(cut), (String::new(), String::new(), Some(0)));
@@ -142,7 +142,7 @@ async fn one_lock_is_shown_with_its_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s1_a_lock_that_is_revoked_is_given_on_after_its_ttl() {
+async fn s1_a_revoked_lock_is_handed_on_after_its_ttl() {
     let servers = servers(3);
     let web = named(&servers, "web-1").await;
     let guard = web.lock("nightly", TTL).await.expect("free");
@@ -206,7 +206,7 @@ async fn an_id_can_be_copied_from_show_to_revoke() {
     let guard = client(&servers).await.lock("nightly", TTL).label("job 7").await.expect("free");
     let (shown, _) = ask(&servers, &["show", "nightly"]);
     let id = shown.lines().nth(2).expect("an id").trim().trim_start_matches("id ");
-    // An unset shell variable is the start of every id.
+    // An unset shell variable gives an empty prefix, which would match every id.
     assert_eq!(outcome(start(&servers, &["revoke", "nightly", "--holder", ""])).2, Some(2));
     assert_eq!(ask(&servers, &["revoke", "nightly", "--holder", id]).1, Some(0));
     assert_eq!(guard.lost().await, LeaseLost::Revoked);
@@ -240,7 +240,7 @@ async fn a_password_comes_from_the_environment() {
         complaint.contains("password is missing or wrong") && !complaint.contains("wrong-one"),
         "{complaint}"
     );
-    // That of the URL is meant for this node.
+    // The password in the URL takes precedence.
     assert_eq!(with("wrong-one", server.url() + "?pass=sec%3Aret%2F").2, Some(1));
     let mut help = command(&[], &["--help"]);
     let (told, _, code) =
@@ -249,9 +249,9 @@ async fn a_password_comes_from_the_environment() {
     assert!(!told.contains("secret") && told.contains("Examples:"), "{told}");
 }
 
-/// Each line of the program on the page `operating` does what it is there for.
+/// Runs each command line in `operating.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_page_says_can_be_typed() {
+async fn the_commands_in_the_manual_work() {
     let page = include_str!("../../src/docs/operating.md");
     let quoted = page.split('`').filter(|code| code.starts_with("redlock-fifo "));
     let lines: Vec<&str> = quoted.filter(|line| line.contains("$NAME")).collect();
@@ -271,7 +271,7 @@ async fn what_the_page_says_can_be_typed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
+async fn top_shows_holders_waiters_and_nodes_that_differ() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let guard = redlock.lock("nightly", TTL).await.expect("free");
@@ -290,7 +290,7 @@ async fn top_tells_who_holds_who_waits_and_which_nodes_differ() {
         panic!("{told:#?}");
     };
     assert_eq!((head.as_str(), idle.as_str()), ("nightly, 1 waiting", "idle, 0 waiting"));
-    // How old it all is depends on how fast the program was started.
+    // The ages depend on how fast the program started.
     let age = |line: &str, start: &str| -> u64 {
         let rest = line.strip_prefix(start).unwrap_or_else(|| panic!("{line}"));
         let (age, _) = rest.split_once(" s ago").expect("an age");

@@ -25,7 +25,7 @@ fn start(servers: &[Server], args: &[&str]) -> Child {
 
 fn command(servers: &[Server], args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_redlock-fifo"));
-    // The program asks only once, and the machine may be busy.
+    // The program does not retry, and the machine may be busy.
     if !args.contains(&"--node-timeout") {
         command.args(["--node-timeout", "10s"]);
     }
@@ -37,7 +37,7 @@ fn command(servers: &[Server], args: &[&str]) -> Command {
     command
 }
 
-/// What it printed, what it told of itself, and its exit code.
+/// Returns the child's stdout, stderr and exit code.
 fn outcome(child: Child) -> (String, String, Option<i32>) {
     let (sender, ended) = mpsc::channel();
     thread::spawn(move || sender.send(child.wait_with_output()));

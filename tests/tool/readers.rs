@@ -21,7 +21,7 @@ const NAME: &str = "config";
 /// Long enough that no lease is renewed or runs out during a test.
 const TTL: Duration = Duration::from_secs(600);
 
-/// A shared lease that stands on all nodes, and its holder id.
+/// A shared lease that is held on all nodes, and its holder id.
 async fn reader(servers: &[Server], name: &str) -> (LockGuard, String) {
     let redlock = named(servers, name).await;
     let guard = redlock.lock(NAME, TTL).shared().label("load").await.expect("no writer");

@@ -40,7 +40,8 @@ impl Program {
         tokio::task::block_in_place(|| self.said.next().expect("a line").expect("a text"))
     }
 
-    /// What follows `prefix` in the next line that has it. Only lines that name the leader may come before.
+    /// Returns the text after `prefix` in the next line that has it. Only lines that name the
+    /// leader may come first.
     fn reports(&mut self, prefix: &str) -> String {
         loop {
             let line = self.says();
@@ -72,7 +73,7 @@ impl Program {
         assert!(sent.expect("kill").success());
     }
 
-    /// The rest of its output, once it has ended well.
+    /// Waits for a successful exit, and returns the remaining output.
     fn ends(mut self) -> Vec<String> {
         drop(self.child.stdin.take());
         tokio::task::block_in_place(|| {
@@ -90,7 +91,7 @@ impl Drop for Program {
     }
 }
 
-/// Sends a request such as `GET /`; the answer is still to be read.
+/// Sends a request such as `GET /`, without reading the response.
 async fn send(address: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.expect("it listens");
     stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("sent");
@@ -116,7 +117,7 @@ async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_starts_without_its_servers_and_healthz_follows_them() {
-    // The program's own client needs servers, too. The service has the others.
+    // The program's own client needs servers too. The service uses the other servers.
     let (servers, nodes) = (servers(1), servers(3));
     nodes.iter().for_each(Server::kill);
     let settings = format!("nodes = {:?}\nrestart_grace = '2s'", urls(&nodes));

@@ -1,4 +1,4 @@
-//! Servers, clients of them, and conditions that are awaited.
+//! Helpers that start servers, connect clients and wait for conditions.
 
 use std::{fmt::Debug, thread, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::{
     events::{Listener, Logged},
 };
 
-/// How long a test waits for what must come, on however busy a machine.
+/// How long a test waits for an expected event, even on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The present moment. All processes of a machine share this clock.
@@ -29,7 +29,7 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// That many servers. They start at once, so that clients take them for a new deployment even on a busy machine.
+/// Starts `count` servers at once, so that clients see a new deployment even on a busy machine.
 pub fn servers(count: usize) -> Vec<Server> {
     let starting: Vec<_> = (0..count).map(|_| thread::spawn(Server::start)).collect();
     starting.into_iter().map(|server| server.join().expect("it starts")).collect()
@@ -40,12 +40,12 @@ pub fn patient() -> Builder {
     FifoRedlock::builder().fifo_retry_count(None).fifo_queue_length(None)
 }
 
-/// The same with `servers` for nodes.
+/// Like [`patient`], with `servers` as its nodes.
 pub fn builder(servers: &[Server]) -> Builder {
     patient().nodes(urls(servers))
 }
 
-/// A client of all of `servers`, that waits without bounds.
+/// A client of `servers` that waits without a time limit.
 pub async fn client(servers: &[Server]) -> FifoRedlock {
     builder(servers).connect().await.expect("connected")
 }
@@ -54,14 +54,14 @@ pub fn urls(servers: &[Server]) -> Vec<String> {
     servers.iter().map(Server::url).collect()
 }
 
-/// All keys on all servers but the counter of `resource`.
+/// All keys on all servers, except the counter of `resource`.
 pub fn residue(servers: &[Server], resource: &str) -> Vec<String> {
     let counter = format!("{{{resource}}}:redlock-fifo:seq");
     let keys = servers.iter().flat_map(Server::keys);
     keys.filter(|key| *key != counter).collect()
 }
 
-/// A client whose calls do not time out on a busy machine.
+/// A builder whose calls do not time out on a busy machine.
 pub fn unhurried() -> Builder {
     patient().node_timeout(Duration::from_secs(10))
 }
@@ -84,7 +84,7 @@ pub fn causes<T: Debug>(outcome: &Result<T, Error>) -> Vec<NodeError> {
     failures.iter().map(|(_, cause)| cause.clone()).collect()
 }
 
-/// All that was told under `name`.
+/// All events named `name`.
 pub fn told(listener: &Listener, name: &str) -> Vec<Logged> {
     let mut told = listener.told();
     told.retain(|told| told.name() == name);
@@ -103,17 +103,17 @@ pub fn listening(server: &Server) -> usize {
     channels.as_sequence().expect("a list").len()
 }
 
-/// How many are connected besides the one who asks.
+/// How many connections the server has, besides the one for this query.
 pub fn connections(server: &Server) -> usize {
     server.text(&["CLIENT", "LIST"]).lines().count() - 1
 }
 
-/// How many scripts the server has been asked to run so far.
+/// How many script calls the server has received so far.
 pub fn calls(server: &Server) -> u64 {
     server.commandstats()["evalsha"]
 }
 
-/// How many wait for `r` on this server.
+/// How many waiters `r` has on this server.
 pub fn waiting(server: &Server) -> i64 {
     waiting_for(server, "r")
 }
@@ -122,18 +122,18 @@ fn waiting_for(server: &Server, name: &str) -> i64 {
     server.number(&["ZCARD", &format!("{{{name}}}:redlock-fifo:queue")])
 }
 
-/// All that is left on the servers, but counters.
+/// All keys on the servers, except counters.
 pub fn left(servers: &[Server]) -> Vec<String> {
     let keys = servers.iter().flat_map(Server::keys);
     keys.filter(|key| !key.ends_with(":redlock-fifo:seq")).collect()
 }
 
-/// Waits until the line of `r` has this length on all servers.
+/// Waits until the queue of `r` has this length on all servers.
 pub async fn until_in_queue(servers: &[Server], length: i64) {
     until_in_queue_for(servers, "r", length).await;
 }
 
-/// The same for any name.
+/// Like [`until_in_queue`], for any name.
 pub async fn until_in_queue_for(servers: &[Server], name: &str, length: i64) {
     until("all stand in line", || servers.iter().all(|it| waiting_for(it, name) == length)).await;
 }

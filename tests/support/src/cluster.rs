@@ -10,7 +10,7 @@ use crate::{Server, until};
 
 const HASH_SLOTS: usize = 16_384;
 
-/// Values of `cluster-node-timeout`. Members exchange their news after half of it.
+/// Values of `cluster-node-timeout`. Members gossip after half of that time.
 const ALERT: &str = "1000";
 const CALM: &str = "600000";
 
@@ -37,7 +37,8 @@ pub struct Shard {
 impl Cluster {
     /// A cluster of `count` shards of equal size.
     pub async fn start(count: usize) -> Self {
-        // A server ends at once if its bus port is taken or too high, and `start_tcp` then picks another port.
+        // A server ends at once if its bus port is taken or too high, and `start_tcp` then picks
+        // another port.
         let members =
             Vec::from_iter((0..count * 2).map(|_| Server::start_tcp(ARGS.as_flattened())));
         for (index, server) in members.iter().enumerate() {

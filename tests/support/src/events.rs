@@ -1,4 +1,4 @@
-//! Hears the events that the crate tells of, and compares each with the page that lists them.
+//! Captures the crate's events, and checks each against the page that lists them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,10 +13,10 @@ use tracing::{
     subscriber::DefaultGuard,
 };
 
-/// The page that lists everything.
+/// The page that lists all events and metrics.
 pub const PAGE: &str = include_str!("../../../src/docs/monitoring.md");
 
-/// One event as it was told.
+/// One captured event.
 #[derive(Clone, Debug, Default)]
 pub struct Logged {
     pub level: String,
@@ -48,17 +48,17 @@ impl Visit for Logged {
     }
 }
 
-/// Has a subscriber hear this thread.
+/// Installs `subscriber` for this thread.
 #[allow(dead_code)] // Not every binary has one of its own.
 pub fn set_default(subscriber: impl Subscriber + Send + Sync + 'static) -> DefaultGuard {
     DEAF.call_once(|| {
-        // Where there is another already, that one will do.
+        // An existing global subscriber serves just as well.
         let _ = tracing::subscriber::set_global_default(Deaf);
     });
     tracing::subscriber::set_default(subscriber)
 }
 
-/// Hears the events of this thread. Spans are kept as events named by their place.
+/// Captures the events of this thread. Spans are stored as events.
 #[derive(Clone, Default)]
 pub struct Listener(Arc<Mutex<Vec<Logged>>>);
 
@@ -131,8 +131,8 @@ impl Subscriber for Listener {
 
 static DEAF: Once = Once::new();
 
-/// Wants to be told of everything, and heeds nothing. Without a subscriber that is always there, an event whose
-/// place another thread meets for the first time while an listener opens may be taken for one that nobody wants.
+/// A global subscriber that enables every event and ignores it. Without one, `tracing` may cache a
+/// callsite as disabled if another thread first reaches it while a listener is being installed.
 struct Deaf;
 
 impl Subscriber for Deaf {
@@ -155,7 +155,7 @@ impl Subscriber for Deaf {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// The words in code type of a text.
+/// The parts of `text` between backticks.
 pub fn code(text: &str) -> Vec<&str> {
     text.split('`').skip(1).step_by(2).collect()
 }

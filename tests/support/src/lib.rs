@@ -1,4 +1,5 @@
-//! What the tests of redlock-fifo share: real servers, a proxy in front of them, and listeners for events and metrics.
+//! What the tests of redlock-fifo share: real servers, a proxy in front of them, and listeners for
+//! events and metrics.
 
 mod clients;
 pub mod cluster;

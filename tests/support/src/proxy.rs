@@ -1,5 +1,5 @@
-//! A proxy in front of real servers: an address that can move, a link that can be slow or silent, and a place to change
-//! commands on their way.
+//! A proxy in front of real servers: an address that can move, a link that can be slow or silent,
+//! and a place to change commands on their way.
 
 use std::{
     io::{self, BufReader, Write},
@@ -13,7 +13,7 @@ use std::{
 
 use crate::Server;
 
-/// Changes the words of a command. No words means that the command is dropped.
+/// Rewrites the words of a command. An empty result drops the command.
 type Rewrite = Arc<dyn Fn(&mut Vec<String>) + Send + Sync>;
 
 /// A proxy on a local port. It stops accepting connections when it is dropped.
@@ -52,7 +52,8 @@ impl Proxy {
         proxy
     }
 
-    /// A proxy that replaces each command that begins with `words`. For example, `ECHO` makes up a reply.
+    /// A proxy that replaces each command that begins with `words`. For example, `ECHO` makes up a
+    /// reply.
     pub fn replacing(server: &Server, words: &'static [&str], with: &[&str]) -> Self {
         let (proxy, with) =
             (Self::to(server), Vec::from_iter(with.iter().map(|it| it.to_string())));
@@ -69,7 +70,8 @@ impl Proxy {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Leads new connections to these servers in turn. Open ones stay where they are, as when a DNS record changes.
+    /// Sends new connections to these servers in turn. Open ones stay, as when a DNS record
+    /// changes.
     pub fn point_to(&self, servers: &[&Server]) {
         self.change(|settings| settings.targets = servers.iter().map(|it| it.socket()).collect());
     }

@@ -1,4 +1,4 @@
-//! Keeps the metrics that are told, each compared with the page that lists them.
+//! Records metrics, and checks each against the page that lists them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,8 @@ use metrics::{
 
 use crate::events::{PAGE, code};
 
-/// All values by name and labels: sums of counters and gauges, all values of a histogram; and what was described.
+/// The recorded values by name and labels, and the names of the described metrics. Counters and
+/// gauges keep a sum, and histograms keep every value.
 #[derive(Default)]
 pub struct Ledger(Mutex<BTreeMap<String, Vec<f64>>>, Mutex<BTreeSet<String>>);
 

@@ -27,7 +27,8 @@ impl Group {
             replica.follow(&primary).await;
         }
         let sentinels = [(); 3].map(|()| start(&["--sentinel"]));
-        // Only the first sentinel can reach its quorum, so no election is tied and has to be repeated.
+        // Only the first sentinel can reach its quorum, so no election is tied and has to be
+        // repeated.
         for (sentinel, quorum) in sentinels.iter().zip([2, 4, 4]) {
             sentinel
                 .run(&format!("SENTINEL MONITOR {SERVICE} 127.0.0.1 {} {quorum}", primary.port()));
@@ -53,8 +54,8 @@ impl Group {
         until("the sentinels meet", || self.sentinels.iter().all(knows_all)).await;
     }
 
-    /// Kills the primary, and waits for its successor. The sentinels are impatient only meanwhile, so that a busy machine
-    /// causes no other failover.
+    /// Kills the primary, and waits for its successor. The sentinels use a short timeout only
+    /// during this call, so that a busy machine causes no other failover.
     pub async fn crash(&self) {
         self.primary.kill();
         self.set("down-after-milliseconds 1000");
@@ -64,7 +65,7 @@ impl Group {
 
     /// `SENTINEL FAILOVER`, which promotes the replica while the primary still accepts writes.
     pub async fn fail_over(&self) {
-        // A sentinel refuses while its news of the replica is more than five seconds old.
+        // A sentinel refuses while its information on the replica is more than five seconds old.
         let order = ["SENTINEL", "FAILOVER", SERVICE];
         until("the sentinel agrees", || self.sentinels[0].try_command(&order).is_ok()).await;
         self.promotion().await;

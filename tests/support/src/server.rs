@@ -1,8 +1,8 @@
 //! Real servers for tests.
 //!
-//! Each is a process of its own with a fresh directory and a Unix socket there, keeps nothing on disk and
-//! is killed on drop. A shell stands between: it waits for the end of its input, which comes with the end
-//! of the test process however that ends, and then kills the server, so none is ever left behind.
+//! Each server is a process with a fresh directory and a Unix socket. It keeps nothing on disk and
+//! is killed on drop. A wrapper shell kills the server when its input closes, so no server outlives
+//! the test process, however that process ends.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use redis::Value;
 
 use crate::until;
 
-/// How often and how many times a server that starts is asked whether it is there: 20 s.
+/// The interval and number of probes while a server starts: 20 s in total.
 const LOOK: Duration = Duration::from_millis(2);
 const LOOKS: usize = 10_000;
 
@@ -48,12 +48,12 @@ struct Running {
 }
 
 impl Server {
-    /// Starts a server and waits until it answers.
+    /// Starts a server and waits until it replies.
     pub fn start() -> Self {
         Self::start_with(&[])
     }
 
-    /// The same with more arguments for `redis-server`.
+    /// Like [`Self::start`], with more arguments for `redis-server`.
     pub fn start_with(args: &[&str]) -> Self {
         let server = Self::new(args, None);
         assert!(server.launch(), "the server did not start: {}", server.log());
@@ -65,10 +65,10 @@ impl Server {
         Self::start_at("--port", args)
     }
 
-    /// The same with another `option` for the port, such as `--tls-port`.
+    /// Like [`Self::start_tcp`], with another `option` for the port, such as `--tls-port`.
     pub fn start_at(option: &str, args: &[&str]) -> Self {
         for _ in 0..10 {
-            // Somebody else may take the port in between; then it is another one's turn.
+            // Another process may take the port first. The loop then tries a new one.
             let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
             let port = listener.local_addr().expect("an address").port();
             drop(listener);
@@ -80,7 +80,7 @@ impl Server {
         panic!("no server could be started on a port");
     }
 
-    /// Its URL: of the port if it has one, else of the socket.
+    /// The server's TCP URL if it has a port, or else its socket URL.
     pub fn url(&self) -> String {
         match self.listen {
             Some(_) => format!("redis://{}", self.address()),
@@ -102,7 +102,7 @@ impl Server {
         format!("redis+unix://{}", self.socket().display())
     }
 
-    /// Kills it, as a crash would.
+    /// Kills the server, as a crash would.
     pub fn kill(&self) {
         let running = self.running.lock().expect("not poisoned").take();
         if let Some(mut running) = running {
@@ -111,23 +111,23 @@ impl Server {
         }
     }
 
-    /// Starts it again at the same place, empty; kills it first where it runs.
+    /// Kills the server if it is running, and starts it empty at the same address.
     pub fn restart(&self) {
         self.kill();
         assert!(self.launch(), "the server did not restart: {}", self.log());
     }
 
-    /// Hangs it: it keeps its connections and answers nothing.
+    /// Suspends the server. It keeps its connections but sends no replies.
     pub fn pause(&self) {
         self.signal("STOP");
     }
 
-    /// Lets it go on.
+    /// Resumes a paused server.
     pub fn resume(&self) {
         self.signal("CONT");
     }
 
-    /// Runs a command over a connection of its own. A refusal is a panic.
+    /// Runs a command on a new connection. Panics if the server refuses it.
     pub fn command(&self, words: &[&str]) -> Value {
         self.try_command(words).unwrap_or_else(|error| panic!("{words:?}: {error}"))
     }
@@ -149,7 +149,7 @@ impl Server {
         value.unwrap_or_default().trim().to_owned()
     }
 
-    /// Makes it a replica of `primary`, and waits until it is attached.
+    /// Makes this server a replica of `primary`, and waits until it is attached.
     pub async fn follow(&self, primary: &Self) {
         self.run(&format!("REPLICAOF 127.0.0.1 {}", primary.port()));
         self.until_attached(primary).await;
@@ -162,19 +162,19 @@ impl Server {
             .await;
     }
 
-    /// The same for a command that answers with a number.
+    /// Runs a command that replies with a number.
     pub fn number(&self, words: &[&str]) -> i64 {
         redis::from_redis_value(self.command(words)).expect("a number")
     }
 
-    /// The same for a command that answers with a text.
+    /// Runs a command that replies with text.
     pub fn text(&self, words: &[&str]) -> String {
         redis::from_redis_value(self.command(words)).expect("a text")
     }
 
-    /// Makes it refuse writes, because it cannot save its snapshot.
+    /// Makes the server refuse writes, because it cannot save its snapshot.
     pub async fn break_disk(&self) {
-        // No file can take the place of a directory.
+        // The snapshot cannot replace a directory.
         fs::create_dir(self.dir.join("dump.rdb")).expect("a directory");
         self.command(&["CONFIG", "SET", "save", "86400 1000000"]);
         self.save("err").await;
@@ -221,7 +221,7 @@ impl Server {
         static STARTED: AtomicUsize = AtomicUsize::new(0);
         let place = STARTED.fetch_add(1, Ordering::Relaxed);
         let dir = env::temp_dir().join(format!("redlock-fifo-{}-{place}", std::process::id()));
-        // One of a former process with the same id may have been left.
+        // An earlier process with the same id may have left this directory.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).expect("a directory");
         // A sentinel does not start without a configuration file.
@@ -234,7 +234,7 @@ impl Server {
         }
     }
 
-    /// Whether the server runs and answers now.
+    /// Starts the process, and returns whether the server replies.
     fn launch(&self) -> bool {
         let _ = fs::remove_file(self.dir.join("pid"));
         let program = env::var("REDIS_SERVER_BIN").unwrap_or_else(|_| "redis-server".to_owned());
@@ -287,7 +287,8 @@ impl Server {
         came_up
     }
 
-    /// Whether it is there. Its file tells it from a stranger on the same port.
+    /// Whether the server replies. Its pid file distinguishes it from another process on the same
+    /// port.
     fn replies(&self) -> bool {
         fn ping(mut stream: impl Read + Write) -> io::Result<bool> {
             stream.write_all(b"PING\r\n")?;

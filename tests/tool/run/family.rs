@@ -165,7 +165,7 @@ fn a_signal_to_the_whole_job_reaches_the_command_exactly_once() {
 }
 
 #[test]
-fn a_killed_holder_is_noticed_without_chld_and_costs_no_stranger_its_life() {
+fn a_killed_holder_is_noticed_without_chld_and_no_unrelated_process_is_killed() {
     let servers = servers(1);
     let line = r#"sleep 100 >&- 2>&- & echo $!; exec env --block-signal=CHLD redlock-fifo run r -c "$SCRIPT""#;
     let job = Job::shell(&servers, line, "echo $PPID; echo $$; exec sleep 100");

@@ -91,7 +91,8 @@ impl Job {
         Pid::from_raw(self.line().parse().expect("a process id")).unwrap()
     }
 
-    /// The same for the process that holds the lock. Waits for what may still be missing when the command starts.
+    /// The same for the process that holds the lock. Waits for what may still be missing when the
+    /// command starts.
     #[track_caller]
     pub(super) fn holder(&self) -> Pid {
         let holder = self.process();
@@ -104,7 +105,8 @@ impl Job {
         holder
     }
 
-    /// Asserts the exit code (or minus the signal) and the rest of stdout, and returns the rest of stderr.
+    /// Asserts the exit code (or minus the signal) and the rest of stdout, and returns the rest of
+    /// stderr.
     #[track_caller]
     pub(super) fn ends(mut self, code: i32, output: &[&str]) -> String {
         until("the job ends", || self.child.try_wait().unwrap().is_some());
@@ -133,7 +135,7 @@ impl Drop for Job {
     }
 }
 
-/// A job that waits in line for `r`, and then prints which of `processes` still exist.
+/// A job that waits in the queue for `r`, and then prints which of `processes` still exist.
 pub(super) fn successor(servers: &[Server], processes: &[Pid]) -> Job {
     let check = |pid| format!("test -e /proc/{pid} && echo beside {pid}; ");
     let job = Job::run(servers, "r", &(processes.iter().map(check).collect::<String>() + "true"));

@@ -101,7 +101,7 @@ fn a_waiting_job_says_who_holds_the_lock_with_its_label() {
 }
 
 #[test]
-fn a_waiting_job_leaves_the_line_when_it_is_killed() {
+fn a_waiting_job_leaves_the_queue_when_it_is_killed() {
     let servers = servers(1);
     let _first = ready(Job::run(&servers, "r", HOLD));
     for (signal, code) in [(Signal::TERM, 128 + 15), (Signal::INT, -2), (Signal::KILL, -9)] {
