@@ -1,7 +1,9 @@
-//! The wire format: how calls are encoded, and how answers and pushes are parsed. `scripts/*.lua` specify it.
+//! The wire format: how calls are encoded, and how replies and pushes are parsed. `scripts/*.lua`
+//! specify it.
 //!
-//! Parsing is strict. An answer must have exactly the shape that the script's header gives, with every number in range.
-//! redis-rs's own conversions are too lenient: they read -1 as 18446744073709551615.
+//! Parsing is strict. A reply must have exactly the shape that the script's header gives, with
+//! every number in range. redis-rs's own conversions are too lenient: they read -1 as
+//! 18446744073709551615.
 
 use std::{collections::BTreeSet, sync::LazyLock, time::Duration};
 
@@ -18,7 +20,7 @@ use crate::{
     },
 };
 
-/// Below this every whole number is exact in Lua.
+/// Below this, every whole number is exact in Lua.
 const EXACT: u64 = 1 << 53;
 
 /// The most waiters, and the most shared votes, in a report.
@@ -43,13 +45,13 @@ impl Script {
     pub(crate) const ALL: [Self; 6] =
         [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake, Self::Term];
 
-    /// The scripts that a handshake loads as they are. `Batch` is loaded as an [`Edition`]. Only a replicated server needs
-    /// `Term`, which is loaded at its first call.
+    /// The scripts that a handshake loads as they are. `Batch` is loaded as an [`Edition`]. Only a
+    /// replicated server needs `Term`, which is loaded at its first call.
     pub(super) const PRELOADED: [Self; 4] =
         [Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
-    /// The script without its comments. It has to stay below 16 KiB: a server that wants a password closes the
-    /// connection on anything longer, instead of saying what it wants.
+    /// The script without its comments. It has to stay below 16 KiB: a server that wants a password
+    /// closes the connection on anything longer, instead of replying `NOAUTH`.
     pub(crate) fn code(self) -> &'static str {
         static CODES: LazyLock<[String; 6]> = LazyLock::new(|| Script::ALL.map(Script::assemble));
         &CODES[self as usize]
@@ -92,8 +94,9 @@ impl Script {
     }
 }
 
-/// The script for requests as one run of a server has it: with a comment that names the run. No other server knows its
-/// hash, so a proxy cannot pass a call on to another server unnoticed. This costs the calls nothing.
+/// A copy of the script for requests, with a comment that names one incarnation of a server. No
+/// other server knows its hash, so a proxy cannot pass a call on to another server unnoticed. This
+/// costs the calls nothing.
 #[derive(Debug)]
 pub(super) struct Edition {
     incarnation: u64,
@@ -134,7 +137,7 @@ pub(crate) struct Invocation {
     pub(crate) script: Script,
     /// The keys, and then the arguments.
     words: Cmd,
-    /// How many keys it has, and how many answers must come back.
+    /// How many keys the call has, and how many replies must come back.
     keys: usize,
     answers: usize,
 }
@@ -217,12 +220,12 @@ impl Invocation {
         call
     }
 
-    /// The command for a server that knows the script by `hash`. In a cluster, `tag` goes in front of each key; `list.lua`
-    /// has no keys, and gets it as an argument.
+    /// The command for a server that knows the script by `hash`. In a cluster, `tag` goes in front
+    /// of each key; `list.lua` has no keys, and gets it as an argument.
     ///
-    /// While its slot is being moved, a server runs a script whose keys all exist, but aborts it at the first use of a key
-    /// that the script has emptied. Votes and totals would then disagree (S8). One more key, which never exists, makes the
-    /// server refuse the whole call instead.
+    /// While a hash slot is being moved, a server runs a script whose keys all exist, but aborts it
+    /// at the first use of a key that the script has emptied. Votes and totals would then disagree
+    /// (S8). One more key, which never exists, makes the server refuse the whole call instead.
     pub(crate) fn encode(&self, hash: &str, tag: Option<&str>) -> Cmd {
         let words = words(&self.words);
         let (keys, arguments) = words.split_at(self.keys);
@@ -241,8 +244,8 @@ impl Invocation {
         call
     }
 
-    /// Takes the script's reply apart, and returns the answers. The reply begins with a reading of the node's clock,
-    /// which is passed to `learn`.
+    /// Splits the script's reply into one reply per command. The script's reply begins with a
+    /// reading of the node's clock, which is passed to `learn`.
     pub(crate) fn replies(
         &self,
         reply: Value,
@@ -270,7 +273,8 @@ fn optional(cmd: &mut Cmd, value: Option<u64>) {
     };
 }
 
-/// Splits a script's reply into the node's clock, in milliseconds, and the answers. A late call has no answers.
+/// Splits a script's reply into the node's clock, in milliseconds, and the commands' replies. A
+/// late call has none.
 pub(crate) fn envelope(reply: Value) -> Option<(u64, Vec<Value>)> {
     let Value::Array(mut answers) = reply else {
         return None;
@@ -280,7 +284,7 @@ pub(crate) fn envelope(reply: Value) -> Option<(u64, Vec<Value>)> {
     Some((millis, answers))
 }
 
-/// Why a command has failed, if its answer says so.
+/// Why a command has failed, if its reply says so.
 pub(super) fn failure(answer: &Value) -> Option<NodeError> {
     match split(answer)? {
         ("error", [message]) => Some(error::in_script(&shown(message)?)),
@@ -289,7 +293,7 @@ pub(super) fn failure(answer: &Value) -> Option<NodeError> {
     }
 }
 
-/// Parses one command's answer with `parse`, unless the command has failed.
+/// Parses one command's reply with `parse`, unless the command has failed.
 fn read<T>(
     answer: &Value,
     parse: impl FnOnce(&str, &[Value]) -> Option<T>,
@@ -298,15 +302,15 @@ fn read<T>(
     parsed.ok_or_else(|| failure(answer).unwrap_or(NodeError::Garbled))
 }
 
-/// Parses the answer of an operator's script.
+/// Parses the reply of an operator's script.
 pub(crate) type Parse<T> = fn(&[Value]) -> Result<T, NodeError>;
 
-/// Parses the only answer of a call.
+/// Parses the only reply of a call.
 fn only<T>(answers: &[Value], parse: fn(&str, &[Value]) -> Option<T>) -> Result<T, NodeError> {
     read(answers.first().ok_or(NodeError::Garbled)?, parse)
 }
 
-/// The answers of `batch.lua`. A command can fail without failing the others.
+/// The replies of `batch.lua`. A command can fail without failing the others.
 pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, NodeError>> {
     let mut replies = Vec::with_capacity(answers.len());
     for answer in answers {
@@ -316,7 +320,7 @@ pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, NodeError>> {
 }
 
 fn reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> Option<Reply> {
-    // A list of owners is absent, given in full, or shared with an earlier answer.
+    // A list of owners is absent, given in full, or shared with an earlier reply.
     let owners = |value: &Value| match value {
         Value::Int(0) => Some(None),
         Value::Int(position) => match earlier.get(usize::try_from(*position).ok()? - 1)? {
@@ -374,15 +378,15 @@ fn list(value: &Value) -> Option<List> {
 pub(crate) struct NodeReport {
     /// The owner of the exclusive vote, and the time that it has left.
     pub(crate) owner: Option<(String, Duration)>,
-    /// The same for the shared votes, the longest first.
+    /// The owners of the shared votes and their remaining times, the longest first.
     pub(crate) shared: Vec<(String, Duration)>,
     /// The total number of waiters.
     pub(crate) waiting: u64,
-    /// The first waiters in order: the id, the number, and the time that the place has left.
+    /// The first waiters in order: the id, the ticket, and the time that the place has left.
     pub(crate) queue: Vec<(String, u64, Duration)>,
 }
 
-/// The answer of `inspect.lua`.
+/// The reply of `inspect.lua`.
 pub(crate) fn report(answers: &[Value]) -> Result<NodeReport, NodeError> {
     only(answers, |word, values| {
         let ("report", [owner, left, waiting, shared, queue]) = (word, values) else {
@@ -406,7 +410,8 @@ pub(crate) fn report(answers: &[Value]) -> Result<NodeReport, NodeError> {
     })
 }
 
-/// The answer of `list.lua`: the first keys of the locks in use, and the cursor of the next page if there is one.
+/// The reply of `list.lua`: the first keys of the locks in use, and the cursor of the next page if
+/// there is one.
 pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), NodeError> {
     only(answers, |word, values| {
         let ("page", [next, keys]) = (word, values) else {
@@ -418,7 +423,7 @@ pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), Node
     })
 }
 
-/// The answer of `revoke.lua`: whether the holder had the vote.
+/// The reply of `revoke.lua`: whether the holder had the vote.
 pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
     only(answers, |word, values| match (word, values) {
         ("released", [found]) => flag(found),
@@ -433,7 +438,7 @@ pub(crate) enum TermUpdate {
         delay: Duration,
         uptime: Duration,
     },
-    /// A look-up that reached the server began when its clock read `confirmed` or more.
+    /// A look-up that reached the server began when the server's clock read at least `confirmed`.
     Refresh {
         confirmed: u64,
     },
@@ -442,13 +447,14 @@ pub(crate) enum TermUpdate {
     },
 }
 
-/// The term record of a term; see `term.lua`. Times are in milliseconds of the server's clock.
+/// The term record; see `term.lua`. Times are in milliseconds of the server's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TermRecord {
     pub(crate) now: u64,
     pub(crate) begins: u64,
     pub(crate) since: u64,
-    /// When the latest look-up began that led some client to this primary; 0 if there has been none.
+    /// The start of the latest look-up that led any client to this primary; 0 if there has been
+    /// none.
     pub(crate) confirmed: u64,
     pub(crate) replicas: usize,
     pub(crate) previous: Option<Predecessor>,
@@ -487,20 +493,21 @@ pub(crate) fn record(reply: Value) -> Result<Option<TermRecord>, NodeError> {
     read(answers.first().ok_or(NodeError::Garbled)?, parse)
 }
 
-/// A sentinel's answer that names a primary.
+/// A sentinel's reply that names a primary.
 pub(super) fn host_and_port(reply: &Value) -> Option<(&str, u16)> {
     let [host, port] = array(reply)? else { return None };
     Some((text(host)?, text(port)?.parse().ok()?))
 }
 
-/// How many sentinels watch a service, according to one sentinel's answer to `SENTINEL MASTER`.
+/// How many sentinels watch a service, according to one sentinel's reply to `SENTINEL MASTER`.
 pub(super) fn sentinels(reply: &Value) -> Option<usize> {
     let mut fields = array(reply)?.chunks_exact(2);
     let others = fields.find(|field| text(&field[0]) == Some("num-other-sentinels"))?;
     usize::try_from(digits(text(&others[1])?)? + 1).ok()
 }
 
-/// The members of a cluster, each as its host and port, and the primary that serves a certain hash slot.
+/// The members of a cluster, each as its host and port, and the primary that serves a certain hash
+/// slot.
 #[derive(Default)]
 pub(super) struct Shards<'a> {
     pub(super) primaries: BTreeSet<(&'a str, u16)>,
@@ -508,7 +515,7 @@ pub(super) struct Shards<'a> {
     pub(super) owner: Option<(&'a str, u16)>,
 }
 
-/// The answer of `CLUSTER SLOTS`. A host is empty if it is that of the server that answered.
+/// The reply of `CLUSTER SLOTS`. A host is empty if it is the host of the server that replied.
 pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
     fn member(value: &Value) -> Option<(&str, u16)> {
         let [host, port, ..] = array(value)? else { return None };
@@ -534,7 +541,7 @@ pub(crate) fn push(payload: &str) -> Option<Push> {
     Some(Push { request: uuid_of(parts.next()?)?, expiry, counter })
 }
 
-/// The answer of `TIME`, in milliseconds.
+/// The reply of `TIME`, in milliseconds.
 pub(super) fn time(reply: &Value) -> Option<u64> {
     let [seconds, micros] = array(reply)? else {
         return None;
@@ -560,7 +567,7 @@ fn shown(value: &Value) -> Option<String> {
     }
 }
 
-/// Splits an answer into its first word and its values.
+/// Splits a reply into its first word and its values.
 fn split(answer: &Value) -> Option<(&str, &[Value])> {
     let (word, values) = array(answer)?.split_first()?;
     Some((text(word)?, values))
@@ -608,7 +615,8 @@ mod tests {
         Value::BulkString(text.as_bytes().to_vec())
     }
 
-    /// An answer from its words. Numbers become integers, `[]` an empty list, and `[id]` a list of one id.
+    /// Builds a reply from its words. Numbers become integers, `[]` an empty list, and `[id]` a
+    /// list of one id.
     fn answer(words: &str) -> Value {
         let value = |word: &str| match word {
             "[]" => Value::Array(Vec::new()),
@@ -618,7 +626,7 @@ mod tests {
         Value::Array(words.split(' ').map(value).collect())
     }
 
-    /// The answers in the reply to a call of one command.
+    /// The commands' replies in the script's reply to a call with one command.
     fn answers(reply: Value) -> Result<Vec<Value>, NodeError> {
         Invocation::list("", 0).replies(reply, drop)
     }
@@ -631,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn every_answer_of_a_batch_is_understood() {
+    fn every_reply_of_a_batch_is_parsed() {
         let (one, none) = (List::from([Listed { id: 7, weight: 2, limit: 3 }]), List::default());
         let blocked_for = Duration::from_millis(70);
         let waiting = |ahead, in_front| Reply::Waiting { number: 5, ahead, blocked_for, in_front };
@@ -642,7 +650,7 @@ mod tests {
                 Reply::Voted { counter: 5, outranked: false, owners: Some(one.clone()) },
             ),
             ("waiting 5 1 70 0 []", waiting(Some(1), None)),
-            // The votes are those that the second answer lists.
+            // The votes are those that the second reply lists.
             ("waiting 5 1 70 2 [id]", waiting(Some(1), Some([one.clone(), one.clone()]))),
             ("refused 5 70 [id]", waiting(None, Some([one, none]))),
             ("gone", Reply::Gone),
@@ -656,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_any_other_shape_or_range_is_not() {
+    fn a_reply_of_any_other_shape_or_range_is_rejected() {
         let garbled = [
             "voted",
             "voted 5 0",
@@ -665,7 +673,7 @@ mod tests {
             "voted -1 0 0",
             "voted five 0 0",
             "voted 9007199254740992 0 0",
-            // The first answer has no list, and the second is this one.
+            // The first reply has no list, and the second is this one.
             "voted 5 0 1",
             "voted 5 0 2",
             "voted 5 0 -1",
@@ -687,7 +695,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_has_the_clock_and_one_answer_for_each_command_unless_it_was_late() {
+    fn a_call_returns_the_clock_and_one_reply_per_command_unless_it_was_late() {
         assert_eq!(answers(answer("8 gone")), Ok(vec![bulk("gone")]));
         assert_eq!(answers(answer("8")), Err(NodeError::Late));
         let garbled = ["8 gone gone", "gone", "9007199254740992 gone"].map(answer);
@@ -697,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_command_is_known_by_its_code_as_any_server_words_it() {
+    fn a_failed_command_is_classified_by_its_code_in_any_wording() {
         let refused = |code: &str| NodeError::Refused(code.to_owned());
         for (message, expected) in [
             ("WRONGTYPE Operation against a key holding the wrong kind", NodeError::NotALock),

@@ -22,7 +22,7 @@ use {
 /// What a node needs to know of its client.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
-    /// The node's place in the client's list.
+    /// The node's index in the client's list.
     pub(crate) index: NodeIndex,
     /// The client's partition that the node serves.
     pub(crate) partition: usize,
@@ -33,7 +33,7 @@ pub(crate) struct Context {
     /// The name of the client's connections; see [`label()`].
     pub(crate) label: Arc<str>,
     pub(crate) inbox: Inbox,
-    /// What takes the place of DNS and TCP in a test.
+    /// Replaces DNS and TCP in tests.
     #[cfg(feature = "test-util")]
     pub(crate) transport: Option<Arc<dyn Transport>>,
 }
@@ -48,7 +48,7 @@ pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<DuplexStream>>;
 }
 
-/// A push, after the node and the session that it came from.
+/// A push, with the node and the epoch of the session that it came from.
 pub(crate) type Pushed = (NodeIndex, u64, Push);
 
 /// How the nodes reach the client's driver.
@@ -70,13 +70,13 @@ impl Inbox {
         (Self { pushes, reports: Arc::default(), notify: Arc::default() }, receiver)
     }
 
-    /// Delivers a push, or drops it if the inbox is full. The next poll then finds the vote, whereas waiting would
-    /// block the connection that the poll needs.
+    /// Delivers a push, or drops it if the inbox is full. The next poll then finds the vote,
+    /// whereas waiting would block the connection that the poll needs.
     pub(crate) fn push(&self, pushed: Pushed) {
         let _ = self.pushes.try_send(pushed);
     }
 
-    /// Tells the driver a node's new status.
+    /// Reports a node's new status to the driver.
     pub(super) fn report(&self, node: NodeIndex, status: Status) {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner).insert(node, status);
         self.notify.notify_one();

@@ -1,8 +1,8 @@
 //! How a node's server is found: at a fixed address, through sentinels, or in a cluster.
 //!
-//! One sentinel or cluster member may be cut off together with a primary that has been replaced, and go on naming it. A
-//! look-up therefore needs a majority, and it must be a majority of those that exist: a URL may list only some of the
-//! sentinels, or an address that leads to any of them.
+//! One sentinel or cluster member may be cut off together with a primary that has been replaced,
+//! and go on naming it. A look-up therefore needs a majority, and it must be a majority of those
+//! that exist: a URL may list only some of the sentinels, or an address that leads to any of them.
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +49,7 @@ pub(super) struct Discovery {
     slot: OnceLock<HashSlot>,
     /// The primaries that the cluster had at the last look-up.
     shards: Mutex<Vec<Address>>,
-    /// The replicas that it had then.
+    /// The replicas that the cluster had at the last look-up.
     replicas: Mutex<Vec<Address>>,
     /// The connections to sentinels and to shards, by their addresses.
     connections: Mutex<BTreeMap<String, PendingConnection>>,
@@ -61,16 +61,16 @@ type PendingConnection = Shared<BoxFuture<'static, Result<Connection, NodeError>
 /// The primary according to one sentinel or one member of a cluster.
 struct View {
     primary: Address,
-    /// Tells this voter from the others.
+    /// Identifies this voter.
     voter: String,
     /// How many voters exist, as far as this one knows.
     voters: usize,
 }
 
-/// The hash slot that has all keys of a node.
+/// The hash slot that holds all keys of a node.
 struct HashSlot {
     number: usize,
-    /// What each key begins with, so that it is in that slot.
+    /// The prefix that puts a key in this hash slot.
     tag: Arc<str>,
 }
 
@@ -91,7 +91,7 @@ impl Discovery {
             && self.slot.set(HashSlot::new(&self.context.settings, self.context.partition)).is_ok()
     }
 
-    /// Whether the server is one of a group, whatever it says of its replicas.
+    /// Whether the server is one of a group, whether or not it reports replicas.
     pub(super) fn is_group(&self) -> bool {
         self.slot.get().is_some() || self.has_sentinels()
     }
@@ -100,8 +100,9 @@ impl Discovery {
         matches!(self.topology, Target::Sentinel { .. })
     }
 
-    /// For how long a look-up may still lead to a primary after another has led to its successor. Two majorities of the
-    /// sentinels always overlap. Those of a cluster's primaries need not, because a failover changes the set.
+    /// How long a look-up may still lead to a primary after another look-up has led to its
+    /// successor. Two majorities of the sentinels always overlap. Two majorities of a cluster's
+    /// primaries need not, because a failover changes the set.
     pub(super) fn lag(&self) -> Duration {
         if self.has_sentinels() { Duration::ZERO } else { self.context.settings.address_lag }
     }
@@ -118,7 +119,8 @@ impl Discovery {
             (Target::Sentinel { sentinels, service, login }, _) => {
                 let queries =
                     sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
-                // If several addresses have led to one sentinel, new connections may do better.
+                // If several addresses have led to one sentinel, new connections may reach
+                // different ones.
                 let primary = majority("sentinels", queries).await;
                 if primary.as_ref().is_err_and(NodeError::is_lasting) {
                     lock(&self.connections).clear();
@@ -135,7 +137,8 @@ impl Discovery {
         Ok(Endpoint::new(address, self.slot.get().map(|slot| slot.tag.clone())))
     }
 
-    /// Asks every sentinel, and returns the errors. A look-up ends with its majority, and so may miss them.
+    /// Queries every sentinel, and returns the errors. A look-up stops at a majority, and so may
+    /// miss them.
     #[cfg(feature = "cli")]
     pub(super) async fn failing_sentinels(&self) -> Vec<NodeError> {
         let Target::Sentinel { sentinels, service, login } = &self.topology else {
@@ -187,11 +190,12 @@ impl Discovery {
         {
             return Ok(owner);
         }
-        // A seed may be a name that has moved to another member, so ask over a new connection.
+        // A seed may be a name that has moved to another member, so query it over a new connection.
         lock(&self.connections)
             .retain(|server, _| seeds.iter().all(|seed| seed.server() != server));
         let mut owner = self.first_view(seeds, slot).await;
-        // A seed that is only cut off may still be the primary for other clients. One that has stopped cannot.
+        // A seed that is only cut off may still be the primary for other clients. A seed that has
+        // stopped cannot be.
         if owner.as_ref().is_err_and(|error| *error == NodeError::ConnectionRefused) {
             let members = [self.shards(), lock(&self.replicas).clone()].concat();
             owner = self.first_view(&members, slot).await;
@@ -202,8 +206,8 @@ impl Discovery {
         }
     }
 
-    /// The primary that serves `slot`, according to the first of `members` that answers. Fails with
-    /// [`NodeError::ConnectionRefused`] only if they all do.
+    /// The primary that serves `slot`, according to the first of `members` that replies. Fails with
+    /// [`NodeError::ConnectionRefused`] only if all members refuse the connection.
     async fn first_view(&self, members: &[Address], slot: &HashSlot) -> Result<Address, NodeError> {
         let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
         let mut failure = NodeError::ConnectionRefused;
@@ -217,7 +221,8 @@ impl Discovery {
         Err(failure)
     }
 
-    /// The primary that serves `slot`, according to one member of the cluster. Remembers the members that it names.
+    /// The primary that serves `slot`, according to one member of the cluster. Remembers the
+    /// members that it names.
     async fn view(&self, member: &Address, slot: &HashSlot) -> Result<View, NodeError> {
         let reply =
             self.query(member, cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots").await?;
@@ -232,7 +237,8 @@ impl Discovery {
         Ok(View { primary, voter: member.server().to_owned(), voters: 0 })
     }
 
-    /// Sends `command` over a connection that is kept for the next look-up. `right` names the permission that it needs.
+    /// Sends `command` over a connection that is kept for the next look-up. `right` names the
+    /// permission that it needs.
     async fn query(
         &self,
         address: &Address,
@@ -250,8 +256,8 @@ impl Discovery {
         reply.inspect_err(|_| drop(lock(&self.connections).remove(address.server())))
     }
 
-    /// The connection to `address`. A task opens it, because a look-up ends with its majority: the slowest server would
-    /// otherwise be dialled anew each time. That task ends with the attempt.
+    /// The connection to `address`. A task opens it, because a look-up stops at a majority: the
+    /// slowest server would otherwise be dialled anew each time. That task ends with the attempt.
     fn connection(&self, address: &Address) -> PendingConnection {
         let mut connections = lock(&self.connections);
         connections.retain(|_, kept| kept.peek().is_none_or(Result::is_ok));
@@ -267,8 +273,9 @@ impl Discovery {
 }
 
 impl HashSlot {
-    /// The hash slot for the client's partition `index`. A prefix that has a hash tag decides it. Otherwise the client's partitions
-    /// lie evenly among the cluster's, so that shards of equal size get equal shares.
+    /// The hash slot for the client's partition `index`. A hash tag in the key prefix determines
+    /// it. Otherwise the partitions are spread evenly over the hash slots, so that shards of equal
+    /// size get equal shares.
     fn new(settings: &Settings, index: usize) -> Self {
         let prefix = &settings.key_prefix;
         if has_tag(prefix) {
@@ -294,7 +301,8 @@ pub(crate) fn hash_slot(key: &str) -> usize {
     usize::from(crc16::State::<crc16::XMODEM>::calculate(tag.as_bytes())) % HASH_SLOTS
 }
 
-/// The primary that a majority names, as soon as there is one. There are at least as many voters as `queries`.
+/// The primary that a majority names, as soon as there is one. There are at least as many voters as
+/// `queries`.
 async fn majority<F>(who: &str, queries: impl Iterator<Item = F>) -> Result<Address, NodeError>
 where
     F: Future<Output = Result<View, NodeError>>,
@@ -342,7 +350,7 @@ mod tests {
 
     /// Clients of different versions must agree on the keys.
     #[test]
-    fn slots_lie_evenly_and_never_change() {
+    fn partitions_are_spread_evenly_and_never_change() {
         let slots = |slots| {
             (0..slots).map(move |index| {
                 HashSlot::new(&Settings { partitions: slots, ..Settings::default() }, index)

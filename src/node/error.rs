@@ -1,7 +1,7 @@
 //! What a failed command means.
 //!
-//! Only the code of a server's error is kept. Old servers and proxies echo the arguments of a refused command, which
-//! may include passwords.
+//! Only the code of a server's error is kept. Old servers and proxies echo the arguments of a
+//! refused command, which may include passwords.
 
 use std::error::Error;
 
@@ -19,7 +19,8 @@ pub(super) fn failure(error: &RedisError) -> NodeError {
     }
     match error.kind() {
         ErrorKind::AuthenticationFailed => WrongServer::NeedsAuthentication.into(),
-        // The connection closed in the middle of an answer. redis-rs reports that as a malformed answer.
+        // The connection closed in the middle of a reply. redis-rs reports that as a malformed
+        // reply.
         ErrorKind::Parse if error.to_string().contains("end of input") => NodeError::Broken,
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType => NodeError::Garbled,
         _ if error.is_timeout() => NodeError::TimedOut,
@@ -28,8 +29,8 @@ pub(super) fn failure(error: &RedisError) -> NodeError {
     }
 }
 
-/// Classifies a command that failed inside a script. Redis 6 puts the place in front of some messages:
-/// `@user_script: 12: -OOM command not allowed …`.
+/// Classifies a command that failed inside a script. Redis 6 puts the source location in front of
+/// some messages: `@user_script: 12: -OOM command not allowed …`.
 pub(super) fn in_script(message: &str) -> NodeError {
     let placed = message.strip_prefix("@user_script: ").and_then(|rest| rest.split_once(": "));
     let message = placed.map_or(message, |(_, message)| message.trim_start_matches('-'));
@@ -48,8 +49,8 @@ pub(super) fn no_connection(error: &RedisError) -> NodeError {
     in_handshake(error)
 }
 
-/// Classifies a failure of `command` in a handshake. Servers and proxies word "unknown command" in many ways, but
-/// always use the code `ERR`. Transient failures have their own codes.
+/// Classifies a failure of `command` in a handshake. Servers and proxies word "unknown command" in
+/// many ways, but always use the code `ERR`. Transient failures have their own codes.
 pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
     match error.code() {
         Some("NOPERM") => lacking(command),
@@ -63,7 +64,7 @@ pub(super) fn required(reply: RedisResult<Value>, command: &str) -> Result<Value
     reply.map_err(|error| missing(&error, command))
 }
 
-/// Like [`failure`], but a garbled answer in a handshake means that the server is not Redis.
+/// Like [`failure`], but a garbled reply in a handshake means that the server is not Redis.
 pub(super) fn in_handshake(error: &RedisError) -> NodeError {
     match failure(error) {
         NodeError::Garbled => not_redis(),
@@ -90,12 +91,12 @@ pub(super) fn is_forbidden(error: &RedisError) -> bool {
     error.code() == Some("NOPERM") && error.detail().is_some_and(forbids_command)
 }
 
-/// Whether the server refuses `HELLO` or `SUBSCRIBE` for good. A timeout, a broken connection and an error such as
-/// `BUSY` may pass, so they must not leave the client polling.
+/// Whether the server refuses `HELLO` or `SUBSCRIBE` for good. A timeout, a broken connection and
+/// an error such as `BUSY` may be transient, so they must not leave the client polling.
 pub(super) fn refuses_pushes(error: &RedisError) -> bool {
     // redis-rs reports any refused `SELECT` as `ERR`, but without the server's reply as its source.
     let code = error.source().and(error.code());
-    // A proxy may answer `HELLO` with `NOAUTH` even if the password is right.
+    // A proxy may reply to `HELLO` with `NOAUTH` even if the password is right.
     matches!(code, Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH"))
         || error.kind() == ErrorKind::RESP3NotSupported
 }
@@ -127,7 +128,7 @@ pub(super) fn no_cluster() -> NodeError {
     unsupported("the server is not part of a cluster (use a redis:// URL)")
 }
 
-/// Says which `kind` of server other than the node's own has failed, and at which address.
+/// Adds the `kind` and the address of the server that failed to `error`.
 pub(super) fn at(kind: &str, server: &str, error: NodeError) -> NodeError {
     match error {
         NodeError::WrongServer(problem) => unsupported(format!("{kind} {server}: {problem}")),
@@ -139,7 +140,7 @@ pub(super) fn at(kind: &str, server: &str, error: NodeError) -> NodeError {
 fn refusal(code: &str, detail: &str) -> NodeError {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
-        // The script was just loaded, so a different server must have answered.
+        // The script was just loaded, so a different server must have replied.
         "NOSCRIPT" => WrongServer::SeveralServers.into(),
         "ERR" if detail.starts_with("DB index is out of range") => {
             unsupported("the server has no such database")
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_a_server_echoes_gets_through() {
+    fn errors_omit_text_that_the_server_echoes() {
         let long = format!("{} x", "A".repeat(33));
         for line in ["hunter2", "hunter2 x", "ERR unknown command 'AUTH' 'hunter2'", "é x", &long]
         {
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_address_is_explained_by_the_system() {
+    fn an_unreachable_address_reports_the_os_error() {
         let error = RedisError::from(io::Error::from(io::ErrorKind::ConnectionRefused));
         assert_eq!(failure(&error), NodeError::Broken);
         assert_eq!(no_connection(&error), NodeError::ConnectionRefused);

@@ -1,16 +1,20 @@
 //! Failovers: a replicated group is one node, whose primaries serve in *terms*.
 //!
-//! A new primary may lack any number of writes, and the old one may go on replying. Three rules keep their votes apart:
+//! A new primary may lack any number of writes, and the old one may go on replying. Three rules
+//! keep their votes apart:
 //!
-//! - **Primary lease.** A reply or a push counts only within [`PRIMARY_LEASE`] of a look-up that reached this server. The
-//!   clients share their look-ups through the *term record* (`scripts/term.lua`). Replicas confirm nothing, because a
-//!   primary cannot tell whether one of them has been promoted.
-//! - **Takeover delay.** The first client to reach a new primary records that its term begins after a delay. By then the
-//!   old primary's lease is over for every client. Until then the node is down.
-//! - **Grace.** The protocol treats the beginning of a term as a restart, so the restart grace outlasts the old leases (R5).
+//! - **Primary lease.** A reply or a push counts only within [`PRIMARY_LEASE`] of a look-up that
+//!   reached this server. The clients share their look-ups through the *term record*
+//!   (`scripts/term.lua`). Replicas confirm nothing, because a primary cannot tell whether one of
+//!   them has been promoted.
+//! - **Takeover delay.** The first client to reach a new primary records that its term begins after
+//!   a delay. By then the old primary's lease is over for every client. Until then the node is
+//!   down.
+//! - **Grace.** The protocol treats the beginning of a term as a restart, so the restart grace
+//!   outlasts the old leases (R5).
 //!
-//! A planned failover loses nothing. If the old primary testifies to that, the term begins at once, and continues the
-//! old primary's grace.
+//! A planned failover loses nothing. If the old primary confirms that (its *testimony*), the term
+//! begins at once, and continues the old primary's grace.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -52,7 +56,8 @@ use crate::{
 /// How many look-ups may be under way, so that one that stalls does not block the next.
 const MOST_LOOK_UPS: usize = 4;
 
-/// How often two clocks are compared. A slow round trip gives a poor bound, so the best of them counts.
+/// How many times two clocks are compared. A slow round trip gives a poor bound, so the best
+/// reading counts.
 const READINGS: usize = 3;
 
 /// One client's knowledge of one primary's term.
@@ -60,19 +65,20 @@ const READINGS: usize = 3;
 pub(super) struct Term {
     context: Context,
     run_id: String,
-    /// The last answer: when it came, and what it said.
+    /// When the last reply arrived. `record` and `replication` hold its contents.
     heard: Time,
     record: TermRecord,
     replication: Replication,
-    /// How far the stream of writes had got when the term record named this term.
+    /// The replication offset just after this client joined the term.
     joined: u64,
-    /// When each replica was last seen. One that another has replaced may have served a term, which rules out testimony.
+    /// When each replica was last seen. A replica that has been replaced may have served a term,
+    /// which rules out testimony.
     seen: BTreeMap<(String, u16), Time>,
 }
 
 impl Term {
-    /// Joins the term of `primary`, and begins one if it is new. `incarnation` is the server's process. A look-up may still lead to
-    /// a predecessor for `lag`.
+    /// Joins the term of `primary`, or begins a term if the primary is new. A look-up may still
+    /// lead to a predecessor for `lag`.
     pub(super) async fn join(
         primary: &Primary<'_>,
         context: &Context,
@@ -101,7 +107,8 @@ impl Term {
         Ok(term)
     }
 
-    /// Waits until the term has begun. Meanwhile, `report` is told at intervals when votes will count at the latest.
+    /// Waits until the term has begun. Meanwhile, calls `report` periodically with the time by
+    /// which votes will count.
     pub(super) async fn begin(
         &mut self,
         primary: &Primary<'_>,
@@ -118,12 +125,14 @@ impl Term {
                 () = clock.sleep_until(self.heard.plus(left.min(LOOK_UP_AGE))) => None,
             };
             if let Some(pause) = testimony {
-                // `time_of` deducts the drift from a duration in the past, which would lengthen the pause by a part of the grace.
+                // `time_of` deducts the drift from a duration in the past, which would lengthen the
+                // pause by a part of the grace.
                 let (grace, rate) = (self.timing().grace(), 1.0 - self.timing().clock_drift_factor);
                 let served = scaled(grace.saturating_sub(pause), 1.0 / rate);
                 self.update(primary, TermUpdate::Vouch { served }).await?;
             }
-            // Testimony does not shorten the predecessor's own takeover delay, so the wait may go on after it.
+            // Testimony does not shorten the predecessor's own takeover delay, so the wait may go
+            // on after it.
             if self.record.now < self.record.begins {
                 clock.sleep_until(self.heard.plus(left.min(RECHECK))).await;
                 self.update(primary, TermUpdate::Refresh { confirmed: 0 }).await?;
@@ -132,12 +141,13 @@ impl Term {
         Ok(())
     }
 
-    /// If the predecessor has handed over everything, how much grace the term still needs.
+    /// Returns the grace that the term still needs, if the predecessor has handed over every write.
     async fn testimony(&self, primary: &Primary<'_>) -> Option<Duration> {
         let (own, previous) = (&self.replication, self.record.previous.as_ref()?);
         let Witness { replication: its, has_moved_slot, behind } =
             primary.witness(&previous.run_id, &own.replicas).await?;
-        // Any replica that is missing, or had to copy the data anew, may have served a term in between.
+        // Any replica that is missing, or had to copy the data anew, may have served a term in
+        // between.
         let has_followed = |its: &Replication| {
             !its.is_primary && its.id == own.id && its.former_id.as_ref() == Some(&previous.id)
         };
@@ -149,18 +159,21 @@ impl Term {
             let heard = join_all(asks).await;
             heard.into_iter().flatten().filter(has_followed).count() >= self.record.replicas
         };
-        // A slot's old shard would testify to any server that has its term record. So this term record must have replaced it on
-        // the replicas. And this server must not have been promoted after a term that began without testimony.
+        // A hash slot's old shard would testify for any server that holds the old term record, so
+        // the new record must have reached the replicas. Also, this server must not have been
+        // promoted after a term that began without testimony.
         let has_handed_over = its.is_primary
             && its.id == previous.id
             && has_moved_slot
             && (!own.has_backlog || own.acknowledged() >= Some(self.joined))
             && (own.former_id.is_none() || previous.gap <= IDLE_LOOK_UP_AGE);
-        // Keys expire by the clock, so here they end early. The grace must outlast the leases that allow for less drift.
+        // If this server's clock is ahead, the inherited keys expire early. The grace must outlast
+        // the leases that allow for less drift.
         (has_stepped_down || has_handed_over).then(|| SETTLE.max(self.timing().with_drift(behind)))
     }
 
-    /// The term as the protocol sees it, from the server's process `incarnation`.
+    /// Turns the server's `incarnation` into one that stands for this term, as the protocol sees
+    /// it.
     pub(super) fn incarnation(&self, incarnation: Incarnation) -> Incarnation {
         let TermRecord { begins, previous, .. } = &self.record;
         Incarnation {
@@ -176,12 +189,12 @@ impl Term {
         }
     }
 
-    /// When the term's fresh votes count.
+    /// The time from which new votes in this term count.
     pub(super) fn counts_from(&self) -> Time {
         self.time_of(self.record.since).plus(self.timing().grace())
     }
 
-    /// Whether the term record names the run `run_id` as this term's predecessor.
+    /// Whether the term record names the incarnation `run_id` as this term's predecessor.
     pub(super) fn follows(&self, run_id: &str) -> bool {
         self.record.previous.as_ref().is_some_and(|previous| previous.run_id == run_id)
     }
@@ -203,7 +216,8 @@ impl Term {
                 }
                 tokio::select! {
                     biased;
-                    // Tell the other clients at once, so that they need no look-up of their own.
+                    // Share the look-up with the other clients at once, so that they need no
+                    // look-up of their own.
                     () = is_done.notified() => {}
                     () = lease.sleep(|| sent, REFRESH, HEARTBEAT) => {}
                 }
@@ -216,7 +230,8 @@ impl Term {
         }
     }
 
-    /// Shares this client's confirmation through the term record, adopts the latest of any client, and returns its age.
+    /// Shares this client's confirmation through the term record, adopts the latest of any client,
+    /// and returns its age.
     async fn refresh(
         &mut self,
         primary: &Primary<'_>,
@@ -227,7 +242,7 @@ impl Term {
         let confirmed = server_clock.at(lease.confirmed(), drift) / 1000;
         self.update(primary, TermUpdate::Refresh { confirmed }).await?;
         let age = Duration::from_millis(self.record.now.saturating_sub(self.record.confirmed));
-        // The server measured the age after the refresh was sent, however long the answer took.
+        // The server measured the age after the refresh was sent, however long the reply took.
         lease.confirm(sent.minus(self.timing().by_a_slow_clock(age)));
         lease.refresh(sent);
         Ok(age)
@@ -264,8 +279,8 @@ impl Term {
     }
 }
 
-/// Looks the primary up whenever that `is_due`, or the lease is getting old, and tells when a look-up `is_done`. Returns
-/// when one has led to another server.
+/// Looks the primary up when `is_due` is notified or the primary lease is getting old, and notifies
+/// `is_done` after each success. Returns when a look-up leads to another server.
 async fn look_up(primary: &Primary<'_>, lease: &PrimaryLease, is_due: &Notify, is_done: &Notify) {
     let (clock, mut open, mut last) =
         (primary.context.clock, FuturesUnordered::new(), Time::ORIGIN);
@@ -304,18 +319,18 @@ pub(super) struct Primary<'a> {
     pub(super) session: &'a Session,
 }
 
-/// What the previous term's server says of itself.
+/// The state that the previous term's server reports.
 #[derive(Clone, Debug)]
 struct Witness {
     replication: Replication,
-    /// Whether it says that the term record's cluster slot is elsewhere.
+    /// Whether that server reports that the term record's hash slot has moved.
     has_moved_slot: bool,
-    /// The most by which the primary's clock can be ahead of this server's.
+    /// An upper bound on how far the primary's clock is ahead of that server's.
     behind: Duration,
 }
 
 impl Primary<'_> {
-    /// Runs the script, and then reads the server's replication.
+    /// Runs the script, and then reads the server's replication state.
     async fn update(&self, script: Invocation) -> Result<(Value, Replication), NodeError> {
         let Context { clock, settings, .. } = self.context;
         timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), async {
@@ -354,7 +369,7 @@ impl Primary<'_> {
         timeout(limit, is_same).await.unwrap_or(Err(NodeError::TimedOut))
     }
 
-    /// What a replica says of its replication; `None` if it cannot be asked.
+    /// Queries a replica's replication state; `None` if the query fails.
     async fn replication_of(&self, replica: &Replica) -> Option<Replication> {
         let address = self.session.endpoint.address()?.at(&replica.host, replica.port)?;
         self.replication(&self.session.endpoint.moved_to(address).open(self.context).await.ok()?)
@@ -362,7 +377,8 @@ impl Primary<'_> {
             .ok()
     }
 
-    /// Looks for the run `run_id` among these replicas, and among the other shards of a cluster.
+    /// Looks for the incarnation `run_id` among these replicas, and among the other shards of a
+    /// cluster.
     async fn witness(&self, run_id: &str, replicas: &[Replica]) -> Option<Witness> {
         let own = self.session.endpoint.address()?;
         let replicas = replicas.iter().filter_map(|replica| own.at(&replica.host, replica.port));
@@ -372,13 +388,14 @@ impl Primary<'_> {
         queries.collect::<FuturesUnordered<_>>().filter_map(ready).next().await
     }
 
-    /// What the server at `address` says, if it is the run `run_id`.
+    /// Queries the server at `address`; `None` unless it is the incarnation `run_id`.
     async fn query_witness(&self, address: Address, run_id: &str) -> Option<Witness> {
         let witness = self.session.endpoint.moved_to(address).open(self.context).await.ok()?;
         if !info::has_run_id(&witness.request(&info::command("server")).await.ok()?, run_id) {
             return None;
         }
-        // The slot first: a primary that is still the same afterwards has given it away, and not lost it.
+        // Check the hash slot first. If the witness is still the same primary afterwards, it gave
+        // the hash slot away and did not lose it in a failover.
         let record = witness
             .request(cmd("GET").arg(witness.key(&term_key(&self.context.settings.key_prefix))))
             .await;

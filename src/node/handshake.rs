@@ -25,13 +25,13 @@ use crate::{
 /// What a handshake found.
 #[derive(Debug)]
 pub(super) struct ServerInfo {
-    /// Identifies this run of the server; `None` if the server reports no run id.
+    /// Identifies this incarnation of the server; `None` if the server reports no run id.
     pub(super) run_id: Option<String>,
     pub(super) incarnation: Incarnation,
     pub(super) clock: NodeClock,
     /// The script for requests, which the handshake has loaded.
     pub(super) batch: Edition,
-    /// `None` if the server does not tell.
+    /// `None` if the server does not report its replication state.
     pub(super) replication: Option<Replication>,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
     pub(super) eviction: Option<Eviction>,
@@ -41,7 +41,8 @@ pub(super) struct ServerInfo {
     pub(super) refusal: Option<NodeError>,
 }
 
-/// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes two round trips.
+/// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes
+/// two round trips.
 pub(super) async fn handshake(
     connection: &Connection,
     context: &Context,
@@ -83,7 +84,7 @@ pub(super) async fn handshake(
         error::required(load, "script|load")?;
     }
     let incarnation = Incarnation {
-        // Zero stands for an unknown run.
+        // Zero stands for an unknown incarnation.
         id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
         earliest_start: identity.earliest_start(sent, received, into),
         latest_start: identity.up_since(received, into),
@@ -102,18 +103,21 @@ pub(super) async fn handshake(
     Ok(ServerInfo { run_id, incarnation, clock, batch, replication, eviction, listens, refusal })
 }
 
-/// A write that changes nothing, since its key never exists. A server that is full or cannot persist refuses it.
+/// A write that changes nothing, since its key never exists. A server that is full or cannot
+/// persist refuses it.
 pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
     let key = connection.key(&format!("{}{{{}}}", context.settings.key_prefix, context.channel));
     cmd("SET").arg(key).arg(&["", "XX"]).clone()
 }
 
-/// Why the server refused an [`empty_write`]. A user who may not access its key may still access the real lock keys.
+/// Why the server refused an [`empty_write`]. A user who may not access its key may still access
+/// the real lock keys.
 pub(super) fn refusal(reply: RedisResult<Value>) -> Option<NodeError> {
     reply.err().filter(|error| error.code() != Some("NOPERM")).as_ref().map(error::failure)
 }
 
-/// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a handshake.
+/// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a
+/// handshake.
 pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
     let replies =
         connection.requests(vec![info::command("server"), info::command("replication")]).await;
@@ -123,15 +127,16 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
     if identity.is_replica { Err(NodeError::Replica) } else { Ok(identity.run_id) }
 }
 
-/// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts see no subscriber
-/// on the client's channel.
+/// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts
+/// see no subscriber on the client's channel.
 async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
     let stem = format!("{}{{redlock-fifo:probe:{}}}", context.settings.key_prefix, Rng.uuid());
     let keys = [format!("{stem}:a"), format!("{stem}:b")];
     let script = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);
     let reply = match connection.invoke(&script).await {
         Ok(reply) => reply,
-        // The user has no access to the probe's keys, but may still have access to the real lock keys.
+        // The user has no access to the probe's keys, but may still have access to the real lock
+        // keys.
         Err(error) if error.code() == Some("NOPERM") && !error::is_forbidden(&error) => {
             return Ok(true);
         }
@@ -149,8 +154,9 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeE
     }
 }
 
-/// Subscribes to the client's channel if `listen` is set. Returns false if it is not, or if the server refuses. The
-/// driver must not resubscribe automatically: that shifts replies, so that commands get each other's answers.
+/// Subscribes to the client's channel if `listen` is set. Returns false if `listen` is unset or the
+/// server refuses. redis-rs must not resubscribe automatically, because commands would then get
+/// each other's replies.
 async fn subscribe(
     connection: &Connection,
     context: &Context,
@@ -170,12 +176,14 @@ fn is_word(text: &str) -> bool {
     text.len() <= 32 && text.bytes().all(|byte| byte.is_ascii_uppercase())
 }
 
-/// The name for the connections of a client with these `nodes`, in any order. Node names contain no credentials.
+/// The name for the connections of a client with these `nodes`, in any order. Node names contain no
+/// credentials.
 ///
-/// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST` shows whether they do. The name is
+/// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST`
+/// shows whether they do. The name is
 /// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag in ms>:<partitions>`.
-/// The key prefix and the nodes
-/// appear as digests, because a connection's name may contain only printable ASCII without spaces.
+/// The key prefix and the nodes appear as digests, because a connection's name may contain only
+/// printable ASCII without spaces.
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
     let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);

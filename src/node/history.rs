@@ -1,5 +1,5 @@
-//! What a client remembers of the servers that its nodes have led to. One server must not have two votes, and a server
-//! that replaces another must not vote at once (S5).
+//! What a client remembers of the servers that its nodes have led to. One server must not have two
+//! votes, and a server that replaces another must not vote at once (S5).
 
 use std::{
     collections::BTreeMap,
@@ -20,14 +20,15 @@ use crate::{
 /// The servers that the nodes of one partition have reached.
 #[derive(Default)]
 pub(crate) struct Roster {
-    /// Two addresses can lead to one server, and then one failure would take two votes. Each node therefore claims the
-    /// run id of its server, and a second claim is refused.
+    /// Two addresses can lead to one server, and then one failure would take two votes. Each node
+    /// therefore claims the run id of its server, and a second claim is refused.
     claims: Mutex<BTreeMap<NodeIndex, Claim>>,
     /// Shared by all partitions of the client.
     histories: Arc<Mutex<Histories>>,
 }
 
-/// By node and hash tag. In a cluster each partition has a tag and a server of its own; elsewhere all reach the same server.
+/// The histories, by node and hash tag. In a cluster, each partition has a tag and a server of its
+/// own; elsewhere all reach the same server.
 type Histories = BTreeMap<(NodeIndex, Option<String>), History>;
 
 struct Claim {
@@ -39,25 +40,27 @@ struct Claim {
 #[derive(Default)]
 struct History {
     former: Option<Former>,
-    /// Until when the node counts as replicated, whatever its server says. A primary that has restarted shows no trace of
-    /// its replicas, although one of them may have been promoted.
+    /// Until when the node counts as replicated, whatever its server reports. A primary that has
+    /// restarted shows no trace of its replicas, although one of them may have been promoted.
     replicated_until: Time,
 }
 
-/// The server process that the latest session was connected to.
+/// The incarnation that the latest session was connected to.
 struct Former {
     run_id: Option<String>,
     heard: Time,
-    /// When the connection ended; never, while it lasts. The server may have served other clients until then.
+    /// When the connection ended, or `Time::NEVER` while it is open. The server may have served
+    /// other clients until then.
     ended: Time,
     /// Since when this server has received every command sent to the node.
     up_since: Time,
-    /// Whether another server answered at its address while it was still connected.
+    /// Whether another server replied at its address while it was still connected.
     moved: bool,
 }
 
 impl Former {
-    /// Whether a server whose earliest start is `earliest_start` certainly ran at the same time as this one.
+    /// Whether a server whose earliest start is `earliest_start` certainly ran at the same time as
+    /// this one.
     fn was_beside(&self, earliest_start: Time) -> bool {
         self.moved || earliest_start.plus(UPTIME_ERROR) <= self.heard
     }
@@ -68,7 +71,8 @@ impl Roster {
         Self { claims: Mutex::default(), histories: self.histories.clone() }
     }
 
-    /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's name.
+    /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's
+    /// name.
     pub(super) fn claim(
         &self,
         index: NodeIndex,
@@ -76,8 +80,8 @@ impl Roster {
         run_id: Option<&str>,
     ) -> Result<(), String> {
         let mut claims = lock(&self.claims);
-        // The former claim ends even if the new one fails: otherwise two nodes that swapped their addresses would shut
-        // each other out for ever.
+        // The former claim ends even if the new one fails: otherwise two nodes that swapped their
+        // addresses would shut each other out for ever.
         claims.remove(&index);
         let is_same = |claim: &&Claim| run_id.is_some() && claim.run_id.as_deref() == run_id;
         if let Some(other) = claims.values().find(is_same) {
@@ -88,8 +92,9 @@ impl Roster {
         Ok(())
     }
 
-    /// From when the server's grace runs. A replacement has missed its predecessor's commands, whatever its uptime (S5). If
-    /// both ran at the same time, the predecessor may have served other clients until now.
+    /// Returns the time at which the server's grace starts. A replacement has missed its
+    /// predecessor's commands, whatever its uptime (S5). If both ran at the same time, the
+    /// predecessor may have served other clients until now.
     pub(super) fn start_of(
         &self,
         index: NodeIndex,

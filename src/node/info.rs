@@ -1,4 +1,5 @@
-//! What a server says of itself in `INFO`: its identity, its replication, and whether it evicts keys.
+//! What a server reports about itself in `INFO`: its identity, its replication, and whether it
+//! evicts keys.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use redis::{Cmd, RedisResult, Value, cmd};
 use super::error;
 use crate::{error::NodeError, proto::time::Time};
 
-/// The command that asks for one section of `INFO`.
+/// The command that requests one section of `INFO`.
 pub(super) fn command(section: &str) -> Cmd {
     let mut info = cmd("INFO");
     info.arg(section);
@@ -20,9 +21,10 @@ pub(crate) struct Replication {
     pub(crate) is_primary: bool,
     /// Names the stream of writes that the server makes or follows.
     pub(crate) id: String,
-    /// The stream that this one continues without a gap: since a promotion, or since a demotion that lost nothing.
+    /// The stream that this one continues without a gap: since a promotion, or since a demotion
+    /// that lost nothing.
     pub(crate) former_id: Option<String>,
-    /// How far the stream has got.
+    /// The current offset in the stream.
     pub(crate) offset: u64,
     pub(crate) replicas: Vec<Replica>,
     /// Whether the server has had a replica lately, or a backup.
@@ -56,7 +58,7 @@ const OLDEST: (u32, u32) = (6, 2);
 /// A server's identity, as reported by `INFO`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// Identifies this run of the server; `None` if the server reports no run id.
+    /// Identifies this incarnation of the server; `None` if the server reports no run id.
     pub(super) run_id: Option<String>,
     uptime: Uptime,
     pub(super) is_in_cluster: bool,
@@ -110,8 +112,8 @@ impl Identity {
         })
     }
 
-    /// The latest time at which the server can have started. The uptime counts whole wall-clock seconds, and `into` is
-    /// how far into the current second the server answered.
+    /// The latest time at which the server can have started. The uptime counts whole wall-clock
+    /// seconds, and `into` is how far into the current second the server replied.
     pub(super) fn up_since(&self, received: Time, into: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => {
@@ -122,8 +124,8 @@ impl Identity {
         }
     }
 
-    /// The earliest time at which the server can have started. The server answered after `sent`, and a new second may
-    /// have begun between its reports of the uptime and the time.
+    /// The earliest time at which the server can have started. The server replied after `sent`, and
+    /// a new second may have begun between its reports of the uptime and the time.
     pub(super) fn earliest_start(&self, sent: Time, received: Time, into: Duration) -> Time {
         match self.uptime {
             Uptime::Seconds(seconds) => sent.minus(Duration::from_secs(seconds) + into + SECOND),
@@ -135,7 +137,8 @@ impl Identity {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Parses a reply to `INFO replication`. Returns `None` if fields are missing, as on some managed services.
+/// Parses a reply to `INFO replication`. Returns `None` if fields are missing, as on some managed
+/// services.
 pub(super) fn replication(reply: &Value) -> Option<Replication> {
     let info = info_text(reply).ok()?;
     let replica = |line: &str| {
@@ -146,7 +149,8 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
         let field = |key| fields.trim().split(',').find_map(|field| field.strip_prefix(key));
         // A replica that is still loading has acknowledged nothing.
         let offset = field("offset=").filter(|_| field("state=") == Some("online"));
-        // A backup tool, such as `redis-cli --rdb`, is listed without a port, and cannot be promoted.
+        // A backup tool, such as `redis-cli --rdb`, is listed without a port, and cannot be
+        // promoted.
         let port = field("port=")?.parse().ok().filter(|port| *port != 0)?;
         let host = field("ip=")?.to_owned();
         Some(Replica { host, port, offset: offset.and_then(|it| it.parse().ok()).unwrap_or(0) })
@@ -162,7 +166,7 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
     })
 }
 
-/// Whether this reply to `INFO server` comes from the run `run_id`.
+/// Whether this reply to `INFO server` comes from the incarnation `run_id`.
 pub(super) fn has_run_id(reply: &Value, run_id: &str) -> bool {
     info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
 }
@@ -195,8 +199,8 @@ fn is_version(text: &str) -> bool {
     text.len() <= 32 && text.bytes().all(sound)
 }
 
-/// How a server drops keys when its memory is full. All keys of this crate have a ttl, so every policy that drops keys
-/// may drop them.
+/// How a server drops keys when its memory is full. All keys of this crate have a ttl, so every
+/// policy that drops keys may drop them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Eviction {
     pub(super) policy: String,
@@ -205,19 +209,21 @@ pub(super) struct Eviction {
 }
 
 impl Eviction {
-    /// Reads the section *memory*. A missing value is no reason to refuse a node or to warn: a proxy may not know the
-    /// section.
+    /// Reads the section *memory*. A missing value is no reason to refuse a node or to warn: a
+    /// proxy may not know the section.
     pub(super) fn of(memory: RedisResult<Value>) -> Option<Self> {
         let memory = info_text(&memory.ok()?).ok()?;
         let policy = field(&memory, "maxmemory_policy").filter(|policy| is_policy(policy))?;
         let maxmemory = field(&memory, "maxmemory")?.parse().ok()?;
-        // Without a limit, which is a server's default, the memory is never full, whatever the policy.
+        // Without a limit, which is a server's default, the memory is never full, whatever the
+        // policy.
         (policy != "noeviction" && maxmemory > 0)
             .then(|| Self { policy: policy.to_owned(), maxmemory })
     }
 }
 
-/// Whether `text` looks like a policy name. The name is logged, so arbitrary server output must not pass.
+/// Whether `text` looks like a policy name. The name is logged, so arbitrary server output must not
+/// pass.
 fn is_policy(text: &str) -> bool {
     let sound = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
     (1..=32).contains(&text.len()) && text.bytes().all(sound)
@@ -240,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_is_known_by_its_run_and_uptime() {
+    fn a_primary_is_identified_by_its_run_id_and_uptime() {
         let found = identity(SERVER, MASTER).expect("a node");
         assert_eq!(found.run_id.as_deref(), Some("0123abcd"));
         let now = Time::default().plus(Duration::from_secs(100));
@@ -263,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_cannot_be_a_node_is_told_apart() {
+    fn a_server_that_cannot_be_a_node_is_rejected() {
         let sentinel = "the server is a sentinel (use a redis+sentinel:// URL)";
         let cases = [
             (SERVER.replace("7.0.15", "6.0.16"), MASTER, too_old("6.0.16")),
@@ -368,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_properly_is_not_repeated() {
+    fn malformed_eviction_settings_are_ignored() {
         for (maxmemory, policy) in [("", "allkeys-lru"), ("1000", ""), ("1000", "a\u{1b}[2J")] {
             assert_eq!(found(maxmemory, policy), None, "{maxmemory} {policy}");
         }

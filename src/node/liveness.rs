@@ -1,4 +1,5 @@
-//! Whether a session's replies still count: is the connection alive, and is its server still the primary?
+//! Whether a session's replies still count: is the connection alive, and is its server still the
+//! primary?
 
 use std::{
     sync::{
@@ -20,8 +21,8 @@ use crate::{
     runtime::Clock,
 };
 
-/// After this many timeouts in a row, the connection counts as dead. One timeout may be a fluke, but waiting longer
-/// piles up commands that a hung server would run later.
+/// After this many timeouts in a row, the connection counts as dead. One timeout may be a fluke,
+/// but waiting longer piles up commands that a hung server would run later.
 const MAX_TIMEOUTS: u32 = 3;
 
 /// Why a session has ended.
@@ -44,7 +45,7 @@ pub(super) enum SessionEnd {
 }
 
 impl SessionEnd {
-    /// The end that a failed call brings about, if it shows that the connection is of no more use.
+    /// Returns the reason to end the session, if `failure` shows that the connection is unusable.
     pub(super) fn after(failure: &NodeError) -> Option<Self> {
         Some(match failure {
             NodeError::Broken => Self::Broken,
@@ -111,7 +112,7 @@ impl Liveness {
         }
     }
 
-    /// When the server last answered.
+    /// When the server last replied.
     pub(super) fn last(&self) -> Time {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -123,11 +124,13 @@ impl Liveness {
         *last = now.max(*last);
     }
 
-    /// Records a timeout of a call sent at `sent`. If the server has answered other calls since, it is merely slow.
-    /// Reconnecting would then put all leases in doubt, and slow the server further.
+    /// Records a timeout of a call sent at `sent`. If the server has replied to other calls since,
+    /// it is merely slow. Reconnecting would then put all leases in doubt, and slow the server
+    /// further.
     ///
-    /// A command for a short lease may time out in less than a round trip, so only a call that has waited for the full
-    /// `node_timeout` ends the session (L6). If no command waits that long, the next heartbeat does.
+    /// A command for a short lease may time out in less than a round trip, so only a call that has
+    /// waited for the full `node_timeout` ends the session (L6). If no command waits that long, the
+    /// next heartbeat does.
     pub(super) fn unanswered(&self, sent: Time, waited: Duration, node_timeout: Duration) {
         if self.last() > sent || waited < node_timeout / 2 {
             return;
@@ -139,7 +142,8 @@ impl Liveness {
     }
 }
 
-/// The time until which a client treats the server of a session as the primary. A look-up extends it.
+/// The time until which a client treats the server of a session as the primary. A look-up extends
+/// it.
 #[derive(Debug)]
 pub(super) struct PrimaryLease {
     clock: Clock,
@@ -164,7 +168,8 @@ impl Confirmations {
 }
 
 impl PrimaryLease {
-    /// The lease of a server that was reached by a look-up begun at `asked`, and whose term was joined afterwards.
+    /// Creates the primary lease for a server. A look-up begun at `asked` reached that server, and
+    /// the client then joined its term.
     pub(super) fn new(clock: Clock, asked: Time) -> Self {
         Self {
             clock,
@@ -189,7 +194,8 @@ impl PrimaryLease {
         received < self.state.borrow().as_of().plus(PRIMARY_LEASE)
     }
 
-    /// Waits until a message that has arrived at `received` counts. A later confirmation covers it as well.
+    /// Waits until a message that has arrived at `received` counts. A later confirmation covers it
+    /// as well.
     pub(super) async fn wait_for(&self, received: Time) {
         let mut changes = self.state.subscribe();
         while !self.covers(received) {
@@ -203,7 +209,7 @@ impl PrimaryLease {
         self.clock.now().since(self.state.borrow().as_of()) > IDLE_LOOK_UP_AGE + REFRESH * 2
     }
 
-    /// The error for an answer that no confirmation covers.
+    /// The error for a reply that no confirmation covers.
     pub(super) fn error(&self) -> NodeError {
         let doubt = "no look-up confirms that the server is still the primary";
         error::down(doubt, self.state.borrow().failure.as_ref())
@@ -214,7 +220,8 @@ impl PrimaryLease {
         self.state.borrow().confirmed
     }
 
-    /// Notes that a refresh of the term record, sent at `sent`, has found the server in the same term.
+    /// Notes that a refresh of the term record, sent at `sent`, has found the server in the same
+    /// term.
     pub(super) fn refresh(&self, sent: Time) {
         self.state.send_modify(|state| state.refreshed = sent);
     }
@@ -237,7 +244,7 @@ impl PrimaryLease {
         self.clock.now().since(self.state.borrow().used) >= IDLE
     }
 
-    /// Sleeps until `busy` after the time `from`, or until `idle` after it while no calls are made.
+    /// Sleeps until `from() + busy`, or until `from() + idle` while the client is idle.
     pub(super) async fn sleep(&self, from: impl Fn() -> Time, busy: Duration, idle: Duration) {
         let mut changes = self.state.subscribe();
         loop {
@@ -283,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_answers_other_calls_is_slow_and_not_gone() {
+    fn a_server_that_replies_to_other_calls_is_slow_and_not_gone() {
         let (liveness, sent) = (Liveness::default(), Time::default());
         let later = sent.plus(Duration::from_millis(1));
         liveness.heard(later);
@@ -298,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_cause_stands_and_wakes_the_supervisor() {
+    fn the_first_cause_is_kept_and_wakes_the_supervisor() {
         let liveness = Liveness::default();
         let mut lost = tokio_test::task::spawn(liveness.lost());
         tokio_test::assert_pending!(lost.poll());
@@ -309,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn signs_of_life_that_arrive_out_of_order_do_not_age_it() {
+    fn the_time_of_the_last_reply_never_goes_back() {
         let liveness = Liveness::default();
         let later = Time::default().plus(Duration::from_secs(1));
         liveness.heard(later);

@@ -18,7 +18,8 @@ pub(super) struct NodeLog {
     /// When the current outage began, and the causes that were logged for it.
     down_since: Option<Time>,
     causes: Vec<NodeError>,
-    /// Whether the warnings were given that this node must be polled, and that it hides its replication.
+    /// Whether the client has warned that this node must be polled, and that it hides its
+    /// replication.
     is_polled: bool,
     hides_replication: bool,
     /// Identifies the last term whose failover was logged.
@@ -38,7 +39,8 @@ impl NodeLog {
         }
     }
 
-    /// Logs a new session. `short_lived` sessions have come before it. The node counts as up while the result lives.
+    /// Logs a new session. `short_lived` counts the short-lived sessions just before it. The node
+    /// counts as up until the result is dropped.
     pub(super) fn connected(
         &mut self,
         session: &Session,
@@ -68,7 +70,8 @@ impl NodeLog {
         telemetry::node_lost(&self.name, end.text(), short_lived, is_news);
     }
 
-    /// Warns once per cause in an outage. Further transient causes are logged only if they outlast a quick restart.
+    /// Warns once per cause in an outage. Further transient causes are logged only if they outlast
+    /// a quick restart.
     pub(super) fn failed(&mut self, error: &NodeError, now: Time) {
         let lasts = now.since(*self.down_since.get_or_insert(now)) >= CONNECT;
         let wrong = matches!(error, NodeError::WrongServer(_));

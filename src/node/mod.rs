@@ -1,6 +1,7 @@
 //! A node: one independent server, or one replicated group, that has one vote.
 //!
-//! Read the modules from top to bottom; each imports only those above it. [`timing`], [`error`] and [`context`] serve them all.
+//! Read the modules from top to bottom; each imports only those above it. [`timing`], [`error`] and
+//! [`context`] serve them all.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -12,7 +13,7 @@
 //! | [`liveness`], [`session`] | Run calls on one connection, for as long as its replies count. |
 //! | [`failover`] | Confirms that the server is still the primary, and delays a new one. |
 //! | [`history`], [`log`] | Remember earlier servers, and what has been logged. |
-//! | [`supervisor`] | Drives all of these, and tells the driver what has changed. |
+//! | [`supervisor`] | Drives all of these, and reports changes to the driver. |
 //!
 //! Only this module and the fake server in `testing` know the types of redis-rs.
 

@@ -1,4 +1,5 @@
-//! What `redlock-fifo doctor` needs of the library: a node's server, found and checked as a client would.
+//! What `redlock-fifo doctor` needs of the library: a node's server, found and checked as a client
+//! would.
 //!
 //! A probe joins no term and writes nothing. This is not part of the crate's API.
 
@@ -23,7 +24,8 @@ use crate::{
     proto::resource::{Resource, term_key},
 };
 
-/// How many more connections show whether an address leads to several servers.
+/// How many extra connections the probe opens to find out whether an address leads to several
+/// servers.
 const TRIALS: usize = 8;
 
 /// One node, in one of the client's partitions.
@@ -46,18 +48,18 @@ pub struct ProbedServer {
     pub address: String,
     /// The number of the database that the URL names.
     pub db: i64,
-    /// What each key begins with; empty outside a cluster.
+    /// The prefix of each key; empty outside a cluster.
     pub tag: String,
     /// Whether waiters would have to poll the server.
     pub is_polled: bool,
     /// Why the server refuses writes, if it does.
     pub refusal: Option<NodeError>,
-    /// Whether the server keeps its replication ids from the client.
+    /// Whether the server hides its replication ids from the client.
     pub hides_replication: bool,
     /// The address of each replica, and a connection if it can be reached.
     pub replicas: Vec<(String, Option<MultiplexedConnection>)>,
-    /// If the server serves in terms: the key of the term record, and how long a successor waits besides its grace and
-    /// `address_lag`.
+    /// If the server serves in terms: the key of the term record, and how long a successor waits
+    /// besides its grace and `address_lag`.
     pub terms: Option<(String, Duration)>,
     /// How many shards the server's cluster has; zero outside a cluster.
     pub shards: usize,
@@ -65,7 +67,8 @@ pub struct ProbedServer {
     pub has_lag: bool,
 }
 
-/// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the name is not valid.
+/// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
+/// name is not valid.
 pub fn keys(prefix: &str, name: &str) -> Vec<String> {
     let both = [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
     both.iter().flatten().flat_map(Resource::keys).map(str::to_owned).collect()

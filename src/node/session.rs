@@ -1,8 +1,8 @@
 //! A session: one connection on which a handshake succeeded, and the calls over it.
 //!
-//! A session ends for good at its first sign of trouble: the connection broke, an answer made no sense, or several
-//! calls in a row were not answered. The [supervisor](super::supervisor) then opens another session. Calls in
-//! flight run until their deadlines.
+//! A session ends for good at its first sign of trouble: the connection broke, a reply was
+//! malformed, or several calls in a row got no reply. The [supervisor](super::supervisor) then
+//! opens another session. Calls in flight run until their deadlines.
 
 use std::{
     sync::{Arc, Mutex},
@@ -41,7 +41,7 @@ pub(super) struct Session {
     pub(super) liveness: Arc<Liveness>,
     /// The best reading of the server's clock.
     node_clock: Mutex<NodeClock>,
-    /// The write of a heartbeat, and why the server refused the last one.
+    /// The write that a heartbeat sends, and why the server refused the last one.
     write: Cmd,
     refusal: Mutex<Option<NodeError>>,
     clock: Clock,
@@ -50,8 +50,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Connects to a resolved `endpoint` and performs the handshake. The session has pushes, unless the server does not let
-    /// the client subscribe.
+    /// Connects to a resolved `endpoint` and performs the handshake. The session has pushes, unless
+    /// the server does not let the client subscribe.
     pub(super) async fn open(
         endpoint: &Endpoint,
         epoch: u64,
@@ -67,7 +67,7 @@ impl Session {
         Err(NodeError::Broken)
     }
 
-    /// Returns `None` if the client `listens`, but may not subscribe.
+    /// Returns `None` if `listens` is set, but the client may not subscribe.
     async fn try_open(
         endpoint: &Endpoint,
         epoch: u64,
@@ -101,8 +101,9 @@ impl Session {
         self.connection.is_supplied()
     }
 
-    /// Whether the server may have a successor, or be one. A backlog alone is left by a replica, but also by a backup.
-    /// It is no reason to refuse a supplied connection.
+    /// Whether the server may have a successor, or be one. A replica leaves a replication backlog,
+    /// but so does a backup. A backlog alone is therefore no reason to refuse a supplied
+    /// connection.
     pub(super) fn is_replicated(&self, replication: &Replication) -> bool {
         replication.has_peers() || replication.has_backlog && !self.is_supplied()
     }
@@ -113,7 +114,7 @@ impl Session {
         SessionInfo { epoch: self.epoch, incarnation, clock: *lock(&self.node_clock), pushes }
     }
 
-    /// Runs a script, and returns its answers.
+    /// Runs a script, and returns its replies.
     pub(super) async fn call(
         &self,
         invocation: &Invocation,
@@ -141,8 +142,9 @@ impl Session {
         Ok(answers)
     }
 
-    /// Runs a script. Requests use the server's own [copy](codec::Edition) of theirs, so `NOSCRIPT` means that either the
-    /// scripts were flushed, or another server has answered (S9).
+    /// Runs a script. Requests use a [copy](codec::Edition) of their script that only this server
+    /// has, so `NOSCRIPT` means that either the scripts were flushed, or another server has replied
+    /// (S9).
     async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
         let failed = |error| self.failed(&error);
         if invocation.script != Script::Batch {
@@ -166,7 +168,8 @@ impl Session {
         }
     }
 
-    /// Ends the session unless this reply to `INFO server` proves that the server is still the same.
+    /// Ends the session unless this reply to `INFO server` proves that the server is still the
+    /// same.
     fn expect_same_incarnation(&self, reply: &Value) -> Result<(), NodeError> {
         if self.found.run_id.as_ref().is_some_and(|run_id| info::has_run_id(reply, run_id)) {
             return Ok(());
@@ -175,9 +178,9 @@ impl Session {
         Err(SessionEnd::Switched.into())
     }
 
-    /// Sends a heartbeat, which finds out whether the server accepts writes. It also reads the server's clock, unless
-    /// `checks_server` is set. Then it asks whether the server has got a replica or, if the server hides that, whether it
-    /// is still the same one.
+    /// Sends a heartbeat, which finds out whether the server accepts writes. It also reads the
+    /// server's clock, unless `checks_server` is set. In that case it checks for a new replica or,
+    /// if the server hides its replication, for a new incarnation.
     pub(super) async fn heartbeat(&self, checks_server: bool) {
         let sent = self.clock.now();
         let checks_incarnation =
@@ -217,7 +220,7 @@ impl Session {
         *lock(&self.refusal) = refusal;
     }
 
-    /// Why the server refused the last heartbeat's write, or why its answers do not count.
+    /// Why the server refused the last heartbeat's write, or why its replies do not count.
     pub(super) fn refusal(&self) -> Option<NodeError> {
         let refusal = lock(&self.refusal).clone();
         refusal.or_else(|| Some(self.liveness.lease.get().filter(|it| it.is_stale())?.error()))
@@ -242,7 +245,8 @@ impl Session {
     }
 
     fn unanswered(&self, started: Time) {
-        // A timeout that fires late means that this process was busy, so the connection's task may not have run either.
+        // A timeout that fires late means that this process was busy, so the connection's task may
+        // not have run either.
         let waited = self.clock.now().since(started);
         if waited <= self.node_timeout + TIMER_SLACK {
             self.liveness.unanswered(started, waited, self.node_timeout);
@@ -255,7 +259,8 @@ fn on_push(context: Context, epoch: u64, liveness: Arc<Liveness>) -> OnPush {
     Box::new(move |push| {
         match push.kind {
             PushKind::Disconnection => liveness.lose(SessionEnd::Broken),
-            // A push from a primary that may have been replaced is dropped. The next poll finds its vote.
+            // A push from a primary that may have been replaced is dropped. The next poll finds its
+            // vote.
             PushKind::Message
                 if liveness.lease.get().is_none_or(|it| it.covers(context.clock.now())) =>
             {

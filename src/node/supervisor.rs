@@ -1,7 +1,8 @@
-//! A node and its supervisor, the task that finds the server, opens a session, watches it, and starts over when it ends.
+//! A node and its supervisor, the task that finds the server, opens a session, watches it, and
+//! starts over when it ends.
 //!
-//! A call uses the current session and never waits for a connection. We avoid redis-rs's reconnecting manager, which keeps
-//! a hung connection forever and lets its commands run late.
+//! A call uses the current session and never waits for a connection. We avoid redis-rs's
+//! reconnecting manager, which keeps a hung connection forever and lets its commands run late.
 
 use std::{future::pending, pin::pin, sync::Arc};
 
@@ -36,8 +37,8 @@ use crate::{
     telemetry,
 };
 
-/// A call in flight, which yields one reply for each command. A dropped call sends nothing more, but commands that were
-/// sent may still run.
+/// A call in flight, which yields one reply for each command. A dropped call sends nothing more,
+/// but commands that were sent may still run.
 pub(crate) type PendingCall = BoxFuture<'static, Result<Vec<Value>, NodeError>>;
 
 /// One server, or the primary of a replicated group. Dropping it ends its supervisor.
@@ -57,8 +58,8 @@ struct NodeState {
 }
 
 impl Node {
-    /// Connects to the node and stays connected. The first attempts of a client's nodes all count as begun at `started`
-    /// (R5). Needs a runtime.
+    /// Connects to the node and stays connected. The first attempts of a client's nodes all count
+    /// as begun at `started` (R5). Needs a runtime.
     pub(crate) fn open(
         topology: Target,
         context: Context,
@@ -101,8 +102,8 @@ impl Node {
         self.state.borrow().live().ok()?.refusal()
     }
 
-    /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it is first polled, and
-    /// fails with [`NodeError::TimedOut`] at `deadline`.
+    /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it
+    /// is first polled, and fails with [`NodeError::TimedOut`] at `deadline`.
     pub(crate) fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> PendingCall {
         let session = self.state.borrow().live().cloned();
         Box::pin(async move {
@@ -158,8 +159,9 @@ impl Supervisor {
                     short_lived = if is_steady { 0 } else { short_lived.saturating_add(1) };
                     log.lost(end, short_lived, clock.now());
                     drop(connected);
-                    // A single disconnect is usually a restart, so reconnect at once. Do the same after a short but
-                    // useful session, because leases may depend on the next one (L6).
+                    // A single disconnect is usually a restart, so reconnect at once. Do the same
+                    // after a short but useful session, because leases may depend on the next one
+                    // (L6).
                     if short_lived > 1 && last_reply <= since.plus(USEFUL_AFTER) {
                         backoff(short_lived, LONGEST_BACKOFF).await;
                     }
@@ -186,14 +188,15 @@ impl Supervisor {
         }
     }
 
-    /// Finds the server, opens a session, and waits until the server's term has begun, if it has one.
+    /// Finds the server, opens a session, and waits until the server's term has begun, if it has
+    /// one.
     async fn connect(&self, log: &mut NodeLog) -> Result<(Session, Option<Term>), NodeError> {
         let (&Context { index, clock, .. }, began) = (&self.context, self.context.clock.now());
         let mut endpoint = self.discovery.find().await?;
         self.resolve(&mut endpoint).await?;
         let opened = Session::open(&endpoint, self.epoch + 1, &self.context).await;
         let mut session = opened.map_err(|error| match endpoint.address() {
-            // The node's name does not tell which server of a group has failed.
+            // The node's name does not show which server of a group has failed.
             Some(address) if self.discovery.is_group() && !error.is_lasting() => {
                 error::at("primary", address.server(), error)
             }
@@ -215,7 +218,7 @@ impl Supervisor {
         Ok((session, term))
     }
 
-    /// Looks the host name up. While that takes long, it is the reason why the node is down.
+    /// Looks the host name up. If that is slow, reports DNS as the reason why the node is down.
     async fn resolve(&self, endpoint: &mut Endpoint) -> Result<(), NodeError> {
         let mut lookup = pin!(endpoint.resolve(&self.context));
         if let Ok(found) = timeout(self.context.settings.timing.node_timeout, &mut lookup).await {
@@ -227,7 +230,7 @@ impl Supervisor {
         lookup.await
     }
 
-    /// If the server is the primary of a group, joins its term and waits until that has begun.
+    /// If the server is the primary of a group, joins its term and waits until the term has begun.
     async fn join_term(
         &self,
         session: &Session,
@@ -260,7 +263,7 @@ impl Supervisor {
             }
         };
         term.begin(&primary, on_wait).await?;
-        // A term that was past its grace when this client first connected is no news.
+        // Do not log a term whose grace was already over when this client first connected.
         let left = term.counts_from().since(clock.now());
         if term.incarnation(found.incarnation).is_successor && (self.epoch > 0 || !left.is_zero()) {
             log.failover(id, left);
@@ -268,7 +271,8 @@ impl Supervisor {
         Ok(Some(term))
     }
 
-    /// Offers the session to callers until it ends. Returns the cause, and the time of the server's last reply.
+    /// Offers the session to callers until it ends. Returns the cause, and the time of the server's
+    /// last reply.
     async fn serve(&self, session: Session, term: Option<Term>) -> (SessionEnd, Time) {
         let (session, &Context { index, clock, .. }) = (Arc::new(session), &self.context);
         self.roster.remember_server(index, &session, Time::NEVER);
@@ -310,8 +314,8 @@ impl Supervisor {
         }
     }
 
-    /// Completes when a new connection reaches a different usable server. New clients use that server, so staying with
-    /// the old one would give the node two votes (S1).
+    /// Completes when a new connection reaches a different usable server. New clients use that
+    /// server, so staying with the old one would give the node two votes (S1).
     async fn address_moves(&self, primary: &Primary<'_>) {
         let least = self.context.settings.timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
         loop {

@@ -22,7 +22,8 @@ pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff between connection attempts doubles from this.
 const LEAST_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The longest backoff while the server cannot be reached. It is short, because leases may be waiting to be renewed.
+/// The longest backoff while the server cannot be reached. It is short, because leases may be
+/// waiting to be renewed.
 pub(super) const OUTAGE_BACKOFF: Duration = Duration::from_millis(250);
 
 /// The longest backoff while the server is unsuitable, or keeps closing connections.
@@ -39,62 +40,70 @@ pub(super) const UPTIME_ERROR: Duration = Duration::from_secs(3);
 
 // ---- Sessions
 
-/// The interval between heartbeats, and that while the server is silent.
+/// The interval between heartbeats, and the shorter interval while the server is silent.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(2);
 pub(super) const FAST_HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// A client checks where its address leads after 12 to 24 times `fifo_ephemeral_ttl`, which counts as at most this.
+/// A client checks where its address leads every 12 to 24 units. The unit is `fifo_ephemeral_ttl`,
+/// capped at this duration.
 pub(super) const ADDRESS_CHECK_UNIT: Duration = Duration::from_secs(5);
 
-/// A call starts a little after its deadline was set, so even a full timeout may fall short by this much.
+/// A call starts a little after its deadline was set, so even a full timeout may fall short by this
+/// much.
 pub(super) const CALL_SETUP: Duration = Duration::from_millis(2);
 
 /// How late a timeout may fire in a process that is not overloaded.
 pub(super) const TIMER_SLACK: Duration = Duration::from_millis(25);
 
-/// A timeout that fires later than this does so because this process stalled, which says nothing about the node.
+/// A timeout that fires later than this does so because this process stalled, which says nothing
+/// about the node.
 const STALL: Duration = Duration::from_millis(3);
 
-/// The least extra time for reading an answer that arrived during a stall.
+/// The least extra time for reading a reply that arrived during a stall.
 const CATCH_UP: Duration = Duration::from_millis(10);
 
-/// The total extra time for repeated stalls, since thousands of tasks may run before the connection's task.
+/// The total extra time for repeated stalls, since thousands of tasks may run before the
+/// connection's task.
 const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
 // ---- Failovers
 
-/// How long a confirmation of the primary lasts.
+/// How long the primary lease lasts after a look-up has confirmed the primary.
 pub(super) const PRIMARY_LEASE: Duration = Duration::from_secs(3);
 
 /// How often the term record is refreshed, and the least interval between two look-ups.
 pub(super) const REFRESH: Duration = Duration::from_millis(500);
 
-/// A client looks the primary up if the shared confirmation is older than this and a random part of [`REFRESH`]. Of
-/// many clients, only the first few to notice then do so.
+/// A client looks the primary up if the shared confirmation is older than this plus a random part
+/// of [`REFRESH`]. Of many clients, only the first few to notice then do so.
 pub(super) const SHARED_LOOK_UP_AGE: Duration = Duration::from_secs(1);
 
-/// A client looks the primary up if its own confirmation is this old, whatever the term record says.
+/// A client looks the primary up if its own confirmation is this old, whatever the term record
+/// says.
 pub(super) const LOOK_UP_AGE: Duration = Duration::from_secs(2);
 
-/// After this long without a call, a client is idle. It then refreshes the term record only with each heartbeat, and
-/// looks the primary up less often. Its next call may have to wait for a look-up.
+/// After this long without a call, a client is idle. It then refreshes the term record only with
+/// each heartbeat, and looks the primary up less often. Its next call may have to wait for a
+/// look-up.
 pub(super) const IDLE: Duration = Duration::from_secs(30);
 pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);
 
 /// How often a client that waits for a term looks for testimony.
 pub(super) const RECHECK: Duration = Duration::from_millis(200);
 
-/// How long a failover goes unreported while the client waits for testimony, which would end it.
+/// How long the client waits for testimony before it logs a failover. Testimony would end the
+/// pause.
 pub(super) const PLANNED: Duration = Duration::from_millis(1500);
 
-/// The least grace after testimony. Waiters need it to subscribe and put their places back, or others would pass them (R4).
+/// The least grace after testimony. Waiters need it to subscribe and restore their places, or
+/// others would pass them (R4).
 pub(super) const SETTLE: Duration = Duration::from_secs(1);
 
 /// How long a replica that is away may still be promoted. `scripts/term.lua` assumes the same.
 pub(super) const REPLICA_MEMORY: Duration = Duration::from_secs(3600);
 
-/// Sleeps before the next connection attempt, after this many `failures` in a row. The time is random, so that clients do
-/// not reconnect in lockstep.
+/// Sleeps before the next connection attempt, after this many `failures` in a row. The time is
+/// random, so that clients do not reconnect in lockstep.
 pub(super) async fn backoff(failures: u32, longest: Duration) {
     let half = (LEAST_BACKOFF * (1 << failures.min(10))).min(longest) / 2;
     sleep(half + Rng.up_to(half)).await;
@@ -102,8 +111,9 @@ pub(super) async fn backoff(failures: u32, longest: Duration) {
 
 /// Awaits `call`, and fails with [`NodeError::TimedOut`] at `deadline`.
 ///
-/// If this process stalls past the deadline, the answer may have arrived and only be unread. The call then gets a
-/// little more time, so that a stall does not fail requests that the nodes have answered (L1).
+/// If this process stalls past the deadline, the reply may have arrived but still be unread. The
+/// call then gets a little more time, so that a stall does not fail requests that the nodes have
+/// replied to (L1).
 pub(super) async fn timeout_at<T>(
     clock: Clock,
     mut deadline: Time,

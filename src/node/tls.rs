@@ -1,7 +1,8 @@
 //! TLS to servers, for `rediss://`: which authorities to trust, and which certificate to show.
 //!
-//! redis-rs makes the connection. This module validates the settings first, because redis-rs would report a mistake
-//! only as a failed connection, in words that may quote the input. Keys and certificates appear in no output.
+//! redis-rs makes the connection. This module validates the settings first, because redis-rs would
+//! report a mistake only as a failed connection, in words that may quote the input. Keys and
+//! certificates appear in no output.
 
 use std::{error::Error, io, sync::Arc};
 
@@ -20,9 +21,10 @@ use crate::{
 const CA: &str = "tls_ca_pem";
 const CLIENT: &str = "tls_client_pem";
 
-/// Validates `settings`. `is_used` tells whether any node has a TLS URL.
+/// Validates `settings`. `is_used` is set if any node has a TLS URL.
 pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), BuildError> {
-    // Reject unused TLS settings, because the user would believe that the connections are encrypted.
+    // Reject unused TLS settings, because the user would believe that the connections are
+    // encrypted.
     let unused = "has no effect because no node has a rediss:// URL";
     match settings {
         _ if is_used => current(settings).map(drop),
@@ -39,8 +41,8 @@ pub(super) fn client(info: ConnectionInfo, settings: &TlsSettings) -> Result<Cli
         .map_err(|_| failed("the certificates cannot be used"))
 }
 
-/// The configuration problem behind a failed connection, if this client refused the server. An alert from the server
-/// may be transient, as while its certificates are replaced.
+/// The configuration problem behind a failed connection, if this client refused the server. An
+/// alert from the server may be transient, as while its certificates are replaced.
 pub(super) fn problem(error: &RedisError) -> Option<NodeError> {
     let cause = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
     match cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()? {
@@ -77,7 +79,8 @@ fn current(settings: &TlsSettings) -> Result<TlsCertificates, BuildError> {
     Ok(TlsCertificates { client_tls: Some(ClientTlsConfig { client_cert, client_key }), root_cert })
 }
 
-/// The crypto provider of this process. Installs ring if there is none, because redis-rs may panic without one.
+/// The crypto provider of this process. Installs ring if there is none, because redis-rs may panic
+/// without one.
 fn provider() -> Arc<CryptoProvider> {
     // This fails if a provider is installed already, and that one stays.
     let _ = ring::default_provider().install_default();

@@ -1,4 +1,5 @@
-//! Connections: resolving a host name, opening a connection or using the one that the user supplied, and sending commands.
+//! Connections: resolving a host name, opening a connection or using the one that the user
+//! supplied, and sending commands.
 
 use std::{future::ready, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -30,15 +31,15 @@ pub(super) type OnPush = Box<dyn Fn(PushInfo) -> Result<(), SendError> + Send + 
 pub(super) enum Endpoint {
     Own {
         address: Box<Address>,
-        /// In a cluster, what each key begins with.
+        /// In a cluster, the prefix of each key.
         tag: Option<Arc<str>>,
-        /// What the host name stands for, once it has been resolved.
+        /// The addresses of the host name, once it has been resolved.
         resolved: Option<Resolved>,
     },
     Supplied(ConnectionManager),
 }
 
-/// What a host name stood for when it was looked up.
+/// The addresses that a host name resolved to.
 #[derive(Clone)]
 pub(super) struct Resolved(Vec<SocketAddr>);
 
@@ -64,7 +65,7 @@ impl Endpoint {
         }
     }
 
-    /// The same keys on another server.
+    /// An endpoint with the same hash tag on another server.
     pub(super) fn moved_to(&self, address: Address) -> Self {
         match self {
             Self::Own { tag, .. } => Self::new(address, tag.clone()),
@@ -84,8 +85,8 @@ impl Endpoint {
         opened.unwrap_or(Err(NodeError::TimedOut))?.ok_or(NodeError::Broken)
     }
 
-    /// Looks the host name up, if there is one. This is not part of connecting, whose timeout is made for round trips: a
-    /// resolver may take seconds, and has timeouts of its own.
+    /// Looks the host name up, if there is one. This is not part of connecting, whose timeout is
+    /// made for round trips: a resolver may take seconds, and has timeouts of its own.
     pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), NodeError> {
         if let Self::Own { address, resolved, .. } = self
             && let Some(host) = address.host_name()
@@ -110,7 +111,8 @@ impl Endpoint {
         if self.address().is_some_and(Address::is_encrypted) { plain + 2 } else { plain }
     }
 
-    /// Opens a connection. Returns `None` if pushes are wanted, but the server or a proxy refuses the `HELLO` that they need.
+    /// Opens a connection. Returns `None` if pushes are wanted, but the server or a proxy refuses
+    /// the `HELLO` that they need.
     pub(super) async fn connect(
         &self,
         context: &Context,
@@ -134,17 +136,20 @@ impl Endpoint {
 /// A connection that many calls share.
 #[derive(Clone)]
 pub(super) enum Connection {
-    /// Made and watched by this crate. It closes with its last handle, even if answers are outstanding.
+    /// Made and watched by this crate. It closes with its last handle, even if replies are
+    /// outstanding.
     Own {
         own: MultiplexedConnection,
-        /// Set in a cluster: what each key begins with, so that all are in one hash slot.
+        /// In a cluster, the prefix that puts all keys in one hash slot.
         tag: Option<Arc<str>>,
         _task: Option<Arc<Owned>>,
     },
-    /// Supplied by the user. The manager reconnects silently, perhaps to a server that has restarted.
+    /// Supplied by the user. The manager reconnects silently, perhaps to a server that has
+    /// restarted.
     Supplied {
         manager: ConnectionManager,
-        /// The only run of the server whose answers are accepted; `None` during the handshake.
+        /// The only incarnation of the server whose replies are accepted; `None` during the
+        /// handshake.
         run_id: Option<Arc<str>>,
     },
 }
@@ -155,7 +160,7 @@ impl Connection {
         matches!(self, Self::Supplied { .. })
     }
 
-    /// What each key begins with; `None` unless the server is in a cluster.
+    /// The prefix of each key; `None` unless the server is in a cluster.
     pub(super) fn tag(&self) -> Option<&str> {
         match self {
             Self::Own { tag, .. } => tag.as_deref(),
@@ -168,7 +173,8 @@ impl Connection {
         format!("{}{key}", self.tag().unwrap_or_default())
     }
 
-    /// Ties the connection to the run that the handshake found. The crate's own connection ends with that run anyway.
+    /// Ties the connection to the incarnation that the handshake found. The crate's own connection
+    /// ends with that incarnation anyway.
     pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), NodeError> {
         if let Self::Supplied { run_id, .. } = self {
             let missing = "the server reports no run id, which a supplied connection needs (pass its URL instead)";
@@ -209,11 +215,12 @@ impl Connection {
         reply.map_err(|error| loaded.and_then(Result::err).unwrap_or(error))
     }
 
-    /// Sends commands in one round trip. A command that is refused does not hide the answers to the others.
+    /// Sends commands in one round trip. A command that is refused does not hide the replies to the
+    /// others.
     ///
-    /// A pipeline travels over a single connection, so an `INFO` at its end tells which run has answered. If that is
-    /// another run, the commands fail as on a broken connection: they may have run, their answers do not count, and the
-    /// session ends (S2, S5).
+    /// A pipeline travels over a single connection, so an `INFO` at its end shows which incarnation
+    /// has replied. If that is another incarnation, the commands fail as on a broken connection:
+    /// they may have run, their replies do not count, and the session ends (S2, S5).
     pub(super) async fn requests(&self, cmds: Vec<Cmd>) -> RedisResult<Vec<RedisResult<Value>>> {
         let mut pipeline = Pipeline::with_capacity(cmds.len() + 1);
         for cmd in cmds {
@@ -257,15 +264,16 @@ async fn resolve(host: (&str, u16), context: &Context) -> io::Result<Vec<SocketA
     Ok(lookup_host(host).await?.collect())
 }
 
-/// Connects once. Returns the connection and, unless redis-rs owns it, its task. The inner error is redis-rs's, and
-/// connecting with another protocol version may avoid it.
+/// Connects once. Returns the connection and, unless redis-rs owns it, its task. The inner error is
+/// redis-rs's, and connecting with another protocol version may avoid it.
 async fn open(
     address: &Address,
     resolved: Option<&Resolved>,
     on_push: Option<OnPush>,
     context: &Context,
 ) -> Result<RedisResult<(MultiplexedConnection, Option<Owned>)>, NodeError> {
-    // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection attempt.
+    // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection
+    // attempt.
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
@@ -297,7 +305,8 @@ async fn open(
     Ok(opened.map(|own| (own, None)))
 }
 
-/// A redis-rs client for one attempt, so that each attempt uses the current password and certificate.
+/// A redis-rs client for one attempt, so that each attempt uses the current password and
+/// certificate.
 fn client(
     address: &Address,
     protocol: ProtocolVersion,
@@ -324,8 +333,8 @@ fn client(
     Client::open(info).map_err(|error| error::no_connection(&error))
 }
 
-/// Without `nodelay` a slow server costs 40 ms more. Without `linger` of zero, the bytes left in the socket of an
-/// abandoned connection are still sent, and run late.
+/// Without `nodelay` a slow server costs 40 ms more. Without `linger` of zero, the bytes left in
+/// the socket of an abandoned connection are still sent, and run late.
 fn tcp_settings() -> TcpSettings {
     let tcp = TcpSettings::default().set_nodelay(true).set_linger_time(Duration::ZERO);
     #[cfg(any(target_os = "linux", target_os = "android"))]

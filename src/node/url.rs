@@ -10,12 +10,12 @@ use redis::{
 /// The port of a sentinel, unless its URL names one.
 const SENTINEL_PORT: u16 = 26_379;
 
-/// What a user has given as a node, which says how its server is found.
+/// A node as the user specified it, which determines how its server is found.
 #[derive(Clone)]
 pub(crate) enum Target {
     /// A server, a service's address, or a member of a cluster.
     Address(Box<Address>),
-    /// `login` tells how to log in to the primary that the sentinels know as `service`.
+    /// `login` holds the credentials for the primary that the sentinels know as `service`.
     Sentinel {
         sentinels: Vec<Address>,
         service: String,
@@ -196,7 +196,8 @@ impl Address {
         Self { info, name, server, is_sentinel: false }
     }
 
-    /// Another server of the same group, with the same login. An empty `host` stands for this server's.
+    /// Another server of the same group, with the same login. An empty `host` stands for this
+    /// server's.
     pub(super) fn at(&self, host: &str, port: u16) -> Option<Self> {
         let mut addr = match self.info.addr() {
             ConnectionAddr::Unix(_) => ConnectionAddr::Tcp("127.0.0.1".to_owned(), port),
@@ -218,7 +219,8 @@ impl Address {
         Some(Self::new(self.info.clone().set_addr(addr)))
     }
 
-    /// The sentinel at this host, with the port and the sentinel's login from `url`. `None` if a parameter is unknown.
+    /// The sentinel at this host, with the port and the sentinel's login from `url`. `None` if a
+    /// parameter is unknown.
     fn of_sentinel(&self, url: &str) -> Option<Self> {
         let (url, mut login) = (parse_redis_url(url)?, RedisConnectionInfo::default());
         for (key, value) in url.query_pairs() {
@@ -251,7 +253,8 @@ impl Address {
         &self.name
     }
 
-    /// Identifies the server. The database is left out, because all databases of a server fail together.
+    /// Identifies the server. The database is left out, because all databases of a server fail
+    /// together.
     pub(crate) fn server(&self) -> &str {
         &self.server
     }
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_says_where_and_never_the_password() {
+    fn a_name_shows_the_address_and_never_the_password() {
         let cases = [
             ("redis://localhost", "redis://localhost:6379/0"),
             ("redis://:hunter2@db.example:7000/3", "redis://db.example:7000/3"),
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn what_tls_cannot_do_is_explained() {
+    fn unsupported_tls_options_are_explained() {
         let reason = |url| Address::parse(url).expect_err(url);
         assert!(reason("rediss://a#insecure").contains("tls_ca_pem"));
         assert!(reason("valkeys://a#x").contains("fragment"));
@@ -334,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn a_parse_error_names_the_bad_part() {
         let reason = |url| Address::parse(url).expect_err(url);
         for url in ["redis://a:99999", "redis://a:port", "redis://a:1,redis://b:1"] {
             assert!(reason(url).contains("host or port"), "{url}");

@@ -1,24 +1,27 @@
--- Keeps the term record of a replicated server, which says when the present primary's term begins. See node/term.rs.
+-- Maintains the term record of a replicated server, which says when the current primary's term
+-- begins. See node/failover.rs.
 --
--- The term record is replicated like any key and never expires, so a successor finds its predecessor's. The clients also
--- share their look-ups through it.
+-- The record is replicated like any key and never expires, so a successor finds its predecessor's
+-- record. The clients also share their look-ups through it.
 --
 -- KEYS    the term record
--- ARGV    action    join   on a new connection: begins a term if the term record is another's
---                   refresh   later: never begins a term, because its ids may be stale
---                   vouch  a refresh that brings the start forward, because the predecessor has lost nothing
+-- ARGV    action    join     on a new connection: begins a term if the record names another primary
+--                   refresh  later: never begins a term, because the caller's ids may be stale
+--                   vouch    a refresh that starts the term early: the predecessor lost no writes
 --         run, id   the server's run id and replication id
 --         promoted  1 if the server has been a replica
---         replicas  how many the client has seen within an hour
---         duration      in ms; join: the takeover delay; vouch: how much of the grace may count as served
---         uptime    in ms, at least
+--         replicas  how many replicas the client has seen within an hour
+--         duration  in ms; join: the takeover delay; vouch: how much of the grace counts as served
+--         uptime    a lower bound, in ms
 --         confirmed a look-up that led to this server began at this time or later; 0 if none
--- answer  {clock in ms, {'term', begins, since, confirmed, replicas, previous run, previous id, ms from its last refresh to the join}}
---           begins    the term's first moment; 0 if it has no predecessor
---           since     the moment from which the restart grace runs
---           confirmed the latest such time of any client in this term
---           replicas  the highest such number within an hour
---         {clock in ms, {'over'}} if the term record is not this term's
+-- reply   {clock in ms, {'term', begins, since, confirmed, replicas,
+--                        previous run id, previous replication id, gap}}
+--           begins    when the term begins; 0 if it has no predecessor
+--           since     when the restart grace starts
+--           confirmed the latest `confirmed` that any client has sent in this term
+--           replicas  the highest `replicas` that any client has sent within an hour
+--           gap       ms from the previous term's last refresh to the first join of this term
+--         {clock in ms, {'over'}} if the record belongs to another term
 --         {clock in ms, {'error', message}} if the server refuses the write
 --
 -- Upholds S1 and S2 across failovers.
@@ -71,7 +74,7 @@ end
 local term = read()
 if action ~= 'join' then
   if not term or term.run ~= run or term.id ~= id then return { now, { 'over' } } end
--- The replication id also changes when the first replica attaches, or the last has long been gone.
+-- The replication id also changes when the first replica attaches, or long after the last has left.
 elseif not term or term.run ~= run or (term.id ~= id and promoted) then
   term = begin(term)
 end
@@ -81,7 +84,8 @@ if action == 'vouch' and now < term.begins then
   term.since = math.max(now - duration, term.previous_since)
 end
 if replicas >= term.replicas or now - term.counted > HOUR then term.replicas, term.counted = replicas, now end
--- A time in the future is from before the clock was set back, and would confirm the primary until it is reached.
+-- A time in the future was recorded before the clock was set back. Keeping it would confirm the
+-- primary until the clock catches up.
 local function unless_future(moment) return moment <= now and moment or 0 end
 term.id, term.refreshed, term.confirmed = id, now, math.max(unless_future(term.confirmed), unless_future(confirmed))
 local refusal = write(term)
