@@ -325,15 +325,15 @@ impl Inspection {
             let votes = owner.into_iter().chain(shared);
             view.holders.extend(votes.map(|(id, remaining)| RequestInfo {
                 id,
-                number: 0,
+                ticket: 0,
                 remaining,
             }));
             // Ticket 0 is not a waiter but the holder, queued to regain a vote that the node lost.
             let (listed, queued) =
-                (queue.len(), queue.into_iter().filter(|(_, number, _)| *number > 0));
-            view.waiters.extend(queued.map(|(id, number, remaining)| RequestInfo {
+                (queue.len(), queue.into_iter().filter(|(_, ticket, _)| *ticket > 0));
+            view.waiters.extend(queued.map(|(id, ticket, remaining)| RequestInfo {
                 id,
-                number,
+                ticket,
                 remaining,
             }));
             view.queue_length += waiting.saturating_sub(listed as u64);
@@ -360,13 +360,13 @@ impl Inspection {
         let mut places = BTreeMap::<_, &RequestInfo>::new();
         for waiter in views.iter().flat_map(|view| &view.waiters) {
             let place = places.entry(waiter.id()).or_insert(waiter);
-            *place = std::cmp::max_by_key(*place, waiter, |waiter| waiter.number);
+            *place = std::cmp::max_by_key(*place, waiter, |waiter| waiter.ticket);
         }
         for holder in &holders {
             places.remove(holder.id());
         }
         let mut waiters: Vec<_> = places.into_values().cloned().collect();
-        waiters.sort_by_key(|waiter| waiter.number);
+        waiters.sort_by_key(|waiter| waiter.ticket);
         let unlisted = views.iter().map(|view| view.queue_length - view.waiters.len() as u64).max();
         let queue_length = waiters.len() as u64 + unlisted.unwrap_or(0);
         Self { holders, waiters, queue_length, nodes }
@@ -378,7 +378,7 @@ impl Inspection {
 pub struct RequestInfo {
     id: String,
     /// A waiter's ticket.
-    number: u64,
+    ticket: u64,
     remaining: Duration,
 }
 

@@ -142,7 +142,7 @@ impl Settings {
         if self.partitions > 1 && resource::has_tag(&self.key_prefix) {
             return refuse(
                 "partitions",
-                "must be 1, because the hash tag in key_prefix puts all keys in one slot",
+                "must be 1, because the hash tag in key_prefix puts all keys in one hash slot",
             );
         }
         if self.client_name.as_ref().is_some_and(|name| !is_printable(name, MAX_CLIENT_NAME)) {

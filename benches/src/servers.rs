@@ -97,15 +97,15 @@ pub struct Pair {
     pub address: Relay,
     primary: Server,
     replica: Server,
-    replica_port: u16,
 }
 
 impl Pair {
     pub fn start() -> Self {
-        let (primary, port) = Server::start_at("--port", &["--repl-diskless-sync-delay", "0"]);
-        let (replica, replica_port) = Server::start_at("--port", &[]);
+        let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
+        let replica = Server::start_tcp(&[]);
+        let port = primary.port();
         replica.command(&["REPLICAOF", "127.0.0.1", &port.to_string()]);
-        Self { address: Relay::to(port), primary, replica, replica_port }
+        Self { address: Relay::to(port), primary, replica }
     }
 
     pub async fn attached(&self) -> Result<()> {
@@ -115,13 +115,13 @@ impl Pair {
     pub fn crash(&self) {
         self.primary.kill();
         self.replica.command(&["REPLICAOF", "NO", "ONE"]);
-        self.address.point_to(self.replica_port);
+        self.address.point_to(self.replica.port());
     }
 
     pub async fn hand_over(&self) -> Result<()> {
         self.primary.command(&["FAILOVER"]);
         until("the replica was not promoted", async || self.replica_says("role:master")).await?;
-        self.address.point_to(self.replica_port);
+        self.address.point_to(self.replica.port());
         Ok(())
     }
 
@@ -131,7 +131,8 @@ impl Pair {
 }
 
 fn redis(network: Network) -> Node {
-    let (server, port) = Server::start_at("--port", &[]);
+    let server = Server::start_tcp(&[]);
+    let port = server.port();
     Node { process: Process::Redis(server), address: Address::of(port, network) }
 }
 

@@ -225,7 +225,8 @@ impl FifoRedlock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() {
-    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
+    /// # let cluster = redlock_fifo::testing::MemoryCluster::new(3);
+    /// # let redlock = redlock_fifo::FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
     /// let health = redlock.health();
     /// let status = if health.is_ready() { 200 } else { 503 };
     /// println!("{status} {health}");

@@ -134,11 +134,11 @@ struct Batch {
     commands: SmallVec<[Command; 1]>,
 }
 
-type Answered = (Batch, Result<Vec<Result<Reply, NodeError>>, NodeError>);
+type Replies = (Batch, Result<Vec<Result<Reply, NodeError>>, NodeError>);
 
 /// The calls in flight. A call is sent when it is first polled, which happens in the order of
 /// insertion.
-type Calls = FuturesUnordered<BoxFuture<'static, Answered>>;
+type Calls = FuturesUnordered<BoxFuture<'static, Replies>>;
 
 /// Serves the table until it is closed and empty.
 async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
@@ -159,7 +159,7 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
             let Some(call) = answered.take().or_else(|| calls.next().now_or_never()?) else {
                 break;
             };
-            on_answered(table, call, &calls);
+            on_replies(table, call, &calls);
         }
         // Under load, let the connections' tasks run, and let other callers add to the next batch.
         // Yield before the next calls are made, because their deadlines run from then on.
@@ -173,7 +173,7 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
     }
 }
 
-fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Answered> {
+fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Replies> {
     let invocation = Invocation::batch(&batch.commands, batch.node_deadline);
     // If Tokio's cooperative budget ran out between two calls, a new request could overtake a
     // release.
@@ -181,7 +181,7 @@ fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Answered> {
     call.map(|answers| (batch, answers.map(|answers| codec::replies(&answers)))).boxed()
 }
 
-fn on_answered(table: &Table, (batch, outcome): Answered, calls: &Calls) {
+fn on_replies(table: &Table, (batch, outcome): Replies, calls: &Calls) {
     let failure =
         outcome.as_ref().map_or_else(Some, |all| all.iter().find_map(|it| it.as_ref().err()));
     if let Some(error) = failure {

@@ -604,7 +604,7 @@ impl State {
             effects.signals.push(row.signal.clone());
         }
         let gauges = [request.is_in_queue(), request.is_on_bare_quorum(cx)];
-        let line = (gauges[0] != row.gauges[0]).then(|| request.resource().clone());
+        let resource = (gauges[0] != row.gauges[0]).then(|| request.resource().clone());
         let sums = &mut effects.gauges[telemetry::mode(request.id().kind())];
         for ((sum, old), new) in sums.iter_mut().zip(&mut row.gauges).zip(gauges) {
             *sum += i32::from(new) - i32::from(std::mem::replace(old, new));
@@ -614,19 +614,19 @@ impl State {
         if is_over {
             self.remove(key);
         }
-        if let Some(line) = line {
-            self.enter_or_leave(line, key);
+        if let Some(resource) = resource {
+            self.enter_or_leave(resource, key);
         }
         Some(changed)
     }
 
     /// Records that a request has entered or left a queue, and notifies the client's foremost
     /// request in that queue.
-    fn enter_or_leave(&mut self, line: Arc<Resource>, key: Key) {
-        if !self.in_queue.remove(&(line.clone(), key)) {
-            self.in_queue.insert((line.clone(), key));
+    fn enter_or_leave(&mut self, resource: Arc<Resource>, key: Key) {
+        if !self.in_queue.remove(&(resource.clone(), key)) {
+            self.in_queue.insert((resource.clone(), key));
         }
-        let foremost = self.in_queue.range((line.clone(), 0)..=(line, Key::MAX)).next();
+        let foremost = self.in_queue.range((resource.clone(), 0)..=(resource, Key::MAX)).next();
         if let Some(&(_, foremost)) = foremost {
             self.change(foremost, |request, _| request.become_foremost());
         }

@@ -279,7 +279,7 @@ struct Watchdog {
 struct Attendance {
     clock: Clock,
     /// How long the call may stay unpolled, and how often it wakes its caller.
-    patience: Duration,
+    idle_limit: Duration,
     interval: Duration,
     progress: Mutex<Progress>,
 }
@@ -293,12 +293,12 @@ struct Progress {
 impl Watchdog {
     fn start(options: &Options) -> Self {
         let (clock, timing) = (options.client.table.clock, &options.client.table.settings.timing);
-        let patience = timing.waiter_ttl(options.ttl);
+        let idle_limit = timing.waiter_ttl(options.ttl);
         let progress = Mutex::new(Progress { leases: Vec::new(), polled: clock.now() });
         let attendance = Arc::new(Attendance {
             clock,
-            patience,
-            interval: timing.keep_alive(patience),
+            idle_limit,
+            interval: timing.keep_alive(idle_limit),
             progress,
         });
         let _entered = options.client.runtime.enter();
@@ -330,13 +330,13 @@ impl Attendance {
 
     async fn give_up_unpolled(self: Arc<Self>) {
         loop {
-            let (now, end) = (self.clock.now(), self.lock().polled.plus(self.patience));
+            let (now, end) = (self.clock.now(), self.lock().polled.plus(self.idle_limit));
             if end <= now {
                 // A release calls `tracing` subscribers, so it must not happen under the mutex.
                 let leases = std::mem::take(&mut self.lock().leases);
                 leases.iter().for_each(Watch::withdraw);
             }
-            self.clock.sleep_until(if end <= now { now.plus(self.patience) } else { end }).await;
+            self.clock.sleep_until(if end <= now { now.plus(self.idle_limit) } else { end }).await;
         }
     }
 }

@@ -166,7 +166,7 @@ impl Invocation {
                 Op::Repair => "repair",
                 Op::Release => "release",
             };
-            optional(call.words.arg(name).arg(&**command.id.text()), command.number);
+            optional(call.words.arg(name).arg(&**command.id.text()), command.ticket);
             call.words.arg(&[command.floor, command.hint, as_millis(command.ttl), command.expiry]);
             optional(&mut call.words, command.since);
         }
@@ -336,7 +336,7 @@ fn reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> 
             None => None,
         };
         Some(Reply::Waiting {
-            number: number(ticket)?,
+            ticket: number(ticket)?,
             ahead,
             blocked_for: duration(blocked_for)?,
             in_front,
@@ -642,7 +642,7 @@ mod tests {
     fn every_reply_of_a_batch_is_parsed() {
         let (one, none) = (List::from([Listed { id: 7, weight: 2, limit: 3 }]), List::default());
         let blocked_for = Duration::from_millis(70);
-        let waiting = |ahead, in_front| Reply::Waiting { number: 5, ahead, blocked_for, in_front };
+        let waiting = |ahead, in_front| Reply::Waiting { ticket: 5, ahead, blocked_for, in_front };
         let (words, expected): (Vec<_>, Vec<_>) = [
             ("voted 5 1 0", Reply::Voted { counter: 5, outranked: true, owners: None }),
             (
@@ -842,8 +842,8 @@ mod tests {
             let _ = (time(&whole), answers(whole), values.iter().filter_map(text).find_map(push));
             let answer = [Value::Array([bulk(&word)].into_iter().chain(values).collect())];
             let _ = (report(&answer), page(&answer), revoked(&answer));
-            if let Ok(Reply::Voted { counter: number, .. } | Reply::Waiting { number, .. }) = replies(&answer)[0] {
-                prop_assert!(number < EXACT);
+            if let Ok(Reply::Voted { counter: ticket, .. } | Reply::Waiting { ticket, .. }) = replies(&answer)[0] {
+                prop_assert!(ticket < EXACT);
             }
         }
     }

@@ -30,7 +30,7 @@ pub(crate) struct Context {
     pub(crate) settings: Arc<Settings>,
     /// The channel on which the client is notified of votes.
     pub(crate) channel: Arc<str>,
-    /// The name of the client's connections; see [`label()`].
+    /// The name of the client's connections; see [`label`](super::label).
     pub(crate) label: Arc<str>,
     pub(crate) inbox: Inbox,
     /// Replaces DNS and TCP in tests.

@@ -31,7 +31,7 @@ pub(crate) struct Command {
     pub(crate) resource: Arc<Resource>,
     pub(crate) id: HolderId,
     /// The ticket; `None` in the first round.
-    pub(crate) number: Option<u64>,
+    pub(crate) ticket: Option<u64>,
     /// The node raises its counter to this (R8).
     pub(crate) floor: u64,
     /// The minimum value of the counter after a ticket or a vote (R8).
@@ -60,7 +60,7 @@ pub(crate) enum Reply {
     },
     /// The request has no vote.
     Waiting {
-        number: u64,
+        ticket: u64,
         /// How many waiters are ahead; `None` if the request got no place (R11).
         ahead: Option<u64>,
         /// The time until whatever blocks the request expires, unless it is renewed.

@@ -25,7 +25,7 @@ pub(crate) enum Standing {
     /// command.
     Voted { counter: u64, since: Time, ttl: Duration },
     /// See [`Reply::Waiting`].
-    Waiting { number: u64, ahead: Option<u64>, blocked_until: Time, in_front: Option<[List; 2]> },
+    Waiting { ticket: u64, ahead: Option<u64>, blocked_until: Time, in_front: Option<[List; 2]> },
     /// The request has the vote, but must give it back (R2).
     Outranked,
     /// The node does not have the holder's vote.
@@ -225,12 +225,12 @@ impl Vote {
             Reply::Voted { counter, .. } => return self.on_voted(counter, last.ttl, now, timing),
             // The node sent the push after this reply, but the push overtook it.
             Reply::Waiting { .. } if was_pushed => return,
-            Reply::Waiting { number, ahead, blocked_for, ref in_front } => {
+            Reply::Waiting { ticket, ahead, blocked_for, ref in_front } => {
                 if ahead.is_none() {
                     self.expires = Time::ORIGIN;
                 }
                 let (blocked_until, in_front) = (now.plus(blocked_for), in_front.clone());
-                Standing::Waiting { number, ahead, blocked_until, in_front }
+                Standing::Waiting { ticket, ahead, blocked_until, in_front }
             }
             Reply::Gone | Reply::Revoked => Standing::Gone,
             Reply::Released { found } => {

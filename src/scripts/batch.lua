@@ -29,21 +29,21 @@ local COMMANDS = {
 }
 
 local function run(index)
-  local name, id, number, floor, hint, ttl, expiry, since = unpack(ARGV, 8 * index - 6, 8 * index + 1)
+  local name, id, ticket, floor, hint, ttl, expiry, since = unpack(ARGV, 8 * index - 6, 8 * index + 1)
   local lock = open(4 * index - 3, kind_of(id))
-  local answer = COMMANDS[name](lock, {
-    index = index, name = name, id = id, number = tonumber(number), floor = tonumber(floor),
+  local reply = COMMANDS[name](lock, {
+    index = index, name = name, id = id, ticket = tonumber(ticket), floor = tonumber(floor),
     hint = tonumber(hint), ttl = tonumber(ttl), expiry = tonumber(expiry), since = tonumber(since),
   })
   close(lock)
-  return answer
+  return reply
 end
 
-local answers = { now }
-if now > tonumber(ARGV[1]) then return answers end
+local replies = { now }
+if now > tonumber(ARGV[1]) then return replies end
 for index = 1, #KEYS / 4 do
-  local ok, answer = pcall(run, index)
+  local ok, reply = pcall(run, index)
   -- Depending on the server, an error is a string or a table.
-  answers[index + 1] = ok and answer or { 'error', type(answer) == 'table' and answer.err or answer }
+  replies[index + 1] = ok and reply or { 'error', type(reply) == 'table' and reply.err or reply }
 end
-return answers
+return replies

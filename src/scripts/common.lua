@@ -33,7 +33,7 @@ local MINUTE = 60000
 local REVOKED = 'revoked:'
 
 -- A whole number as text. Lua's own conversion keeps only 14 digits, and a counter has 16.
-local function digits(number) return string.format('%.0f', number) end
+local function digits(ticket) return string.format('%.0f', ticket) end
 
 -- Reads the state of the four keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages
 -- their votes.
@@ -108,8 +108,8 @@ local function head_of(lock) return redis.call('ZRANGE', lock.queue, 0, 0)[1] en
 
 local function expiry_of(lock, id) return tonumber(redis.call('ZSCORE', lock.waiters, id) or 0) end
 
-local function keep_place(lock, id, number, expiry)
-  redis.call('ZADD', lock.queue, number, id)
+local function keep_place(lock, id, ticket, expiry)
+  redis.call('ZADD', lock.queue, ticket, id)
   redis.call('ZADD', lock.waiters, expiry, id)
   keep_until(lock.queue, expiry)
   keep_until(lock.waiters, expiry)

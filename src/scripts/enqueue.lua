@@ -16,12 +16,12 @@ local MOST_LISTED = 64
 -- length.
 local function name_of(owner) return owner and string.sub(owner, 1, 64) or 'a queue' end
 
--- Whether the head of the queue comes before the ticket `number` of `id`. Ties are broken as in a
+-- Whether the head of the queue comes before the ticket `ticket` of `id`. Ties are broken as in a
 -- sorted set, by the bytes of the ids; Lua's `<` would use the server's locale.
-local function is_behind_head(lock, id, number)
+local function is_behind_head(lock, id, ticket)
   local head, score = unpack(redis.call('ZRANGE', lock.queue, 0, 0, 'WITHSCORES'))
   if not head then return false end
-  if tonumber(score) ~= number then return tonumber(score) < number end
+  if tonumber(score) ~= ticket then return tonumber(score) < ticket end
   for i = 1, math.min(#head, #id) do
     local theirs, ours = string.byte(head, i), string.byte(id, i)
     if theirs ~= ours then return theirs < ours end
@@ -48,7 +48,7 @@ end
 
 -- The reply to a request that already had the vote.
 local function still_voted(lock, command)
-  local is_outranked = command.number and is_behind_head(lock, command.id, command.number)
+  local is_outranked = command.ticket and is_behind_head(lock, command.id, command.ticket)
   if lock.kind ~= permits then return voted(lock, command, is_outranked) end
   -- A vote that lapsed during the scan may be a holder's, so the list would prove nothing. The node
   -- forgets a lapse after a minute.
@@ -58,22 +58,22 @@ end
 
 -- The reply to a request that has a place. If there is room for it, it is blocked by the head of
 -- the queue, which may be dead (F3).
-local function waiting(lock, command, number)
+local function waiting(lock, command, ticket)
   local ahead, blocked_for = redis.call('ZRANK', lock.queue, command.id), lock.kind.time_left(lock)
   if lock.kind.has_room(lock, command.id) then
     blocked_for = math.min(blocked_for, math.max(expiry_of(lock, head_of(lock)) - now, 0))
   end
-  if command.name ~= 'try' then return { 'waiting', number, ahead, blocked_for, 0, {} } end
+  if command.name ~= 'try' then return { 'waiting', ticket, ahead, blocked_for, 0, {} } end
   if lock.kind == locks then
-    return { 'waiting', number, ahead, blocked_for, { name_of(lock.owner) }, {} }
+    return { 'waiting', ticket, ahead, blocked_for, { name_of(lock.owner) }, {} }
   end
   local earlier = ahead > 0 and redis.call('ZRANGE', lock.queue, 0, math.min(ahead, MOST_LISTED) - 1) or {}
-  return { 'waiting', number, ahead, blocked_for, list_votes(lock, command), earlier }
+  return { 'waiting', ticket, ahead, blocked_for, list_votes(lock, command), earlier }
 end
 
 local function enqueue(lock, command)
-  local id, number, kind = command.id, command.number, lock.kind
-  if number then skip_memory_check(lock) end
+  local id, ticket, kind = command.id, command.ticket, lock.kind
+  if ticket then skip_memory_check(lock) end
   if command.name == 'give back' then kind.remove(lock, id) end
   if kind.prolong(lock, id, command.ttl) then return still_voted(lock, command) end
 
@@ -81,26 +81,26 @@ local function enqueue(lock, command)
   if has_queue then
     drop_ended_places(lock)
     -- A first round that is sent again keeps the ticket that it already has.
-    number = number or tonumber(redis.call('ZSCORE', lock.queue, id))
+    ticket = ticket or tonumber(redis.call('ZSCORE', lock.queue, id))
   end
-  if not number then
+  if not ticket then
     -- A new request comes after those that are waiting, so serve them first (F4).
     if has_queue then
       hand_off(lock, command.hint)
       has_queue = head_of(lock)
     end
-    number = count(lock, command.hint)
+    ticket = count(lock, command.hint)
     if not has_queue and kind.has_room(lock, id) then
       kind.give(lock, id, command.ttl)
       return voted(lock, command)
     end
     if command.name == 'try' and kind == locks then
-      return { 'refused', number, kind.time_left(lock), { name_of(not has_queue and lock.owner) } }
+      return { 'refused', ticket, kind.time_left(lock), { name_of(not has_queue and lock.owner) } }
     end
   end
 
   raise_counter(lock, command.floor)
-  keep_place(lock, id, number, command.expiry)
+  keep_place(lock, id, ticket, command.expiry)
   if hand_off(lock, command.hint, id) then return voted(lock, command) end
-  return waiting(lock, command, number)
+  return waiting(lock, command, ticket)
 end

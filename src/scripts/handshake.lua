@@ -16,8 +16,8 @@ local calls = {
   { 'PUBLISH', ARGV[1], '' },
 }
 for _, call in ipairs(calls) do
-  local answer = redis.pcall(unpack(call))
-  local refusal = type(answer) == 'table' and answer.err
+  local reply = redis.pcall(unpack(call))
+  local refusal = type(reply) == 'table' and reply.err
   -- Report only denied or renamed commands. A denied key or channel proves nothing about the user's
   -- own names.
   if refusal and (string.find(refusal, "can't run this command", 1, true)

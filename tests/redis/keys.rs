@@ -106,7 +106,7 @@ async fn l1_c3_a_name_that_servers_refuse_concerns_nobody_else_and_keeps_no_shut
         let guard = redlock.lock(format!("good {turn}"), TTL).await;
         guard.unwrap().release().await.unwrap();
     }
-    redlock.shutdown(TTL / 2).await.expect("refusals are no reason to wait for a duration");
+    redlock.shutdown(TTL / 2).await.expect("refusals are no reason to wait for a lease period");
 }
 
 /// One key in a batch belongs to another program. The script fails there, but its earlier writes

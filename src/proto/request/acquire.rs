@@ -189,7 +189,7 @@ impl Request {
             Phase::Held(lease) => Some(lease.token),
             _ => self.token(now).or_else(highest),
         };
-        self.number.max(token).unwrap_or(0)
+        self.ticket.max(token).unwrap_or(0)
     }
 
     /// Once a quorum has recorded the ticket, how many waiters that quorum shows ahead of it (F1,
@@ -204,7 +204,7 @@ impl Request {
     fn record_tally(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match self.failure(node, cx) {
             Some(error) => Verdict::Fails(error.clone()),
-            None if self.is_recorded(vote) || self.number.is_none() && vote.ahead().is_some() => {
+            None if self.is_recorded(vote) || self.ticket.is_none() && vote.ahead().is_some() => {
                 Verdict::Agrees
             }
             None => Verdict::Open,
@@ -212,8 +212,8 @@ impl Request {
     }
 
     fn is_recorded(&self, vote: &Vote) -> bool {
-        self.number.is_some_and(|own| match vote.standing {
-            Standing::Waiting { number, .. } => number == own,
+        self.ticket.is_some_and(|own| match vote.standing {
+            Standing::Waiting { ticket, .. } => ticket == own,
             Standing::Voted { counter, .. } => counter >= own,
             _ => false,
         })

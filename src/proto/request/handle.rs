@@ -23,7 +23,7 @@ impl Request {
     ) {
         self.handle_timeout(cx);
         match reply {
-            Ok(reply) => self.on_answer(node, reply, cx),
+            Ok(reply) => self.on_reply(node, reply, cx),
             Err(error) => self.votes[node].on_error(error),
         }
         // A flapping connection may be up again each time the caller polls.
@@ -76,7 +76,7 @@ impl Request {
         }
     }
 
-    fn on_answer(&mut self, node: NodeIndex, reply: Reply, cx: Cx<'_>) {
+    fn on_reply(&mut self, node: NodeIndex, reply: Reply, cx: Cx<'_>) {
         let (valid_before, vote) = (self.valid_until(cx.now), &mut self.votes[node]);
         let was_valid = vote.validity(cx.now).is_some();
         vote.on_reply(&reply, cx.now, cx.timing);
@@ -154,15 +154,15 @@ impl Request {
     /// a higher ticket, because its quorum includes a node whose counter has reached ours (F1).
     fn agree(&mut self, cx: Cx<'_>) {
         let proposals = self.votes.iter().filter_map(|vote| match vote.standing {
-            Standing::Voted { counter: number, .. } | Standing::Waiting { number, .. } => {
-                Some(number)
+            Standing::Voted { counter: ticket, .. } | Standing::Waiting { ticket, .. } => {
+                Some(ticket)
             }
             _ => None,
         });
-        if self.number.is_some() || proposals.clone().count() < self.quorum().size() {
+        if self.ticket.is_some() || proposals.clone().count() < self.quorum().size() {
             return;
         }
-        self.number = proposals.max();
+        self.ticket = proposals.max();
         // Time spent in the driver's send queues does not count as waiting (L1).
         let sent = self.votes.iter().filter_map(|vote| Some(vote.last()?.at));
         self.moved = self.quorum().earliest(sent).unwrap_or(cx.now);
@@ -180,7 +180,7 @@ impl Request {
     /// exceed.
     fn move_up(&mut self, now: Time) {
         let has_to_wait = || !self.is_try && self.votes.iter().any(Vote::is_denied);
-        if self.number.is_none() || self.position.is_none() && !has_to_wait() {
+        if self.ticket.is_none() || self.position.is_none() && !has_to_wait() {
             return;
         }
         let Some(position) = self.quorum().earliest(self.votes.iter().filter_map(Vote::ahead))

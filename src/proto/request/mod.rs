@@ -87,7 +87,7 @@ pub(crate) struct Request {
     phase: Phase,
     votes: Box<[Vote]>,
     /// The ticket: the highest number that a quorum proposed (Skeen's total order).
-    number: Option<u64>,
+    ticket: Option<u64>,
     /// Rises whenever all nodes are queried again, to distinguish their new replies from older
     /// ones.
     round: u32,
@@ -257,7 +257,7 @@ impl Request {
             is_try,
             phase: WAITING,
             votes: cx.nodes.indices().map(|_| Vote::default()).collect(),
-            number: None,
+            ticket: None,
             round: 0,
             hint: None,
             made: cx.now,
@@ -358,7 +358,7 @@ impl Request {
             return None;
         }
         let (resource, holder_id) = (self.resource.clone(), self.id.text().clone());
-        let (kind, ticket) = (self.id.kind(), self.position.and(self.number));
+        let (kind, ticket) = (self.id.kind(), self.position.and(self.ticket));
         Some((Subject { resource, kind, holder_id, ticket }, std::mem::take(&mut self.events)))
     }
 

@@ -72,8 +72,8 @@ impl Request {
             Sent { op, at: now, ttl, place, expiry, round, epoch, grace_end, ends, expires_before },
             expires,
         );
-        let (resource, id, number) = (self.resource.clone(), self.id.clone(), self.number);
-        Some(Command { op, resource, id, number, floor, hint, ttl, expiry, since, timeout })
+        let (resource, id, ticket) = (self.resource.clone(), self.id.clone(), self.ticket);
+        Some(Command { op, resource, id, ticket, floor, hint, ttl, expiry, since, timeout })
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) must run next, whatever the nodes do.
@@ -95,7 +95,7 @@ impl Request {
         match (&self.phase, self.votes[node].last()) {
             (Phase::Held(_), _) => Purpose::Renewal(self.valid_until(cx.now).unwrap_or(AT_ONCE)),
             (Phase::Aside(_) | Phase::Ended(_), _) => Purpose::Release,
-            (Phase::Waiting { .. }, Some(last)) if self.number.is_some() => {
+            (Phase::Waiting { .. }, Some(last)) if self.ticket.is_some() => {
                 Purpose::KeepAlive(last.at.plus(self.shorter_place(last, node, cx)))
             }
             (Phase::Waiting { .. }, _) => Purpose::FirstRound,
@@ -139,8 +139,8 @@ impl Request {
         };
         match vote.standing {
             // Write the agreed ticket back.
-            Standing::Waiting { number, ahead, .. }
-                if self.number.is_some_and(|own| own != number || ahead.is_none()) =>
+            Standing::Waiting { ticket, ahead, .. }
+                if self.ticket.is_some_and(|own| own != ticket || ahead.is_none()) =>
             {
                 AT_ONCE
             }
@@ -204,7 +204,7 @@ impl Request {
             Standing::Voted { .. } => {
                 coalesce(last.at, cx.timing.refresh(lease.ttl)).min(when_counted(vote, node, cx))
             }
-            Standing::Waiting { number: REPAIR_TICKET, .. } => {
+            Standing::Waiting { ticket: REPAIR_TICKET, .. } => {
                 coalesce(last.at, cx.timing.poll(self.ttl)).min(self.when_unblocked(vote))
             }
             // This node's push is probably on its way.

@@ -161,7 +161,7 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
         }
         (Lie::GivesItsVoteTwice, Op::Enqueue) => store.delete(command.resource.keys()[0]),
         (Lie::LetsNewcomersFirst, Op::Enqueue) => {
-            command.number = Some(100 - u64::from(command.id.uuid().as_bytes()[0]));
+            command.ticket = Some(100 - u64::from(command.id.uuid().as_bytes()[0]));
         }
         (Lie::IgnoresDeadlines, _) => deadline = micros,
         _ => {}

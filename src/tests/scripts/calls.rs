@@ -86,9 +86,9 @@ fn a_report_has_the_first_thousand_waiters() {
     subject.play("keys =>\n enqueue a => voted\n enqueue b*1001 => 1000 ahead for 10");
     let report = subject.inspect(&lock);
     assert_eq!((report.waiting, report.queue.len()), (1001, 1000));
-    let (last, number, left) = &report.queue[999];
+    let (last, ticket, left) = &report.queue[999];
     assert_eq!(last, &**id("b0999").text());
-    assert!(report.queue[998].1 < *number);
+    assert!(report.queue[998].1 < *ticket);
     assert!((4..=5).contains(&(left.as_secs() / 60)));
 }
 

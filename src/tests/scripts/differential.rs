@@ -20,13 +20,13 @@ use crate::{
 /// The commands as the scripts use them. A word with `|` stands for one of its alternatives.
 const COMMANDS: [&str; 16] = [
     "GET KEY",
-    "SET KEY VALUE PX SPAN",
-    "SET KEY VALUE NX|XX PX SPAN",
+    "SET KEY VALUE PX PERIOD",
+    "SET KEY VALUE NX|XX PX PERIOD",
     "SET KEY VALUE XX KEEPTTL",
     "SET KEY VALUE PXAT 1",
     "DEL KEY",
     "PTTL KEY",
-    "PEXPIRE KEY SPAN",
+    "PEXPIRE KEY PERIOD",
     "ZADD KEY SCORE MEMBER",
     "ZADD KEY SCORE MEMBER",
     "ZREM KEY MEMBER MEMBER",

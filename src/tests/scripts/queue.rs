@@ -28,7 +28,7 @@ fn f1_waiters_are_served_by_ticket_and_then_by_id() {
         enqueue c #7 => 0 ahead for 10
         enqueue b #9 => 1 ahead for 10
         state        => a:10 | c b d
-        -- The agreed number replaces the proposed one.
+        -- The agreed ticket replaces the proposed one.
         enqueue c #11 => 2 ahead for 10
         release a     => released, push b",
     );
@@ -69,7 +69,7 @@ fn f2_f3_a_keep_alive_keeps_a_place_and_all_other_places_expire_together() {
         enqueue c #   => 5 ahead for 7
         later 3
         enqueue c #   => 0 ahead for 4
-        -- A waiter whose place has ended comes back with its number.
+        -- A waiter whose place has ended comes back with its ticket.
         enqueue b0004 # => 0 ahead for 4
         state         => a:4 | b0004 c",
     );
@@ -177,7 +177,7 @@ fn l2_a_push_carries_the_last_expiry_and_the_counter() {
         panic!("no push")
     };
     assert_eq!((request, expiry), (keep_alive.id.uuid(), keep_alive.expiry));
-    assert!(keep_alive.number < Some(pushed) && pushed <= counter);
+    assert!(keep_alive.ticket < Some(pushed) && pushed <= counter);
 }
 
 #[test]

@@ -101,9 +101,9 @@ impl Rig {
         let (id, now, link) = (id(request), self.context.clock.now(), self.link().ok());
         let millis = link.map_or(0, |link| link.clock.at(now, 0.0) / 1000);
         let (resource, ttl, expiry) = (resource_of(&id, name), id.period(), (millis + 600_000) | 1);
-        let (number, since) = (None, None);
+        let (ticket, since) = (None, None);
         let command =
-            Command { op, resource, id, number, floor: 0, hint: 0, ttl, expiry, since, timeout };
+            Command { op, resource, id, ticket, floor: 0, hint: 0, ttl, expiry, since, timeout };
         let batch = Invocation::batch(&[command], millis + as_millis(timeout));
         self.node.call(link.map_or(0, |link| link.epoch), batch, now.plus(timeout))
     }

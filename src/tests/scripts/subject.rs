@@ -128,7 +128,7 @@ impl Subject {
         Command {
             op,
             resource: resource_of(&id, option("name=").unwrap_or("r")),
-            number: option("#").map(|number| number.parse().unwrap_or_else(|_| self.numbers[&id])),
+            ticket: option("#").map(|ticket| ticket.parse().unwrap_or_else(|_| self.numbers[&id])),
             id,
             floor: 0,
             hint: 0,
@@ -143,10 +143,10 @@ impl Subject {
 
     #[track_caller]
     pub(super) fn play(&mut self, transcript: &str) {
-        for (number, line) in transcript.lines().map(str::trim).enumerate() {
+        for (ticket, line) in transcript.lines().map(str::trim).enumerate() {
             if !line.is_empty() && !line.starts_with("--") {
                 let (step, expected) = line.split_once("=>").unwrap_or((line, ""));
-                assert_eq!(self.step(step.trim()), expected.trim(), "line {number}: {step}");
+                assert_eq!(self.step(step.trim()), expected.trim(), "line {ticket}: {step}");
             }
         }
     }
@@ -196,9 +196,9 @@ impl Subject {
         for (command, reply) in commands.into_iter().zip(codec::replies(&answers)) {
             self.is_semaphore = command.resource.is_semaphore();
             assert_ne!(reply, Err(crate::error::NodeError::Garbled), "{step}");
-            if let Ok(Reply::Waiting { number, .. } | Reply::Voted { counter: number, .. }) = reply
+            if let Ok(Reply::Waiting { ticket, .. } | Reply::Voted { counter: ticket, .. }) = reply
             {
-                self.numbers.insert(command.id, command.number.unwrap_or(number));
+                self.numbers.insert(command.id, command.ticket.unwrap_or(ticket));
             }
         }
         answers.pop()

@@ -10,7 +10,7 @@ pub(super) struct Fault {
 }
 
 pub(super) const DELAY: &str = "messages are delayed";
-pub(super) const LOSS: &str = "requests or answers are lost";
+pub(super) const LOSS: &str = "requests or replies are lost";
 pub(super) const RESET: &str = "a connection is reset";
 pub(super) const PARTITION: &str = "a client and a node are partitioned";
 pub(super) const ONE_WAY: &str = "nothing gets through one way";
@@ -57,7 +57,7 @@ pub(super) const VOIDING: &[Fault] = &[
     Fault {
         name: RATE,
         voids: &["S1", "S2", "S3", "S4", "S5", "F2", "L6", "C4", "whole lease"],
-        why: "The holder trusts its lease for longer than the nodes keep it.",
+        why: "The holder counts on its lease for longer than the nodes keep it.",
     },
     Fault {
         name: FLUSH,

@@ -250,11 +250,11 @@ pub(super) enum What {
         node: usize,
         up_since: Ms,
     },
-    /// The call is in the queue on `node` with the ticket `number`.
-    Lines {
+    /// The call is in the queue on `node` with `ticket`.
+    Queues {
         call: u16,
         node: usize,
-        number: u64,
+        ticket: u64,
     },
     /// Neither vote nor ticket is left on `node`.
     Out {
@@ -313,7 +313,7 @@ impl What {
             | Self::Confirmed(call)
             | Self::Over(call)
             | Self::Votes { call, .. }
-            | Self::Lines { call, .. }
+            | Self::Queues { call, .. }
             | Self::Out { call, .. } => vec![*call],
             Self::Broken(_, calls, _) => calls.clone(),
             _ => Vec::new(),

@@ -185,13 +185,13 @@ async fn play(
         sim.with(|world| world.fault(ONE_MORE, "in this run".into()));
     }
     let mut workers = Vec::new();
-    for (client, party) in processes.iter().enumerate() {
+    for (client, process) in processes.iter().enumerate() {
         for _ in 0..rng.between(1, 3) {
             let worker = Worker {
                 sim: sim.clone(),
                 client,
-                redlock: party.redlock.clone(),
-                life: party.life.clone(),
+                redlock: process.redlock.clone(),
+                life: process.life.clone(),
                 rng: rng.fork(),
                 resources,
                 readers,
@@ -202,13 +202,13 @@ async fn play(
                 leaked: leaked.clone(),
                 end,
             };
-            workers.push(tokio::spawn(party.life.gate(Part::Callers, Box::pin(worker.run()))));
+            workers.push(tokio::spawn(process.life.gate(Part::Callers, Box::pin(worker.run()))));
         }
     }
     if rng.is(6) {
-        let party = &processes[rng.below(processes.len() as u64) as usize];
-        let shuts = shuts_down(party.redlock.clone(), rng.fork(), end - sim.now());
-        workers.push(tokio::spawn(party.life.gate(Part::Callers, Box::pin(shuts))));
+        let process = &processes[rng.below(processes.len() as u64) as usize];
+        let shuts = shuts_down(process.redlock.clone(), rng.fork(), end - sim.now());
+        workers.push(tokio::spawn(process.life.gate(Part::Callers, Box::pin(shuts))));
     }
     let beyond = beyond.inspect(|fault| sim.with(|world| world.fault(fault, "in this run".into())));
     // A list of one or two nodes can spare none.
@@ -239,9 +239,9 @@ async fn play(
 
     stage.shut_down(&processes).await;
     leaked.lock().expect("no panic").clear();
-    for party in processes.iter().filter(|party| !party.life.is_dead()) {
+    for process in processes.iter().filter(|process| !process.life.is_dead()) {
         // `shut_down` has already checked that this returns.
-        let _ = timeout(Duration::from_secs(60), party.redlock.shutdown(Duration::MAX)).await;
+        let _ = timeout(Duration::from_secs(60), process.redlock.shutdown(Duration::MAX)).await;
     }
     life::WATCHER.take();
     drop((processes, sim.with(|world| std::mem::take(&mut world.clients))));
@@ -327,9 +327,9 @@ impl Stage {
             .fifo_queue_length(settings.room as u32)
             .clock_drift_factor(settings.drift as f64 / 1000.0)
             .restart_grace(millis(settings.grace));
-        let party = start_client(&self.sim, client, builder);
-        self.sim.with(|world| world.clients.push(party.redlock.clone()));
-        party
+        let process = start_client(&self.sim, client, builder);
+        self.sim.with(|world| world.clients.push(process.redlock.clone()));
+        process
     }
 
     pub(super) fn settings(&self) -> &Settings {
@@ -378,15 +378,15 @@ impl Stage {
 
     /// Shuts all clients down, and reports what they have left on the nodes (C3).
     async fn shut_down(&self, processes: &[Process]) {
-        for (client, party) in processes.iter().enumerate() {
-            if party.life.is_dead() {
+        for (client, process) in processes.iter().enumerate() {
+            if process.life.is_dead() {
                 continue;
             }
             if client % 2 == 0 {
                 // A shutdown continues even if its future is dropped.
-                let _ = Cut::new(party.redlock.shutdown(Duration::MAX), 1, 0).await;
+                let _ = Cut::new(process.redlock.shutdown(Duration::MAX), 1, 0).await;
             }
-            if timeout(Duration::from_secs(60), party.redlock.shutdown(Duration::MAX))
+            if timeout(Duration::from_secs(60), process.redlock.shutdown(Duration::MAX))
                 .await
                 .is_err()
             {

@@ -217,10 +217,10 @@ impl Server {
             count("shared votes side by side");
         }
         let ends: BTreeMap<&str, i64> = waiters.iter().map(|(end, id)| (&**id, *end)).collect();
-        for (number, id) in store.members(millis, queue).unwrap() {
+        for (ticket, id) in store.members(millis, queue).unwrap() {
             let end = ends.get(&**id).map_or(0, |end| (*end).max(0));
             seen.queued.extend(
-                history.owner(id, resource).map(|call| (call, (*number as u64, end as u64))),
+                history.owner(id, resource).map(|call| (call, (*ticket as u64, end as u64))),
             );
         }
         seen
@@ -288,7 +288,7 @@ impl World {
         }
         let took = now - sent.as_millis() as Ms;
         let gives = |note: &super::history::Note| match note.what {
-            What::Votes { call, .. } | What::Lines { call, .. } => Some(call),
+            What::Votes { call, .. } | What::Queues { call, .. } => Some(call),
             _ => None,
         };
         if took > 2 * self.history.own[client].node_timeout
@@ -411,9 +411,9 @@ impl World {
                 }
             }
         }
-        for (call, (number, _)) in &new.queued {
-            if old.queued.get(call).is_none_or(|(before, _)| before != number) {
-                notes.push(What::Lines { call: *call, node, number: *number });
+        for (call, (ticket, _)) in &new.queued {
+            if old.queued.get(call).is_none_or(|(before, _)| before != ticket) {
+                notes.push(What::Queues { call: *call, node, ticket: *ticket });
             }
         }
         // A vote may have expired before it was given again.
@@ -426,12 +426,12 @@ impl World {
         // passed in between.
         let expired = old.queued.iter().filter(|(_, (_, until))| *until <= millis);
         for (&call, &(_, until)) in expired {
-            if let Some(&(number, _)) =
+            if let Some(&(ticket, _)) =
                 new.queued.get(&call).filter(|(_, now_until)| *now_until > until)
             {
                 let why = Out::Expired { vote: false, ago: millis - until, healthy: 0 };
                 notes.insert(0, What::Out { call, node, why });
-                notes.push(What::Lines { call, node, number });
+                notes.push(What::Queues { call, node, ticket });
             }
         }
         for mut note in notes {

@@ -135,7 +135,8 @@ pub async fn until_in_queue(servers: &[Server], length: i64) {
 
 /// Like [`until_in_queue`], for any name.
 pub async fn until_in_queue_for(servers: &[Server], name: &str, length: i64) {
-    until("all stand in line", || servers.iter().all(|it| waiting_for(it, name) == length)).await;
+    until("all are in the queue", || servers.iter().all(|it| waiting_for(it, name) == length))
+        .await;
 }
 
 /// Awaits something that must happen.

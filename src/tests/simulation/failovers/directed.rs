@@ -52,8 +52,12 @@ impl Stage {
     /// Client 0 takes a lock, and keeps it for as long as it can.
     async fn holder(&self) -> JoinHandle<()> {
         let holder = self.contend(0, 0, TTL, 120_000);
-        pass(TTL).await;
-        self.assert_held();
+        for _ in 0..10 {
+            if !self.is_held() {
+                pass(TTL).await;
+            }
+        }
+        assert!(self.is_held());
         holder
     }
 

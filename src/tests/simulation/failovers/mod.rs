@@ -230,7 +230,7 @@ impl Stage {
         }
         let holder = self.contend(0, resource, ttl, 90_000);
         sleep(Duration::from_millis(self.rng.between(1500, 4000))).await;
-        self.assert_held();
+        assert!(self.is_held());
         let mut tasks = vec![holder];
         let (kind, mut lags, stays) = (self.kind(), self.lags(), self.rng.below(3));
         lags[0] = self.setup.lag;
@@ -269,9 +269,9 @@ impl Stage {
         tokio::spawn(life.gate(Part::Callers, Box::pin(task)))
     }
 
-    /// Asserts that the latest call has got its lock. Without a holder, a scenario would prove nothing.
-    fn assert_held(&self) {
-        assert!(self.sim.with(|world| world.history.calls.last().unwrap().had.is_some()));
+    /// Whether the latest call has got its lock. Without a holder, a scenario would prove nothing.
+    fn is_held(&self) -> bool {
+        self.sim.with(|world| world.history.calls.last().unwrap().had.is_some())
     }
 
     /// Has failovers and other faults befall clients that use every kind of lock.

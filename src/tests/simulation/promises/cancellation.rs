@@ -30,13 +30,13 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
                 {
                     numbers.remove(&node);
                 }
-                What::Lines { node, number, .. } => {
-                    let is_new = seen.insert((node, number));
-                    let before = numbers.insert(node, number).filter(|_| is_new);
+                What::Queues { node, ticket, .. } => {
+                    let is_new = seen.insert((node, ticket));
+                    let before = numbers.insert(node, ticket).filter(|_| is_new);
                     // The first request may reach a node after the ticket was agreed without it.
-                    if before.is_some() && agreed.is_some_and(|agreed| number > agreed) {
+                    if before.is_some() && agreed.is_some_and(|agreed| ticket > agreed) {
                         let what =
-                            format!("the ticket of call {call} went from {agreed:?} to {number}");
+                            format!("the ticket of call {call} went from {agreed:?} to {ticket}");
                         found.push(broken("C2", note.at, &[call], what));
                     }
                 }
@@ -52,11 +52,11 @@ pub(super) fn c2(history: &History) -> Vec<Violation> {
             }
             // A request that was granted at once has no agreed ticket yet; the counter of a vote is
             // only a proposal.
-            let tells = matches!(note.what, What::Recorded(_) | What::Lines { .. });
+            let tells = matches!(note.what, What::Recorded(_) | What::Queues { .. });
             if tells && recorded && agreed.is_none() && votes.is_empty() {
-                let number = numbers.values().max().copied();
-                let has = numbers.values().filter(|has| Some(**has) == number);
-                agreed = number.filter(|_| has.count() >= history.settings_of(call).quorum);
+                let ticket = numbers.values().max().copied();
+                let has = numbers.values().filter(|has| Some(**has) == ticket);
+                agreed = ticket.filter(|_| has.count() >= history.settings_of(call).quorum);
             }
         }
     }
@@ -89,7 +89,7 @@ pub(super) fn c4(history: &History) -> Vec<Violation> {
                     has.entry(node).or_insert(note.at.max(settings.counts_from(up_since)));
                 }
                 // The request has given the vote back.
-                What::Lines { node, .. } => drop(has.remove(&node)),
+                What::Queues { node, .. } => drop(has.remove(&node)),
                 What::Out { node, why, .. } => {
                     let since = quorum_since(&has, settings.quorum).map(|since| since.max(polled));
                     let forgot = why == Out::Forgot;

@@ -24,7 +24,9 @@ fn unrecorded(history: &History, call: u16) -> Option<Violation> {
     let mut nodes: BTreeMap<u64, BTreeSet<usize>> = BTreeMap::new();
     for note in history.of(call) {
         match note.what {
-            What::Lines { node, number, .. } => drop(nodes.entry(number).or_default().insert(node)),
+            What::Queues { node, ticket, .. } => {
+                nodes.entry(ticket).or_default().insert(node);
+            }
             // The history does not record the ticket under which a vote was given.
             What::Votes { .. } => return None,
             What::Recorded(_)
@@ -156,7 +158,7 @@ fn stood(history: &History, call: u16, from: Ms, to: Ms) -> bool {
             }
         }
         match note.what {
-            What::Votes { node, .. } | What::Lines { node, .. } => {
+            What::Votes { node, .. } | What::Queues { node, .. } => {
                 since.entry(node).or_insert(note.at);
             }
             What::Out { node, .. } => {
@@ -246,7 +248,7 @@ pub(super) fn f2(history: &History) -> Vec<Violation> {
 /// When a quorum of the nodes first had the call at the same time, in the queue or with their vote.
 fn in_queue_since(history: &History, call: u16, quorum: usize) -> Option<Ms> {
     let change = |note: &Note| match note.what {
-        What::Lines { node, .. } | What::Votes { node, .. } => Some((note.at, true, node)),
+        What::Queues { node, .. } | What::Votes { node, .. } => Some((note.at, true, node)),
         What::Out { node, why: Out::Expired { ago, .. }, .. } => {
             Some((note.at.saturating_sub(ago), false, node))
         }

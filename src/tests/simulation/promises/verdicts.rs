@@ -30,7 +30,7 @@ pub(super) fn verdicts(history: &History) -> Vec<Violation> {
             What::Had(call, _) | What::Failed(call, _) | What::Given(call) => {
                 asking.remove(call);
             }
-            What::Votes { call, node, .. } | What::Lines { call, node, .. } => {
+            What::Votes { call, node, .. } | What::Queues { call, node, .. } => {
                 let resource = history.call(*call).resource;
                 let others = standing.entry(resource).or_default();
                 others.entry(*call).or_default().insert(*node);

@@ -9,11 +9,11 @@ impl Scenario<'_> {
         let Settings { nodes, quorum, .. } = *self.stage.settings();
         let mut waiting = Vec::new();
         for first in 0..nodes {
-            let party = self.enter();
+            let process = self.enter();
             for node in (first + quorum..first + nodes).map(|node| node % nodes) {
-                self.cut(party, node..node + 1, true);
+                self.cut(process, node..node + 1, true);
             }
-            waiting.push(self.waits_for_permits(party, 1, quorum as u32));
+            waiting.push(self.waits_for_permits(process, 1, quorum as u32));
             sleep(self.rng.millis(self.round_trips(3))).await;
         }
         self.in_queue().await;
@@ -31,11 +31,11 @@ impl Scenario<'_> {
         let (ephemeral, trip) = (settings.ephemeral, settings.round_trip());
         let late = settings.node_timeout;
         let holder = self.enter();
-        let party = self.enter_with(settings);
-        self.slow(party, |_| (delay, delay));
+        let process = self.enter_with(settings);
+        self.slow(process, |_| (delay, delay));
         let ttl = self.rng.between(12 * trip + 100, 5000);
         let before = if self.rng.is(60) { Some(self.lock(holder, 3000).await) } else { None };
-        let (call, mut ticket) = self.ticket(party, ttl).await;
+        let (call, mut ticket) = self.ticket(process, ttl).await;
         self.note(What::Unpolled(call));
         if let Some((first, guard)) = before {
             self.releases(first, guard).await;
@@ -80,14 +80,14 @@ impl Scenario<'_> {
         let at_once = self.rng.is(60);
         let mut waiting = Vec::new();
         for _ in 0..3 {
-            let party = self.enter_with(self.patient(FAR));
+            let process = self.enter_with(self.patient(FAR));
             let mut rng = self.rng.fork();
-            self.slow(party, |_| {
+            self.slow(process, |_| {
                 let delay = rng.pick(&[1, 1, 3, FAR]);
                 (delay, delay)
             });
             let ttl = self.rng.pick(&[2000, 4000, 8000]);
-            waiting.push((ttl, self.waits(party, ttl)));
+            waiting.push((ttl, self.waits(process, ttl)));
             if !at_once {
                 sleep(Duration::from_millis(10 * FAR)).await;
             }
@@ -148,9 +148,9 @@ impl Scenario<'_> {
         if nodes == quorum || grace < ttl.max(4000) {
             return;
         }
-        let party = self.enter();
+        let process = self.enter();
         (quorum..nodes).for_each(|node| self.hangs(node, 8 * ttl));
-        let (call, guard) = self.lock(party, ttl).await;
+        let (call, guard) = self.lock(process, ttl).await;
         let held = self.rng.below(2 * ttl);
         sleep(Duration::from_millis(held)).await;
         let node = self.rng.below(quorum as u64) as usize;
@@ -207,8 +207,8 @@ impl Scenario<'_> {
         let (second, waits) = self.waits(processes[1], long);
         for _ in 0..self.rng.between(3, 10) {
             let (node, sees) = (self.rng.below(nodes as u64) as usize, self.rng.pick(&processes));
-            for party in processes {
-                self.cut(party, node..node + 1, party != sees);
+            for process in processes {
+                self.cut(process, node..node + 1, process != sees);
             }
             // One server keeps running, so that the others are never taken for a new deployment.
             if node > 0 && self.rng.is(50) {

@@ -24,19 +24,19 @@ impl Scenario<'_> {
         // and renewals of earlier guards. This timeout would still be too short if a large burst
         // were sent all at once.
         let node_timeout = settings.round_trip() + 2048 * cost / 1000;
-        let party = self.enter_with(Settings { node_timeout, ..settings });
+        let process = self.enter_with(Settings { node_timeout, ..settings });
         let base = self.resource + 1000;
         let calls: Vec<u16> = (0..many)
             .map(|place| {
                 self.resource = base + place;
-                self.call(party, Kind::Lock, LONG)
+                self.call(process, Kind::Lock, LONG)
             })
             .collect();
         self.cost(cost);
         let start = self.now();
         // On each node, every lock is requested once, extended at most twice, and released.
         let once = many as Ms * cost / 1000;
-        let redlock = self.processes[party].redlock.clone();
+        let redlock = self.processes[process].redlock.clone();
         let ask = |(place, call): (usize, &u16)| {
             let lock = redlock.lock(format!("r{}", base + place), Duration::from_millis(LONG));
             let lock = Cut::new(lock.wait_forever(), u64::MAX, *call);
@@ -57,7 +57,7 @@ impl Scenario<'_> {
                 }
             }
         };
-        let served = timeout(patience, within_life(&self.processes[party].life, all)).await;
+        let served = timeout(patience, within_life(&self.processes[process].life, all)).await;
         drop(locks);
         let what = format!("{many} locks of free names at once, {cost} us each; refused");
         self.tell("L1", Vec::new(), start, Some(start + refused), 0, &what);
@@ -94,20 +94,20 @@ impl Scenario<'_> {
         // L1 assumes that a node runs the commands in flight in time.
         let node_timeout =
             settings.node_timeout.max(settings.round_trip() + 2 * many as Ms * cost / 1000);
-        let (holder, party) =
+        let (holder, process) =
             (self.enter(), self.enter_with(Settings { node_timeout, ..settings }));
         let (first, guard) = self.lock(holder, 20_000).await;
-        let calls: Vec<u16> = (0..many).map(|_| self.call(party, Kind::Enqueue, 4000)).collect();
+        let calls: Vec<u16> = (0..many).map(|_| self.call(process, Kind::Enqueue, 4000)).collect();
         self.cost(cost);
         let start = self.now();
         let once = many as Ms * cost / 1000;
-        let (redlock, name) = (self.processes[party].redlock.clone(), self.name());
+        let (redlock, name) = (self.processes[process].redlock.clone(), self.name());
         let ask = |call: &u16| {
             let asked = redlock.lock(name.clone(), Duration::from_secs(4)).enqueue();
             Cut::new(asked, u64::MAX, *call)
         };
         let asked = join_all(calls.iter().map(ask));
-        let asked = within_life(&self.processes[party].life, asked).await;
+        let asked = within_life(&self.processes[process].life, asked).await;
         let refused = asked.iter().filter(|it| !matches!(it, Some(Ok(_)))).count() as Ms;
         let what = format!("{many} asked for a place at once, {cost} us each; refused");
         self.tell("L1", Vec::new(), start, Some(start + refused), 0, &what);

@@ -131,9 +131,9 @@ impl Scenario<'_> {
         self.processes.len() - 1
     }
 
-    fn dies(&self, party: usize) {
-        let on = format!("client {party}");
-        self.stage.sim.with(|world| chaos::die(world, party, on));
+    fn dies(&self, process: usize) {
+        let on = format!("client {process}");
+        self.stage.sim.with(|world| chaos::die(world, process, on));
     }
 
     fn call(&self, client: usize, kind: Kind, ttl: Ms) -> u16 {
@@ -142,45 +142,49 @@ impl Scenario<'_> {
         self.stage.sim.with(|world| world.call(call))
     }
 
-    fn request(&self, party: usize, ttl: Ms) -> LockRequest {
-        let lock = self.processes[party].redlock.lock(self.name(), Duration::from_millis(ttl));
-        if self.readers.contains(&party) { lock.shared() } else { lock }
+    fn request(&self, process: usize, ttl: Ms) -> LockRequest {
+        let lock = self.processes[process].redlock.lock(self.name(), Duration::from_millis(ttl));
+        if self.readers.contains(&process) { lock.shared() } else { lock }
     }
 
     fn name(&self) -> String {
         format!("r{}", self.resource)
     }
 
-    fn spawn(&self, party: usize, task: impl Future<Output = ()> + Send + 'static) {
-        let life = &self.processes[party].life;
+    fn spawn(&self, process: usize, task: impl Future<Output = ()> + Send + 'static) {
+        let life = &self.processes[process].life;
         tokio::spawn(life.gate(Part::Callers, Box::pin(task)));
     }
 
     /// Requests the lock, with no time limit.
-    fn waits(&self, party: usize, ttl: Ms) -> Waiting {
-        self.asks(party, self.call(party, Kind::Lock, ttl), self.request(party, ttl).wait_forever())
+    fn waits(&self, process: usize, ttl: Ms) -> Waiting {
+        self.asks(
+            process,
+            self.call(process, Kind::Lock, ttl),
+            self.request(process, ttl).wait_forever(),
+        )
     }
 
     /// Like `waits`, for `weight` of `limit` permits.
-    fn waits_for_permits(&self, party: usize, weight: u32, limit: u32) -> Waiting {
+    fn waits_for_permits(&self, process: usize, weight: u32, limit: u32) -> Waiting {
         let resource = SEMAPHORES + self.resource;
-        let call = Call::new(party, resource, Kind::Lock, TTL);
+        let call = Call::new(process, resource, Kind::Lock, TTL);
         let call = Call { shared: true, permits: Some((weight, limit)), ..call };
-        let semaphore = self.processes[party].redlock.semaphore(format!("r{resource}"), limit);
+        let semaphore = self.processes[process].redlock.semaphore(format!("r{resource}"), limit);
         let request = semaphore.acquire_many(weight, Duration::from_millis(TTL)).wait_forever();
         let call = self.stage.sim.with(|world| world.call(call));
-        self.asks(party, call, request)
+        self.asks(process, call, request)
     }
 
     fn asks(
         &self,
-        party: usize,
+        process: usize,
         call: u16,
         lock: impl Future<Output = Result<LockGuard, Error>> + Send + 'static,
     ) -> Waiting {
         let (answer, served) = oneshot::channel();
         let sim = self.stage.sim.clone();
-        self.spawn(party, async move {
+        self.spawn(process, async move {
             sim.note(What::Asks(call));
             match Cut::new(lock, u64::MAX, call).await {
                 Some(Ok(guard)) => {
@@ -194,17 +198,17 @@ impl Scenario<'_> {
         (call, served)
     }
 
-    async fn lock(&self, party: usize, ttl: Ms) -> (u16, Arc<LockGuard>) {
-        let (call, served) = self.waits(party, ttl);
+    async fn lock(&self, process: usize, ttl: Ms) -> (u16, Arc<LockGuard>) {
+        let (call, served) = self.waits(process, ttl);
         (call, timeout(NEVER, served).await.expect("in time").expect("a guard"))
     }
 
-    async fn ticket(&self, party: usize, ttl: Ms) -> (u16, Ticket) {
-        let call = self.call(party, Kind::Enqueue, ttl);
-        let asked = self.request(party, ttl).enqueue();
+    async fn ticket(&self, process: usize, ttl: Ms) -> (u16, Ticket) {
+        let call = self.call(process, Kind::Enqueue, ttl);
+        let asked = self.request(process, ttl).enqueue();
         let (answer, recorded) = oneshot::channel();
         let sim = self.stage.sim.clone();
-        self.spawn(party, async move {
+        self.spawn(process, async move {
             sim.note(What::Asks(call));
             if let Some(Ok(ticket)) = Cut::new(asked, u64::MAX, call).await {
                 sim.note(What::Recorded(call));
@@ -215,13 +219,13 @@ impl Scenario<'_> {
     }
 
     /// Tries the lock and releases it at once. Returns the call if the try failed.
-    async fn tries(&self, party: usize) -> Option<u16> {
-        let call = self.call(party, Kind::TryLock, 1000);
-        let (redlock, name) = (self.processes[party].redlock.clone(), self.name());
+    async fn tries(&self, process: usize) -> Option<u16> {
+        let call = self.call(process, Kind::TryLock, 1000);
+        let (redlock, name) = (self.processes[process].redlock.clone(), self.name());
         self.note(What::Asks(call));
         let tries = redlock.try_lock(&name, Duration::from_secs(1));
         let tries = Cut::new(tries, u64::MAX, call);
-        let had = match within_life(&self.processes[party].life, tries).await {
+        let had = match within_life(&self.processes[process].life, tries).await {
             Some(Ok(Some(guard))) => {
                 let guard = Arc::new(guard);
                 self.stage.sim.follow(call, &guard);
@@ -343,13 +347,13 @@ impl Scenario<'_> {
     }
 
     /// Drops everything between a client and these nodes, or stops doing so.
-    fn cut(&self, party: usize, nodes: Range<usize>, is_cut: bool) {
+    fn cut(&self, process: usize, nodes: Range<usize>, is_cut: bool) {
         for node in nodes {
             self.stage.sim.with(|world| {
-                world.change_link(party, node, |it| {
+                world.change_link(process, node, |it| {
                     (it.blocks_commands, it.blocks_replies) = (is_cut, is_cut)
                 });
-                world.note(What::Cut { client: party, node, is_cut });
+                world.note(What::Cut { client: process, node, is_cut });
             });
         }
     }

@@ -20,10 +20,10 @@ impl Scenario<'_> {
         let (this, all) = (&*self, 4 * workers);
         let work = async |worker: usize| {
             while turns.borrow().len() < all {
-                let party = processes.start + worker % processes.len();
+                let process = processes.start + worker % processes.len();
                 let (call, waits) = match limit {
-                    Some(limit) => this.waits_for_permits(party, 1, limit),
-                    None => this.waits(party, TTL),
+                    Some(limit) => this.waits_for_permits(process, 1, limit),
+                    None => this.waits(process, TTL),
                 };
                 let guard = waits.await.expect("a guard");
                 turns.borrow_mut().push((worker, call));
@@ -62,9 +62,9 @@ impl Scenario<'_> {
         let mut waiting = Vec::new();
         let start = self.now();
         for _ in 0..self.rng.between(2, 5) {
-            let party = self.enter();
-            self.one_may_read(&[party]);
-            let (call, waits) = self.waits(party, 4000);
+            let process = self.enter();
+            self.one_may_read(&[process]);
+            let (call, waits) = self.waits(process, 4000);
             calls.push(call);
             waiting.push(waits);
         }
@@ -82,22 +82,23 @@ impl Scenario<'_> {
     pub(super) async fn split_beside_resets(&mut self) {
         let asking = self.rng.between(4, 8);
         let processes: Vec<usize> = (0..asking).map(|_| self.enter()).collect();
-        let mut waiting: Vec<_> = processes.iter().map(|party| self.waits(*party, 4000)).collect();
+        let mut waiting: Vec<_> =
+            processes.iter().map(|process| self.waits(*process, 4000)).collect();
         let nodes = self.stage.settings().nodes;
         for _ in 0..12 {
             let pause = self.rng.millis(self.round_trips(1));
             sleep(pause).await;
             let mut breaks = Vec::new();
-            for party in &processes {
+            for process in &processes {
                 for node in 0..nodes {
                     if self.rng.is(50) {
-                        breaks.push((*party, node));
+                        breaks.push((*process, node));
                     }
                 }
             }
             self.stage.sim.with(|world| {
-                for (party, node) in breaks {
-                    world.reset(party, node);
+                for (process, node) in breaks {
+                    world.reset(process, node);
                 }
             });
         }
@@ -122,8 +123,8 @@ impl Scenario<'_> {
         let way = self.round_trips(1);
         let holder = self.enter_with(self.patient(way));
         let [earlier, later] = [seldom.clone(), seldom].map(|it| self.enter_with(it));
-        for party in [holder, earlier, later] {
-            self.cut(party, quorum..nodes, true);
+        for process in [holder, earlier, later] {
+            self.cut(process, quorum..nodes, true);
         }
         let (call, mut ticket) = self.ticket(earlier, TTL).await;
         self.note(What::Unpolled(call));
@@ -171,14 +172,14 @@ impl Scenario<'_> {
     /// L1: a waiter that reaches only a minority of the nodes has some of the votes. The others are
     /// still served.
     pub(super) async fn reaches_a_minority(&mut self) {
-        let (holder, party, next) = (self.enter(), self.enter(), self.enter());
+        let (holder, process, next) = (self.enter(), self.enter(), self.enter());
         let (first, guard) = self.lock(holder, 4000).await;
-        let (call, ticket) = self.ticket(party, 4000).await;
+        let (call, ticket) = self.ticket(process, 4000).await;
         let (second, waits) = self.waits(next, 4000);
         sleep(Duration::from_millis(100 + self.round_trips(4))).await;
-        let reached = self.cut_off(party);
+        let reached = self.cut_off(process);
         let what = format!("a waiter in front reached {reached} nodes");
-        self.next_is_served(party, (call, ticket), (first, guard), (second, waits), (0, &what))
+        self.next_is_served(process, (call, ticket), (first, guard), (second, waits), (0, &what))
             .await;
     }
 
@@ -190,25 +191,25 @@ impl Scenario<'_> {
         let way = timeout / 2 + self.rng.between(1, 40);
         let settings =
             Settings { delay: way, node_timeout: timeout, ..self.stage.settings().clone() };
-        let party = self.enter_with(settings);
+        let process = self.enter_with(settings);
         let (first, guard) = self.lock(holder, 4000).await;
-        let (call, ticket) = self.ticket(party, 4000).await;
+        let (call, ticket) = self.ticket(process, 4000).await;
         let (second, waits) = self.waits(next, 4000);
         sleep(Duration::from_millis(100 + self.round_trips(4))).await;
-        self.slow(party, |_| (way, way));
+        self.slow(process, |_| (way, way));
         let what =
             format!("a waiter in front gave answers {timeout} ms, and they took {}", 2 * way);
-        self.next_is_served(party, (call, ticket), (first, guard), (second, waits), (way, &what))
+        self.next_is_served(process, (call, ticket), (first, guard), (second, waits), (way, &what))
             .await;
     }
 
     /// L1: a client that reaches only a minority keeps requesting a free lock. Others still get it.
     pub(super) async fn asks_a_minority(&mut self) {
         let settings = Settings { attempts: 100, retry: 200, ..self.stage.settings().clone() };
-        let (party, next) = (self.enter_with(settings), self.enter());
-        let reached = self.cut_off(party);
+        let (process, next) = (self.enter_with(settings), self.enter());
+        let reached = self.cut_off(process);
         sleep(Duration::from_millis(self.round_trips(4))).await;
-        let (first, _first) = self.waits(party, 8000);
+        let (first, _first) = self.waits(process, 8000);
         let pause = self.rng.millis(500);
         sleep(pause).await;
         let (second, waits) = self.waits(next, 4000);
@@ -238,8 +239,8 @@ impl Scenario<'_> {
         let hasty = Settings { ephemeral, ..base.clone() };
         let holder = self.enter();
         let (front, behind) = (self.enter_with(hasty), self.enter_with(base));
-        for party in [front, behind] {
-            self.slow(party, |_| (delay, delay));
+        for process in [front, behind] {
+            self.slow(process, |_| (delay, delay));
         }
         let (first, guard) = self.lock(holder, 3000).await;
         let (second, comes) = self.waits(front, ttl);
@@ -272,15 +273,15 @@ impl Scenario<'_> {
     /// Verdicts: a client pauses for longer than `node_timeout` after sending its request. When it
     /// resumes, the replies are waiting to be read.
     pub(super) async fn stands_still(&mut self) {
-        let party = self.enter();
-        let (call, waits) = self.waits(party, TTL);
+        let process = self.enter();
+        let (call, waits) = self.waits(process, TTL);
         let asks = self.rng.below(self.stage.settings().round_trip());
         sleep(Duration::from_millis(asks)).await;
         let limit = self.stage.settings().node_timeout;
         // A client that resumes right at the deadline cannot detect its pause.
         let lasts = self.rng.between(limit + 5, limit + 500);
-        let on = format!("client {party}, after it has asked");
-        self.stage.sim.with(|world| chaos::pause(world, party, lasts, on));
+        let on = format!("client {process}, after it has asked");
+        self.stage.sim.with(|world| chaos::pause(world, process, lasts, on));
         sleep(Duration::from_millis(lasts)).await;
         let start = self.now();
         let served = self.served(waits).await;
@@ -295,12 +296,12 @@ impl Scenario<'_> {
         let hasty =
             Settings { drift: 500, retry: self.rng.pick(&[0, 0, 50]), ..self.patient(delay) };
         let trip = 2 * delay;
-        let party = self.enter_with(hasty);
+        let process = self.enter_with(hasty);
         // The nodes beyond the quorum are further away, so that the requests to the nodes fall out
         // of step.
         let quorum = self.stage.settings().quorum;
         let further = self.rng.between(1, delay);
-        self.slow(party, |node| {
+        self.slow(process, |node| {
             let delay = if node < quorum { delay } else { delay + further };
             (delay, delay)
         });
@@ -308,12 +309,12 @@ impl Scenario<'_> {
         let mut calls = Vec::new();
         for _ in 0..6 {
             let ttl = 3 * trip + self.rng.between(1, 6);
-            let call = self.call(party, Kind::TryLock, ttl);
-            let (redlock, name) = (self.processes[party].redlock.clone(), self.name());
+            let call = self.call(process, Kind::TryLock, ttl);
+            let (redlock, name) = (self.processes[process].redlock.clone(), self.name());
             self.note(What::Asks(call));
             let tries = redlock.try_lock(&name, Duration::from_millis(ttl));
             let tries = timeout(Duration::from_secs(30), Cut::new(tries, u64::MAX, call));
-            match within_life(&self.processes[party].life, tries).await {
+            match within_life(&self.processes[process].life, tries).await {
                 Ok(Some(Ok(Some(guard)))) => {
                     let guard = Arc::new(guard);
                     self.stage.sim.follow(call, &guard);
@@ -329,9 +330,9 @@ impl Scenario<'_> {
         self.tell("verdicts", calls, start, Some(start + endless), 0, &what);
     }
 
-    /// Cuts `party` off from all but a minority of the nodes, and crashes some of the others.
+    /// Cuts `process` off from all but a minority of the nodes, and crashes some of the others.
     /// Returns how many nodes it still reaches.
-    fn cut_off(&mut self, party: usize) -> usize {
+    fn cut_off(&mut self, process: usize) -> usize {
         let (nodes, quorum) = {
             let settings = self.stage.settings();
             (settings.nodes, settings.quorum)
@@ -339,11 +340,11 @@ impl Scenario<'_> {
         let reached = self.rng.below(quorum as u64) as usize;
         let down = self.rng.below((nodes - quorum) as u64 + 1) as usize;
         let hangs = self.rng.is(50);
-        self.cut(party, reached..nodes, true);
+        self.cut(process, reached..nodes, true);
         self.stage.sim.with(|world| {
             for node in reached..nodes {
                 if !hangs {
-                    world.reset(party, node);
+                    world.reset(process, node);
                 }
             }
             for node in nodes - down..nodes {
@@ -358,7 +359,7 @@ impl Scenario<'_> {
     /// dead. `way` is the first waiter's one-way delay.
     async fn next_is_served(
         &mut self,
-        party: usize,
+        process: usize,
         (call, mut ticket): (u16, Ticket),
         (first, guard): (u16, Arc<LockGuard>),
         (second, waits): Waiting,
@@ -372,7 +373,7 @@ impl Scenario<'_> {
         }
         let sim = self.stage.sim.clone();
         let (over, ends) = oneshot::channel::<()>();
-        self.spawn(party, async move {
+        self.spawn(process, async move {
             if !is_polled {
                 let _ = ends.await;
                 return sim.gives_up(call, None);
@@ -390,7 +391,7 @@ impl Scenario<'_> {
         let mut bound = period + self.poll() + self.round_trips(10) + 10 * way;
         // A waiter whose commands arrive, but whose replies come too late, prolongs its vote until
         // it stands aside (F3).
-        let own = self.stage.sim.with(|world| world.history.own[party].clone());
+        let own = self.stage.sim.with(|world| world.history.own[process].clone());
         if own.node_timeout < 2 * way {
             bound += own.waiter_ttl(4000);
         }
@@ -402,12 +403,12 @@ impl Scenario<'_> {
     /// node is in its grace and sends no list.
     pub(super) async fn scan_beside_a_grace(&mut self) {
         let far = self.rng.between(20, 100);
-        let party = self.enter_with(Settings { poll: 10, ..self.patient(far) });
+        let process = self.enter_with(Settings { poll: 10, ..self.patient(far) });
         self.restarts(0);
         sleep(Duration::from_millis(400)).await;
         let quorum = self.stage.settings().quorum;
-        self.slow(party, |node| if node < quorum { (1, 1) } else { (far, far) });
-        let (start, (call, waits)) = (self.now(), self.waits_for_permits(party, 1, 2));
+        self.slow(process, |node| if node < quorum { (1, 1) } else { (far, far) });
+        let (start, (call, waits)) = (self.now(), self.waits_for_permits(process, 1, 2));
         let served = self.served(waits).await;
         self.tell(
             "L4",

@@ -22,7 +22,7 @@ impl Scenario<'_> {
         if apart > 1000 * settings.clocks_apart() {
             return;
         }
-        let party = self.enter();
+        let process = self.enter();
         // `others` lie between the slowest clock and those that are ahead.
         let (behind, others) = (nodes[0], nodes[1..=settings.nodes - settings.quorum].to_vec());
         let ahead = nodes[1 + others.len()..].to_vec();
@@ -34,7 +34,7 @@ impl Scenario<'_> {
         for node in &others {
             self.hangs(*node, 5000);
         }
-        let (call, guard) = self.lock(party, 1000).await;
+        let (call, guard) = self.lock(process, 1000).await;
         self.releases(call, guard).await;
         // Let the deadlines of the hung nodes' pending commands pass.
         sleep(Duration::from_millis(2 * settings.node_timeout)).await;
@@ -47,15 +47,15 @@ impl Scenario<'_> {
         let cut = |scenario: &Self, cut: bool| {
             scenario.stage.sim.with(|world| {
                 for node in &ahead {
-                    world.change_link(party, *node, |link| link.blocks_commands = cut);
-                    world.reset(party, *node);
+                    world.change_link(process, *node, |link| link.blocks_commands = cut);
+                    world.reset(process, *node);
                 }
             });
         };
         cut(self, true);
         // Wait for the client to reconnect.
         sleep(Duration::from_millis(400)).await;
-        let (call, guard) = self.lock(party, 1000).await;
+        let (call, guard) = self.lock(process, 1000).await;
         self.releases(call, guard).await;
         cut(self, false);
     }
@@ -67,7 +67,7 @@ impl Scenario<'_> {
         if self.stage.sim.with(|world| world.history.notes.iter().any(moved)) {
             return;
         }
-        let party = self.enter();
+        let process = self.enter();
         let nodes = self.stage.settings().nodes as u64;
         let (forgets, steps) = (self.rng.below(nodes) as usize, self.rng.between(4, 8));
         let (saved_at, back_at) = (self.rng.below(steps / 2), steps / 2);
@@ -92,7 +92,7 @@ impl Scenario<'_> {
                 self.stage.sim.with(|world| chaos::hang(world, node, 60_000, on));
             }
             for _ in 0..self.rng.between(1, 5) {
-                let (call, guard) = self.lock(party, 500).await;
+                let (call, guard) = self.lock(process, 500).await;
                 self.releases(call, guard).await;
             }
             self.stage.sim.with(|world| away.for_each(|node| chaos::wake(world, node)));
@@ -110,7 +110,7 @@ impl Scenario<'_> {
         let far = self.rng.below(nodes as u64) as usize;
         let ahead = self.rng.between(100, 2000) * 1000;
         self.stage.sim.with(|world| chaos::step(world, far, ahead));
-        let party = self.enter();
+        let process = self.enter();
         let others: Vec<usize> = (0..nodes).filter(|node| *node != far).collect();
         for _ in 0..self.rng.between(5, 9) {
             // A client that is cut off from all other nodes starts counters from the clock that is
@@ -123,14 +123,14 @@ impl Scenario<'_> {
             self.stage.sim.with(|world| {
                 for node in away {
                     if alone {
-                        world.change_link(party, node, |link| link.blocks_commands = true);
-                        world.reset(party, node);
+                        world.change_link(process, node, |link| link.blocks_commands = true);
+                        world.reset(process, node);
                     } else {
                         chaos::hang(world, node, 60_000, format!("node {node}, for a step"));
                     }
                 }
             });
-            self.tries(party).await;
+            self.tries(process).await;
             self.stage.sim.with(chaos::heal);
             let idle = self.rng.pick(&[1_000, 65_000, 130_000]);
             sleep(Duration::from_millis(idle)).await;
@@ -141,13 +141,13 @@ impl Scenario<'_> {
     /// S2: a client stalls for minutes between reading its clock and writing a command. The replies
     /// then say little about the clocks of the nodes.
     pub(super) async fn stalls_before_writing(&mut self) {
-        let (party, next, nodes) =
+        let (process, next, nodes) =
             (self.enter_patiently(), self.enter(), self.stage.settings().nodes);
-        self.change_links(party, |link, _| link.blocks_commands = true);
-        let (call, waits) = self.waits(party, TTL);
+        self.change_links(process, |link, _| link.blocks_commands = true);
+        let (call, waits) = self.waits(process, TTL);
         sleep(Duration::from_millis(1)).await;
-        self.stalls(party, 400_000).await;
-        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(party, node)));
+        self.stalls(process, 400_000).await;
+        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(process, node)));
         if let Ok(Ok(guard)) = timeout(NEVER, waits).await {
             self.releases(call, guard).await;
         }
@@ -158,12 +158,12 @@ impl Scenario<'_> {
     /// S4: the clocks drift apart during a long pause. The first command after it arrives too late.
     pub(super) async fn asks_after_a_long_pause(&mut self) {
         let Settings { nodes, node_timeout, .. } = *self.stage.settings();
-        let party = self.enter();
-        self.stalls(party, 200_100).await;
-        self.change_links(party, |link, _| link.blocks_commands = true);
-        self.tries(party).await;
+        let process = self.enter();
+        self.stalls(process, 200_100).await;
+        self.change_links(process, |link, _| link.blocks_commands = true);
+        self.tries(process).await;
         sleep(Duration::from_millis(node_timeout + 20)).await;
-        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(party, node)));
+        self.stage.sim.with(|world| (0..nodes).for_each(|node| world.deliver(process, node)));
     }
 
     /// S2, R9: one counter of a quorum is ahead, and its token never reaches the one node that the
@@ -280,8 +280,10 @@ impl Scenario<'_> {
         });
     }
 
-    async fn stalls(&self, party: usize, lasts: Ms) {
-        self.stage.sim.with(|world| chaos::pause(world, party, lasts, format!("client {party}")));
+    async fn stalls(&self, process: usize, lasts: Ms) {
+        self.stage
+            .sim
+            .with(|world| chaos::pause(world, process, lasts, format!("client {process}")));
         sleep(Duration::from_millis(lasts)).await;
     }
 
@@ -295,18 +297,18 @@ impl Scenario<'_> {
     fn enter_on_two_quorums(&mut self) -> [usize; 2] {
         let Settings { nodes, quorum, .. } = *self.stage.settings();
         [quorum..nodes, 1..quorum].map(|away| {
-            let party = self.enter_patiently();
-            self.cut(party, away, true);
-            party
+            let process = self.enter_patiently();
+            self.cut(process, away, true);
+            process
         })
     }
 
     /// Replaces the client's connection to [`SHARED`] with one that `detains` its commands, or with
     /// a healthy one.
-    async fn detain(&self, party: usize, detains: bool) {
+    async fn detain(&self, process: usize, detains: bool) {
         self.stage.sim.with(|world| {
-            world.change_link(party, SHARED, |link| link.blocks_commands = detains);
-            world.strand(party, SHARED);
+            world.change_link(process, SHARED, |link| link.blocks_commands = detains);
+            world.strand(process, SHARED);
         });
         sleep(Duration::from_millis(self.round_trips(1))).await;
     }
