@@ -282,20 +282,17 @@ pub enum NodeError {
         /// The time until the node's vote counts again.
         left: Duration,
     },
-    /// The node has a new primary, which may lack the old one's leases. Its vote counts once those
-    /// must have ended. The pause begins when a client first reaches the new primary, however long
-    /// ago it was promoted.
-    #[error(
-        "failover: locks resume in {left:.1?}, when the former primary's leases must have ended"
-    )]
+    /// The node has a new primary, which may lack the old one's leases. Its vote counts once all
+    /// clients have restored theirs, or those must have ended; see [`Recovery`](crate::Recovery).
+    /// The pause begins when a client first reaches the new primary.
+    #[error("failover: locks resume when all clients have checked in, or in {left:.1?}")]
     #[non_exhaustive]
     Failover {
         /// The time until the node's vote counts again, at the most.
         left: Duration,
     },
-    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more. Only
-    /// holders use the node, because new fencing tokens would follow its clock, and decrease once
-    /// the clock is corrected.
+    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more. Waiters
+    /// avoid the node, because its clock would inflate their tokens. Holders still use it.
     #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]
     ClockAhead,
     /// The server cannot be a node until somebody changes the setup.

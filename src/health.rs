@@ -59,6 +59,7 @@ pub struct NodeHealth {
     pub(crate) name: String,
     pub(crate) problem: Option<NodeError>,
     pub(crate) is_polled: bool,
+    pub(crate) recovery: Option<Recovery>,
 }
 
 impl NodeHealth {
@@ -83,14 +84,57 @@ impl NodeHealth {
     pub fn is_polled(&self) -> bool {
         self.is_polled
     }
+
+    /// What has become of the failover that made the present server the primary; `None` if there
+    /// was none, or the node is not connected. While locks are still paused,
+    /// [`problem`](Self::problem) is [`Failover`](NodeError::Failover).
+    pub fn recovery(&self) -> Option<&Recovery> {
+        self.recovery.as_ref()
+    }
 }
 
 impl fmt::Display for NodeHealth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.problem {
-            Some(problem) => write!(f, "{}: {problem}", self.name),
-            None if self.is_polled => write!(f, "{}: connected, polled", self.name),
-            None => write!(f, "{}: connected", self.name),
+            Some(problem) => write!(f, "{}: {problem}", self.name)?,
+            None if self.is_polled => write!(f, "{}: connected, polled", self.name)?,
+            None => write!(f, "{}: connected", self.name)?,
+        }
+        self.recovery.iter().try_for_each(|recovery| write!(f, " (last failover: {recovery})"))
+    }
+}
+
+/// Whether the pause after a failover ended early, and if not, why; see [`NodeHealth::recovery`].
+///
+/// The pause ends as soon as every client of the old primary has restored its leases on the new one
+/// and *checked in*. Otherwise it lasts until all those leases must have expired.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Recovery {
+    /// All clients have checked in, and the pause has ended early.
+    Early,
+    /// The clients with these [names](crate::Builder::client_name) have not checked in. At most five
+    /// are listed. With none, the new primary's clock is still behind the old one's.
+    Awaiting(Vec<String>),
+    /// No client was connected to the old primary, as far as the new one knows.
+    NoClients,
+    /// The new primary has no complete list of the clients. It may have restarted, or the old
+    /// primary served for less than `restart_grace`.
+    UnknownClients,
+}
+
+impl fmt::Display for Recovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Early => f.write_str("all clients checked in"),
+            Self::Awaiting(names) if names.is_empty() => {
+                f.write_str("all clients checked in, but the new primary's clock is behind")
+            }
+            Self::Awaiting(names) => write!(f, "no check-in from {}", names.join(", ")),
+            Self::NoClients => f.write_str("no client was connected, so the full pause applies"),
+            Self::UnknownClients => f.write_str(
+                "the new primary has no complete list of the clients, so the full pause applies",
+            ),
         }
     }
 }

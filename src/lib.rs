@@ -110,7 +110,7 @@ pub use client::builder::Builder;
 pub use client::config::Config;
 pub use client::semaphore::Semaphore;
 pub use error::{BuildError, Error, ErrorKind, LeaseLost, NodeError, StillHeld, WrongServer};
-pub use health::{Health, NodeHealth};
+pub use health::{Health, NodeHealth, Recovery};
 pub use lock::guard::{Lease, LockGuard, Lost};
 pub use lock::request::LockRequest;
 pub use lock::ticket::{Positions, Ticket};

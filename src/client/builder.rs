@@ -505,8 +505,11 @@ impl Opened {
     fn new(settings: &Settings, partition: usize, label: &str) -> Self {
         let name = settings.client_name.clone().unwrap_or_else(default_name);
         let (id, (inbox, pushes)) = (ClientId::new(Rng.uuid(), &name), Inbox::new());
-        let (settings, channel, label) =
-            (Arc::new(settings.clone()), id.channel().into(), label.into());
+        let (settings, channel, label) = (
+            Arc::new(Settings { client_name: Some(name), ..settings.clone() }),
+            id.channel().into(),
+            label.into(),
+        );
         let context = Context {
             index: 0,
             partition,
@@ -536,7 +539,8 @@ impl Opened {
             let mut failures = Vec::new();
             for (node, status) in self.nodes.iter().zip(&status) {
                 match (node.name().to_owned(), status.link.clone()) {
-                    (_, Ok(_) | Err(NodeError::Failover { .. })) => {}
+                    (_, Ok(_)) => {}
+                    _ if status.resumes.is_some() => {}
                     (node, Err(NodeError::WrongServer(problem))) => {
                         return Err(BuildError::WrongServer { node, problem });
                     }

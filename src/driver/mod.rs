@@ -74,6 +74,7 @@ impl Driver {
         telemetry::meter::describe();
         let table =
             Arc::new(Table::new(nodes, known, context.settings, context.clock, context.inbox));
+        let _ = table.inbox.requests.set(Arc::downgrade(&table) as _);
         // Created outside the future, so that it fires even if the runtime drops the task before
         // its first poll.
         let stop = StopOnDrop(table.clone());
@@ -140,7 +141,7 @@ type Replies = (Batch, Result<Vec<Result<Reply, NodeError>>, NodeError>);
 /// insertion.
 type Calls = FuturesUnordered<BoxFuture<'static, Replies>>;
 
-/// Serves the table until it is closed and empty.
+/// Serves the table until it is closed and empty, and then leaves the nodes' terms.
 async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
     let (mut calls, mut pushed, mut batches) = (Calls::new(), Vec::new(), Vec::new());
     while let Some(wake_at) = table.plan_sleep(table.clock.now().plus(LONGEST_SLEEP)) {
@@ -171,6 +172,7 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
         table.collect(&mut batches);
         calls.extend(batches.drain(..).map(|batch| send(table, batch)));
     }
+    table.leave().await;
 }
 
 fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Replies> {

@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use crate::{
     error::{ErrorKind, StillHeld},
     health::Health,
     proto::id::digest,
+    runtime::lock,
 };
 
 /// What all handles of one client share.
@@ -62,7 +63,7 @@ impl Client {
 
     fn partition(&self, index: usize) -> &Arc<Driver> {
         self.partitions[index].get().unwrap_or_else(|| {
-            let admits = self.admits.lock().unwrap_or_else(PoisonError::into_inner);
+            let admits = lock(&self.admits);
             self.partitions[index].get_or_init(|| {
                 let _entered = self.runtime.enter();
                 let driver = (self.open)(index);
@@ -104,11 +105,16 @@ impl Client {
         // on a bare quorum.
         let limit = limit.min(clock.now().plus(timing.linger()));
         join_all(self.tables().map(|table| table.finish(limit)).collect::<Vec<_>>()).await;
+        tokio::select! {
+            biased;
+            _ = join_all(self.tables().map(Table::leave).collect::<Vec<_>>()) => {}
+            () = clock.sleep_until(limit) => {}
+        }
         if names.is_empty() { Ok(()) } else { Err(StillHeld { names: Vec::from_iter(names) }) }
     }
 
     fn admit(&self, admits: Admits) {
-        let mut stage = self.admits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stage = lock(&self.admits);
         *stage = admits.max(*stage);
         // Ending a request runs `tracing` subscribers, so it must not happen under the mutex.
         drop(stage);

@@ -9,10 +9,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
+use futures::future::join_all;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 use uuid::Uuid;
@@ -24,7 +25,7 @@ use super::{
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     health::NodeHealth,
-    node::{Inbox, Node, Pushed},
+    node::{Inbox, Node, Pushed, Reclaim},
     proto::{
         event::{EventKind, Subject},
         message::Reply,
@@ -35,7 +36,7 @@ use crate::{
         time::Time,
         timing::{PAUSE, as_millis},
     },
-    runtime::Clock,
+    runtime::{Clock, lock},
     settings::Settings,
     telemetry::{self, Limits},
 };
@@ -79,6 +80,11 @@ struct State {
     /// The requests that wait in the queue of a lock or semaphore.
     in_queue: BTreeSet<(Arc<Resource>, Key)>,
     queues: Vec<Queues>,
+    /// The highest counter that each node has shown with a vote.
+    counters: Vec<u64>,
+    /// Until when the votes of requests that have left the table are valid. Work may still rely on
+    /// a lease that was left to expire.
+    abandoned_until: Time,
     /// When the driver last ran, and until when it sleeps; `None` while it is awake.
     driver_ran: Time,
     asleep_until: Option<Time>,
@@ -167,6 +173,8 @@ impl Table {
             timers: BTreeSet::new(),
             in_queue: BTreeSet::new(),
             queues: nodes.iter().map(|_| Queues::default()).collect(),
+            counters: vec![0; nodes.len()],
+            abandoned_until: Time::ORIGIN,
             driver_ran: Time::ORIGIN,
             asleep_until: None,
             admits: Admits::All,
@@ -302,6 +310,7 @@ impl Table {
             (state.driver_ran, state.asleep_until) = (state.now, None);
             state.apply_reports(&self.inbox);
             for (node, epoch, push) in pushes {
+                state.counters[node] = state.counters[node].max(push.counter);
                 if let Some(key) = state.keys.get(&push.request).copied() {
                     state.change(key, |request, cx| request.handle_push(node, epoch, push, cx));
                 }
@@ -320,6 +329,9 @@ impl Table {
             state.known.read_clock(batch.node, &self.nodes[batch.node].status());
             *state.queues[batch.node].in_flight(batch.lane) -= batch.keys.len();
             for (key, reply) in batch.keys.iter().zip(replies) {
+                if let Ok(Reply::Voted { counter, .. }) = reply {
+                    state.counters[batch.node] = state.counters[batch.node].max(counter);
+                }
                 state.change(*key, |request, cx| request.handle_reply(batch.node, reply, cx));
             }
         });
@@ -391,6 +403,7 @@ impl Table {
                 .or_else(|| state.known.grace(index, state.now))
                 .or_else(|| node.refusal()),
                 is_polled: state.known.link(index).is_ok_and(|link| !link.pushes),
+                recovery: node.recovery(),
             };
             self.nodes.iter().enumerate().map(node).collect()
         })
@@ -444,6 +457,17 @@ impl Table {
             limit,
         )
         .await;
+    }
+
+    /// Leaves the nodes' terms, unless a vote is still valid. No request may follow.
+    pub(crate) async fn leave(&self) {
+        let has_votes = self.with_state(|state| {
+            let counts = |row: &Row| row.request.counts_until(state.now).is_some();
+            state.now < state.abandoned_until || state.rows.values().any(|row| counts(row))
+        });
+        if !has_votes {
+            join_all(self.nodes.iter().map(Node::leave)).await;
+        }
     }
 
     /// The names that are held, or whose release is not confirmed.
@@ -539,7 +563,18 @@ impl Table {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
+    }
+}
+
+impl Reclaim for Table {
+    fn reclaimed(&self, node: NodeIndex, epoch: u64) -> Option<u64> {
+        self.with_state(|state| {
+            let mut requests = state.rows.values().map(|row| &row.request);
+            let is_done = state.abandoned_until <= state.now
+                && requests.all(|request| request.is_reclaimed(node, epoch, state.now));
+            is_done.then_some(state.counters[node])
+        })
     }
 }
 
@@ -650,6 +685,8 @@ impl State {
     fn remove(&mut self, key: Key) {
         let Some(row) = self.rows.remove(&key) else { return };
         self.keys.remove(&row.request.id().uuid());
+        let counts_until = row.request.counts_until(self.now).unwrap_or_default();
+        self.abandoned_until = self.abandoned_until.max(counts_until);
         row.timer.map(|timer| self.timers.remove(&(timer, key)));
         self.effects.wakes_driver |= self.has_no_handles && self.rows.is_empty();
     }

@@ -7,15 +7,16 @@
 
 use std::{collections::BTreeSet, sync::LazyLock, time::Duration};
 
-use redis::{Arg, Cmd, Value, cmd};
+use redis::{Arg, Cmd, ToRedisArgs, Value, cmd};
 
-use super::{error, info::Replication};
+use super::error;
 use crate::{
     error::NodeError,
+    health::Recovery,
     proto::{
         id::{Kind, digest, uuid_of},
         message::{Command, List, Listed, Op, Push, Reply},
-        resource::Resource,
+        resource::{Resource, term_keys},
         timing::as_millis,
     },
 };
@@ -45,8 +46,7 @@ impl Script {
     pub(crate) const ALL: [Self; 6] =
         [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake, Self::Term];
 
-    /// The scripts that a handshake loads as they are. `Batch` is loaded as an [`Edition`]. Only a
-    /// replicated server needs `Term`, which is loaded at its first call.
+    /// The scripts that a handshake loads as they are. The others are loaded as [`Edition`]s.
     pub(super) const PRELOADED: [Self; 4] =
         [Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
@@ -94,18 +94,19 @@ impl Script {
     }
 }
 
-/// A copy of the script for requests, with a comment that names one incarnation of a server. No
+/// A copy of a script, with a comment that names one incarnation of a server. No
 /// other server knows its hash, so a proxy cannot pass a call on to another server unnoticed. This
 /// costs the calls nothing.
 #[derive(Debug)]
 pub(super) struct Edition {
+    script: Script,
     incarnation: u64,
     hash: String,
 }
 
 impl Edition {
-    pub(super) fn of(incarnation: u64) -> Self {
-        Self { incarnation, hash: sha1(&Self::code(incarnation)) }
+    pub(super) fn of(script: Script, incarnation: u64) -> Self {
+        Self { script, incarnation, hash: sha1(&Self::code(script, incarnation)) }
     }
 
     pub(super) fn hash(&self) -> &str {
@@ -113,11 +114,11 @@ impl Edition {
     }
 
     pub(super) fn load(&self) -> Cmd {
-        load(&Self::code(self.incarnation))
+        load(&Self::code(self.script, self.incarnation))
     }
 
-    fn code(incarnation: u64) -> String {
-        format!("{}\n-- {incarnation:x}", Script::Batch.code())
+    fn code(script: Script, incarnation: u64) -> String {
+        format!("{}\n-- {incarnation:x}", script.code())
     }
 }
 
@@ -197,27 +198,20 @@ impl Invocation {
         call
     }
 
-    /// See `scripts/term.lua`.
-    pub(crate) fn term(
-        key: &str,
-        update: TermUpdate,
-        run_id: &str,
-        replication: &Replication,
-        replicas: usize,
-    ) -> Self {
-        let (action, duration, uptime, confirmed) = match update {
-            TermUpdate::Join { delay, uptime } => ("join", delay, uptime, 0),
-            TermUpdate::Refresh { confirmed } => {
-                ("refresh", Duration::ZERO, Duration::ZERO, confirmed)
-            }
-            TermUpdate::Vouch { served } => ("vouch", served, Duration::ZERO, 0),
-        };
-        let mut call = Self::new(Script::Term, &[key], 1);
-        call.words
-            .arg(&[action, run_id, &replication.id])
-            .arg(u8::from(replication.former_id.is_some()));
-        call.words.arg(replicas).arg(&[as_millis(duration), as_millis(uptime), confirmed]);
+    /// See `scripts/term.lua`. The action's arguments follow through [`with`](Self::with).
+    pub(crate) fn term(prefix: &str, action: &str) -> Self {
+        let mut call =
+            Self::new(Script::Term, &term_keys(prefix).each_ref().map(String::as_str), 1);
+        call.words.arg(action);
         call
+    }
+
+    /// Adds a named argument, unless it is `None`.
+    pub(crate) fn with(mut self, name: &str, value: impl ToRedisArgs) -> Self {
+        if value.num_of_args() > 0 {
+            self.words.arg(name).arg(value);
+        }
+        self
     }
 
     /// The command for a server that knows the script by `hash`. In a cluster, `tag` goes in front
@@ -431,63 +425,66 @@ pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
     })
 }
 
-/// What a call of `term.lua` does.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum TermUpdate {
-    Join {
-        delay: Duration,
-        uptime: Duration,
-    },
-    /// A look-up that reached the server began when the server's clock read at least `confirmed`.
-    Refresh {
-        confirmed: u64,
-    },
-    Vouch {
-        served: Duration,
-    },
-}
-
 /// The term record; see `term.lua`. Times are in milliseconds of the server's clock.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TermRecord {
     pub(crate) now: u64,
+    pub(crate) id: String,
     pub(crate) begins: u64,
-    pub(crate) since: u64,
-    /// The start of the latest look-up that led any client to this primary; 0 if there has been
-    /// none.
     pub(crate) confirmed: u64,
-    pub(crate) replicas: usize,
-    pub(crate) previous: Option<Predecessor>,
+    pub(crate) serial: u64,
+    pub(crate) inherited: u64,
+    pub(crate) entry: MemberEntry,
+    pub(crate) stamp: u64,
+    pub(crate) steady_links: String,
+    pub(crate) recovery: Recovery,
 }
 
-/// The primary of the previous term.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Predecessor {
-    pub(crate) run_id: String,
-    pub(crate) id: String,
-    /// The time from its last known refresh to the first join of this term.
-    pub(crate) gap: Duration,
+/// What a refresh has found of the client's entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MemberEntry {
+    /// The script did not look, because no look-up has confirmed the primary lately.
+    Unknown,
+    Missing,
+    Registered,
+    Admitted,
 }
 
 /// The reply of `term.lua`; `None` if the term is over.
 pub(crate) fn record(reply: Value) -> Result<Option<TermRecord>, NodeError> {
     let (now, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
+    let client_name = |member: &Value| Some(shown(member)?.split_once(':')?.1.to_owned());
     let parse = |word: &str, values: &[Value]| match (word, values) {
         ("over", []) => Some(None),
-        ("term", [begins, since, confirmed, replicas, run_id, id, gap]) => {
-            let previous =
-                Predecessor { run_id: shown(run_id)?, id: shown(id)?, gap: duration(gap)? };
-            let (previous, replicas) =
-                (Some(previous).filter(|it| it.run_id != "-"), number(replicas)?.try_into().ok()?);
-            Some(Some(TermRecord {
-                now,
-                begins: number(begins)?,
-                since: number(since)?,
-                confirmed: number(confirmed)?,
-                replicas,
-                previous,
-            }))
-        }
+        (
+            "term",
+            [id, begins, confirmed, serial, inherited, entry, stamp, links, recovery, awaited],
+        ) => Some(Some(TermRecord {
+            now,
+            id: shown(id)?,
+            begins: number(begins)?,
+            confirmed: number(confirmed)?,
+            serial: number(serial)?,
+            inherited: number(inherited)?,
+            entry: match text(entry)? {
+                "unknown" => MemberEntry::Unknown,
+                "missing" => MemberEntry::Missing,
+                "registered" => MemberEntry::Registered,
+                "admitted" => MemberEntry::Admitted,
+                _ => return None,
+            },
+            stamp: number(stamp)?,
+            steady_links: shown(links)?,
+            recovery: match text(recovery)? {
+                "early" => Recovery::Early,
+                "awaiting" => Recovery::Awaiting(
+                    array(awaited)?.iter().map(client_name).collect::<Option<_>>()?,
+                ),
+                "empty" => Recovery::NoClients,
+                "unknown" => Recovery::UnknownClients,
+                _ => return None,
+            },
+        })),
         _ => None,
     };
     read(answers.first().ok_or(NodeError::Garbled)?, parse)
@@ -499,11 +496,10 @@ pub(super) fn host_and_port(reply: &Value) -> Option<(&str, u16)> {
     Some((text(host)?, text(port)?.parse().ok()?))
 }
 
-/// How many sentinels watch a service, according to one sentinel's reply to `SENTINEL MASTER`.
-pub(super) fn sentinels(reply: &Value) -> Option<usize> {
-    let mut fields = array(reply)?.chunks_exact(2);
-    let others = fields.find(|field| text(&field[0]) == Some("num-other-sentinels"))?;
-    usize::try_from(digits(text(&others[1])?)? + 1).ok()
+/// A number in a sentinel's reply to `SENTINEL MASTER`.
+pub(super) fn sentinel_field(reply: &Value, name: &str) -> Option<u64> {
+    let field = array(reply)?.chunks_exact(2).find(|field| text(&field[0]) == Some(name))?;
+    digits(text(&field[1])?)
 }
 
 /// The members of a cluster, each as its host and port, and the primary that serves a certain hash
@@ -740,19 +736,24 @@ mod tests {
     #[test]
     fn a_term_record_is_read_strictly() {
         let read = |answer| record(Value::Array(vec![Value::Int(9), answer]));
-        let first =
-            TermRecord { now: 9, begins: 0, since: 4, confirmed: 8, replicas: 2, previous: None };
-        assert_eq!(read(answer("term 0 4 8 2 - - 0")), Ok(Some(first.clone())));
-        let gap = Duration::from_millis(70);
-        let previous = Some(Predecessor { run_id: "run".to_owned(), id: "id".to_owned(), gap });
-        let next = TermRecord { begins: 12, previous, ..first };
-        assert_eq!(read(answer("term 12 4 8 2 run id 70")), Ok(Some(next)));
+        let term = |words: &str| {
+            let Value::Array(values) = answer(words) else { unreachable!() };
+            read(Value::Array([values, vec![answer("id:web-1")]].concat()))
+        };
+        let record_of = |words| term(words).expect("a reply").expect("a record");
+        let awaiting = record_of("term t 12 8 2 1 admitted 7 l awaiting");
+        assert_eq!((awaiting.begins, awaiting.entry), (12, MemberEntry::Admitted));
+        assert_eq!(awaiting.recovery, Recovery::Awaiting(vec!["web-1".to_owned()]));
         assert_eq!(read(answer("over")), Ok(None));
         assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
-        for words in
-            ["over 1", "term 0 4 8 2 - -", "term -1 4 8 2 - - 0", "term 0 4 8 2 7 - 0", "gone"]
-        {
-            assert_eq!(read(answer(words)), Err(NodeError::Garbled), "{words}");
+        for words in [
+            "over",
+            "term t 12 8 2 1 admitted 7 early",
+            "term t -1 8 2 1 admitted 7 l early",
+            "term t 12 8 2 1 welcome 7 l early",
+            "term t 12 8 2 1 admitted 7 l soon",
+        ] {
+            assert_eq!(term(words), Err(NodeError::Garbled), "{words}");
         }
         for reply in [answer("9"), Value::Nil] {
             assert_eq!(record(reply), Err(NodeError::Garbled));

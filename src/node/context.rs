@@ -2,14 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, Weak},
 };
 
 use tokio::sync::{Notify, mpsc};
 
 use crate::{
     proto::{message::Push, nodes::Status, quorum::NodeIndex},
-    runtime::Clock,
+    runtime::{Clock, lock},
     settings::Settings,
 };
 #[cfg(feature = "test-util")]
@@ -51,6 +51,13 @@ pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
 /// A push, with the node and the epoch of the session that it came from.
 pub(crate) type Pushed = (NodeIndex, u64, Push);
 
+/// What a node asks the driver before it checks in with a new primary.
+pub(crate) trait Reclaim: Send + Sync {
+    /// If all votes and places have been restored over the node's session `epoch`, returns the
+    /// highest counter that the node has ever shown.
+    fn reclaimed(&self, node: NodeIndex, epoch: u64) -> Option<u64>;
+}
+
 /// How the nodes reach the client's driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Inbox {
@@ -59,6 +66,8 @@ pub(crate) struct Inbox {
     reports: Arc<Mutex<BTreeMap<NodeIndex, Status>>>,
     /// Wakes the driver.
     pub(crate) notify: Arc<Notify>,
+    /// Set when the driver starts.
+    pub(crate) requests: Arc<OnceLock<Weak<dyn Reclaim>>>,
 }
 
 impl Inbox {
@@ -67,7 +76,8 @@ impl Inbox {
 
     pub(crate) fn new() -> (Self, mpsc::Receiver<Pushed>) {
         let (pushes, receiver) = mpsc::channel(Self::CAPACITY);
-        (Self { pushes, reports: Arc::default(), notify: Arc::default() }, receiver)
+        let (reports, notify, requests) = Default::default();
+        (Self { pushes, reports, notify, requests }, receiver)
     }
 
     /// Delivers a push, or drops it if the inbox is full. The next poll then finds the vote,
@@ -78,11 +88,16 @@ impl Inbox {
 
     /// Reports a node's new status to the driver.
     pub(super) fn report(&self, node: NodeIndex, status: Status) {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner).insert(node, status);
+        lock(&self.reports).insert(node, status);
         self.notify.notify_one();
     }
 
+    /// See [`Reclaim`].
+    pub(super) fn reclaimed(&self, node: NodeIndex, epoch: u64) -> Option<u64> {
+        self.requests.get()?.upgrade()?.reclaimed(node, epoch)
+    }
+
     pub(crate) fn take_reports(&self) -> BTreeMap<NodeIndex, Status> {
-        std::mem::take(&mut self.reports.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut lock(&self.reports))
     }
 }

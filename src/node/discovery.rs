@@ -43,7 +43,7 @@ const LEAST_SHARDS: usize = 3;
 
 /// Looks up the server of one node.
 pub(super) struct Discovery {
-    topology: Target,
+    target: Target,
     context: Context,
     /// Set once the node is known to be in a cluster.
     slot: OnceLock<HashSlot>,
@@ -61,6 +61,8 @@ type PendingConnection = Shared<BoxFuture<'static, Result<Connection, NodeError>
 /// The primary according to one sentinel or one member of a cluster.
 struct View {
     primary: Address,
+    /// A sentinel's configuration epoch, which rises with each failover.
+    epoch: Option<u64>,
     /// Identifies this voter.
     voter: String,
     /// How many voters exist, as far as this one knows.
@@ -75,10 +77,10 @@ struct HashSlot {
 }
 
 impl Discovery {
-    pub(super) fn new(topology: Target, context: Context) -> Self {
+    pub(super) fn new(target: Target, context: Context) -> Self {
         let (slot, shards, replicas, connections) = Default::default();
-        let discovery = Self { topology, context, slot, shards, replicas, connections };
-        if let Target::Cluster(_) = discovery.topology {
+        let discovery = Self { target, context, slot, shards, replicas, connections };
+        if let Target::Cluster(_) = discovery.target {
             discovery.enter_cluster();
         }
         discovery
@@ -86,7 +88,7 @@ impl Discovery {
 
     /// Notes that the node's address leads into a cluster. Returns false if that changes nothing.
     pub(super) fn enter_cluster(&self) -> bool {
-        let may_be_seed = matches!(self.topology, Target::Address(_) | Target::Cluster(_));
+        let may_be_seed = matches!(self.target, Target::Address(_) | Target::Cluster(_));
         may_be_seed
             && self.slot.set(HashSlot::new(&self.context.settings, self.context.partition)).is_ok()
     }
@@ -97,7 +99,7 @@ impl Discovery {
     }
 
     pub(super) fn has_sentinels(&self) -> bool {
-        matches!(self.topology, Target::Sentinel { .. })
+        matches!(self.target, Target::Sentinel { .. })
     }
 
     /// How long a look-up may still lead to a primary after another look-up has led to its
@@ -114,7 +116,7 @@ impl Discovery {
 
     /// Where the node's server is now.
     pub(super) async fn find(&self) -> Result<Endpoint, NodeError> {
-        let address = match (&self.topology, self.slot.get()) {
+        let address = match (&self.target, self.slot.get()) {
             (Target::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
             (Target::Sentinel { sentinels, service, login }, _) => {
                 let queries =
@@ -125,7 +127,7 @@ impl Discovery {
                 if primary.as_ref().is_err_and(NodeError::is_lasting) {
                     lock(&self.connections).clear();
                 }
-                primary?
+                return primary.map(|view| Endpoint::new(view.primary, None, view.epoch));
             }
             (Target::Address(seed), Some(slot)) => {
                 self.owner(std::slice::from_ref(seed), slot).await?
@@ -134,14 +136,14 @@ impl Discovery {
             (Target::Address(address), None) => (**address).clone(),
             (Target::Cluster(_), None) => return Err(error::no_cluster()),
         };
-        Ok(Endpoint::new(address, self.slot.get().map(|slot| slot.tag.clone())))
+        Ok(Endpoint::new(address, self.slot.get().map(|slot| slot.tag.clone()), None))
     }
 
     /// Queries every sentinel, and returns the errors. A look-up stops at a majority, and so may
     /// miss them.
     #[cfg(feature = "cli")]
     pub(super) async fn failing_sentinels(&self) -> Vec<NodeError> {
-        let Target::Sentinel { sentinels, service, login } = &self.topology else {
+        let Target::Sentinel { sentinels, service, login } = &self.target else {
             return Vec::new();
         };
         let queries = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
@@ -170,9 +172,12 @@ impl Discovery {
                 || error::unsupported(format!("it does not know the service `{service}`"));
             let primary = primary?;
             let (host, port) = codec::host_and_port(&primary).ok_or_else(unknown)?;
+            let details = details?;
+            let number = |field| codec::sentinel_field(&details, field).ok_or(NodeError::Garbled);
             Ok(View {
                 primary: login.at(host, port).ok_or(NodeError::Garbled)?,
-                voters: codec::sentinels(&details?).ok_or(NodeError::Garbled)?,
+                epoch: Some(number("config-epoch")?),
+                voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
                 voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
             })
         };
@@ -182,7 +187,7 @@ impl Discovery {
     /// The primary that serves `slot`.
     async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<Address, NodeError> {
         let vote = async |shards: Vec<Address>| {
-            majority("shards", shards.iter().map(|shard| self.view(shard, slot))).await
+            Ok(majority("shards", shards.iter().map(|shard| self.view(shard, slot))).await?.primary)
         };
         let known = self.shards();
         if known.len() >= LEAST_SHARDS
@@ -234,7 +239,7 @@ impl Discovery {
         *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
         *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
         let primary = address(owner).ok_or(NodeError::Garbled)?;
-        Ok(View { primary, voter: member.server().to_owned(), voters: 0 })
+        Ok(View { primary, epoch: None, voter: member.server().to_owned(), voters: 0 })
     }
 
     /// Sends `command` over a connection that is kept for the next look-up. `right` names the
@@ -262,7 +267,7 @@ impl Discovery {
         let mut connections = lock(&self.connections);
         connections.retain(|_, kept| kept.peek().is_none_or(Result::is_ok));
         let open = || {
-            let endpoint = Endpoint::new(address.clone(), None);
+            let endpoint = Endpoint::new(address.clone(), None, None);
             let context = self.context.clone();
             let kept = async move { endpoint.open(&context).await }.boxed().shared();
             drop(spawn(kept.clone().map(drop)));
@@ -303,7 +308,7 @@ pub(crate) fn hash_slot(key: &str) -> usize {
 
 /// The primary that a majority names, as soon as there is one. There are at least as many voters as
 /// `queries`.
-async fn majority<F>(who: &str, queries: impl Iterator<Item = F>) -> Result<Address, NodeError>
+async fn majority<F>(who: &str, queries: impl Iterator<Item = F>) -> Result<View, NodeError>
 where
     F: Future<Output = Result<View, NodeError>>,
 {
@@ -311,12 +316,12 @@ where
     let (mut voters, mut named, mut failures) = (queries.len(), BTreeMap::new(), Vec::new());
     while let Some(answer) = queries.next().await {
         match answer {
-            Ok(View { primary, voter, voters: known }) => {
-                voters = voters.max(known);
-                named.insert(voter, primary.server().to_owned());
-                let agree = named.values().filter(|server| *server == primary.server());
-                if agree.count() >= Quorum::of(voters).size() {
-                    return Ok(primary);
+            Ok(view) => {
+                voters = voters.max(view.voters);
+                let choice = (view.primary.server().to_owned(), view.epoch);
+                named.insert(view.voter.clone(), choice.clone());
+                if named.values().filter(|it| **it == choice).count() >= Quorum::of(voters).size() {
+                    return Ok(view);
                 }
             }
             Err(error) => failures.push(error),

@@ -31,6 +31,8 @@ pub(super) struct ServerInfo {
     pub(super) clock: NodeClock,
     /// The script for requests, which the handshake has loaded.
     pub(super) batch: Edition,
+    /// The script for the term record, which is loaded at its first call.
+    pub(super) term: Edition,
     /// `None` if the server does not report its replication state.
     pub(super) replication: Option<Replication>,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
@@ -88,9 +90,8 @@ pub(super) async fn handshake(
         id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
         earliest_start: identity.earliest_start(sent, received, into),
         latest_start: identity.up_since(received, into),
-        is_successor: false,
     };
-    let batch = Edition::of(incarnation.id);
+    let [batch, term] = [Script::Batch, Script::Term].map(|it| Edition::of(it, incarnation.id));
     // The probe follows the subscription, which it must see (R4).
     let (subscribe, probe) = (subscribe(connection, context, listen), probe(connection, context));
     let (loaded, is_subscribed, is_heard) =
@@ -100,7 +101,17 @@ pub(super) async fn handshake(
     let clock = NodeClock { micros: millis * 1000, at: received };
     let (eviction, refusal) = (Eviction::of(memory), refusal(write));
     let Identity { run_id, replication, .. } = identity;
-    Ok(ServerInfo { run_id, incarnation, clock, batch, replication, eviction, listens, refusal })
+    Ok(ServerInfo {
+        run_id,
+        incarnation,
+        clock,
+        batch,
+        term,
+        replication,
+        eviction,
+        listens,
+        refusal,
+    })
 }
 
 /// A write that changes nothing, since its key never exists. A server that is full or cannot

@@ -6,12 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{
-    failover::Term,
-    liveness::SessionEnd,
-    session::Session,
-    timing::{REPLICA_MEMORY, UPTIME_ERROR},
-};
+use super::{liveness::SessionEnd, session::Session, timing::UPTIME_ERROR};
 use crate::{
     proto::{quorum::NodeIndex, time::Time},
     runtime::lock,
@@ -40,9 +35,9 @@ struct Claim {
 #[derive(Default)]
 struct History {
     former: Option<Former>,
-    /// Until when the node counts as replicated, whatever its server reports. A primary that has
-    /// restarted shows no trace of its replicas, although one of them may have been promoted.
-    replicated_until: Time,
+    /// Whether the node has had replicas. A primary that has restarted shows no trace of them,
+    /// although one of them may have been promoted.
+    is_replicated: bool,
 }
 
 /// The incarnation that the latest session was connected to.
@@ -95,22 +90,17 @@ impl Roster {
     /// Returns the time at which the server's grace starts. A replacement has missed its
     /// predecessor's commands, whatever its uptime (S5). If both ran at the same time, the
     /// predecessor may have served other clients until now.
-    pub(super) fn start_of(
-        &self,
-        index: NodeIndex,
-        session: &Session,
-        term: Option<&Term>,
-        now: Time,
-    ) -> Time {
+    pub(super) fn start_of(&self, index: NodeIndex, session: &Session, now: Time) -> Time {
         let (incarnation, run_id) = (session.found.incarnation, &session.found.run_id);
         self.with_history(index, session, |history| {
             let Some(former) = &history.former else { return incarnation.latest_start };
             let is_same = former.run_id == *run_id && (run_id.is_some() || !former.moved);
-            match term.zip(former.run_id.as_ref()) {
-                Some((term, former)) if term.follows(former) => incarnation.latest_start,
-                _ if is_same => incarnation.latest_start.max(former.up_since),
-                _ if former.was_beside(incarnation.earliest_start) => now,
-                _ => incarnation.latest_start.max(former.ended.min(now)),
+            if is_same {
+                incarnation.latest_start.max(former.up_since)
+            } else if former.was_beside(incarnation.earliest_start) {
+                now
+            } else {
+                incarnation.latest_start.max(former.ended.min(now))
             }
         })
     }
@@ -130,17 +120,14 @@ impl Roster {
         self.with_history(index, session, |history| history.former = Some(former));
     }
 
-    /// Records whether the server of a session has replicas at `now`.
-    pub(super) fn remember_replicas(&self, index: NodeIndex, session: &Session, now: Time) {
-        if session.found.replication.as_ref().is_some_and(|it| session.is_replicated(it)) {
-            let until = now.plus(REPLICA_MEMORY);
-            self.with_history(index, session, |history| history.replicated_until = until);
-        }
-    }
-
-    /// Whether the node has had replicas lately.
-    pub(super) fn was_replicated(&self, index: NodeIndex, session: &Session, now: Time) -> bool {
-        self.with_history(index, session, |history| now < history.replicated_until)
+    /// Whether the server of a session has replicas, or an earlier server of the node had some.
+    pub(super) fn is_replicated(&self, index: NodeIndex, session: &Session) -> bool {
+        let has_replicas =
+            session.found.replication.as_ref().is_some_and(|it| session.is_replicated(it));
+        self.with_history(index, session, |history| {
+            history.is_replicated |= has_replicas && !session.is_supplied();
+            history.is_replicated || has_replicas
+        })
     }
 
     fn with_history<T>(

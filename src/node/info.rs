@@ -21,8 +21,7 @@ pub(crate) struct Replication {
     pub(crate) is_primary: bool,
     /// Names the stream of writes that the server makes or follows.
     pub(crate) id: String,
-    /// The stream that this one continues without a gap: since a promotion, or since a demotion
-    /// that lost nothing.
+    /// The stream that the server followed before it was promoted.
     pub(crate) former_id: Option<String>,
     /// The current offset in the stream.
     pub(crate) offset: u64,
@@ -46,9 +45,9 @@ impl Replication {
         self.former_id.is_some() || !self.replicas.is_empty()
     }
 
-    /// How much of the stream all replicas have acknowledged; `None` if no replica is attached.
-    pub(super) fn acknowledged(&self) -> Option<u64> {
-        self.replicas.iter().map(|replica| replica.offset).min()
+    /// Whether every attached replica has acknowledged the stream up to `offset`.
+    pub(super) fn has_spread(&self, offset: u64) -> bool {
+        self.replicas.iter().all(|replica| replica.offset >= offset)
     }
 }
 
@@ -164,6 +163,19 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
         replicas: info.lines().filter_map(replica).collect(),
         has_backlog: field(&info, "repl_backlog_active") == Some("1"),
     })
+}
+
+/// A word that changes whenever a replica attaches or leaves: how many replicas there are, and how
+/// often one has attached. `None` if this reply to `INFO stats` lacks the counts.
+pub(super) fn links(replication: &Replication, stats: &Value) -> Option<String> {
+    let stats = info_text(stats).ok()?;
+    let count = |key| field(&stats, key)?.parse::<u64>().ok();
+    Some(format!(
+        "{}/{}/{}",
+        replication.replicas.len(),
+        count("sync_full")?,
+        count("sync_partial_ok")?
+    ))
 }
 
 /// Whether this reply to `INFO server` comes from the incarnation `run_id`.

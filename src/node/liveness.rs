@@ -3,7 +3,7 @@
 
 use std::{
     sync::{
-        Mutex, OnceLock, PoisonError,
+        Mutex, OnceLock,
         atomic::{AtomicU32, Ordering},
     },
     time::Duration,
@@ -18,7 +18,7 @@ use super::{
 use crate::{
     error::{NodeError, WrongServer},
     proto::time::Time,
-    runtime::Clock,
+    runtime::{Clock, lock},
 };
 
 /// After this many timeouts in a row, the connection counts as dead. One timeout may be a fluke,
@@ -36,6 +36,10 @@ pub(super) enum SessionEnd {
     SeveralServers,
     /// The server is no longer the primary.
     Deposed,
+    /// The client's entry in the term record has expired.
+    Expelled,
+    /// The client has left the term for good.
+    Left,
     /// A lone server has got a replica, so the next session must join a term.
     Replicated,
     /// New connections reach another server, although this one is still running.
@@ -65,6 +69,8 @@ impl SessionEnd {
             Self::Unusable => "the server can no longer be used",
             Self::SeveralServers => "the address leads to several servers",
             Self::Deposed => "another server is the primary",
+            Self::Expelled => "this client was silent for too long",
+            Self::Left => "the client is shut down",
             Self::Replicated => "the server has got a replica",
             Self::Moved => "its address leads to another server",
             Self::Switched => "another server replies on the connection",
@@ -114,13 +120,13 @@ impl Liveness {
 
     /// When the server last replied.
     pub(super) fn last(&self) -> Time {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.last)
     }
 
     /// Notes a sign of life.
     pub(super) fn heard(&self, now: Time) {
         self.timeouts.store(0, Ordering::Relaxed);
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last);
         *last = now.max(*last);
     }
 
@@ -152,7 +158,8 @@ pub(super) struct PrimaryLease {
 
 #[derive(Clone, Debug)]
 struct Confirmations {
-    /// The last moments at which the server had no successor, and at which it was in the same term.
+    /// The last moments at which the server had no successor, and at which this client was a
+    /// member of its term.
     confirmed: Time,
     refreshed: Time,
     /// When the last call was made.
@@ -168,14 +175,14 @@ impl Confirmations {
 }
 
 impl PrimaryLease {
-    /// Creates the primary lease for a server. A look-up begun at `asked` reached that server, and
-    /// the client then joined its term.
+    /// Creates the primary lease for a server. A look-up begun at `asked` reached that server. The
+    /// lease covers nothing before the first [`refresh`](Self::refresh).
     pub(super) fn new(clock: Clock, asked: Time) -> Self {
         Self {
             clock,
             state: watch::Sender::new(Confirmations {
                 confirmed: asked,
-                refreshed: asked,
+                refreshed: Time::ORIGIN,
                 used: clock.now(),
                 failure: None,
             }),
@@ -220,8 +227,7 @@ impl PrimaryLease {
         self.state.borrow().confirmed
     }
 
-    /// Notes that a refresh of the term record, sent at `sent`, has found the server in the same
-    /// term.
+    /// Notes that a refresh of the term record, sent at `sent`, has found the client's entry.
     pub(super) fn refresh(&self, sent: Time) {
         self.state.send_modify(|state| state.refreshed = sent);
     }

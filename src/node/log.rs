@@ -1,8 +1,8 @@
 //! What a node logs about its connections. Each warning is given once, or less and less often.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use super::{liveness::SessionEnd, session::Session, timing::CONNECT};
+use super::{liveness::SessionEnd, session::Session, term::Member, timing::CONNECT};
 use crate::{
     error::NodeError,
     proto::time::Time,
@@ -22,8 +22,9 @@ pub(super) struct NodeLog {
     /// replication.
     is_polled: bool,
     hides_replication: bool,
-    /// Identifies the last term whose failover was logged.
-    failover: u64,
+    /// The id of the last term, and whether locks are known to be paused in it.
+    term: Option<String>,
+    is_paused: bool,
 }
 
 impl NodeLog {
@@ -35,7 +36,8 @@ impl NodeLog {
             causes: Vec::new(),
             is_polled: false,
             hides_replication: false,
-            failover: 0,
+            term: None,
+            is_paused: false,
         }
     }
 
@@ -86,10 +88,18 @@ impl NodeLog {
         }
     }
 
-    /// Logs the failover that began the term `id`, once. Locks resume after `left`.
-    pub(super) fn failover(&mut self, id: u64, left: Duration) {
-        if std::mem::replace(&mut self.failover, id) != id {
-            telemetry::failover(&self.name, left);
+    /// Logs the failover that began a member's term, and the end of its pause.
+    pub(super) fn term(&mut self, member: &Member, now: Time) {
+        let previous = self.term.replace(member.term_id().to_owned());
+        let Some((takeover, recovery)) = member.takeover.zip(member.recovery()) else { return };
+        let left = takeover.opens.since(now);
+        // A failover that was over before this client first connected is no news.
+        if previous != self.term && (previous.is_some() || !left.is_zero()) {
+            telemetry::failover(&self.name, left, recovery, member.objection);
+            self.is_paused = true;
+        }
+        if left.is_zero() && std::mem::take(&mut self.is_paused) {
+            telemetry::recovered(&self.name, now.since(member.joined), recovery);
         }
     }
 }

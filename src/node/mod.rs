@@ -11,7 +11,8 @@
 //! | [`discovery`] | Finds the primary, through sentinels or in a cluster. |
 //! | [`handshake`] | Finds out which server a connection leads to, and whether it can be a node. |
 //! | [`liveness`], [`session`] | Run calls on one connection, for as long as its replies count. |
-//! | [`failover`] | Confirms that the server is still the primary, and delays a new one. |
+//! | [`failover`] | Confirms that the server is still the primary. |
+//! | [`term`] | Keeps the client a member of the primary's term, and ends a failover's pause. |
 //! | [`history`], [`log`] | Remember earlier servers, and what has been logged. |
 //! | [`supervisor`] | Drives all of these, and reports changes to the driver. |
 //!
@@ -31,6 +32,7 @@ mod log;
 pub mod probe;
 mod session;
 pub(crate) mod supervisor;
+mod term;
 mod timing;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
@@ -43,7 +45,7 @@ pub(crate) use self::{
     discovery::{HASH_SLOTS, hash_slot},
 };
 pub(crate) use self::{
-    context::{Context, Inbox, Pushed},
+    context::{Context, Inbox, Pushed, Reclaim},
     handshake::label,
     history::Roster,
     supervisor::Node,

@@ -5,15 +5,16 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use redis::aio::MultiplexedConnection;
 use tokio::time::timeout;
 
 use super::{
+    codec::{self, Invocation},
     context::Context,
     discovery::Discovery,
     error, handshake,
-    info::Replica,
+    info::{self, Replica},
     session::Session,
     timing::PRIMARY_LEASE,
     transport::{Connection, Endpoint},
@@ -21,7 +22,8 @@ use super::{
 };
 use crate::{
     error::{NodeError, WrongServer},
-    proto::resource::{Resource, term_key},
+    health::Recovery,
+    proto::resource::{Resource, term_keys},
 };
 
 /// How many extra connections the probe opens to find out whether an address leads to several
@@ -58,9 +60,13 @@ pub struct ProbedServer {
     pub hides_replication: bool,
     /// The address of each replica, and a connection if it can be reached.
     pub replicas: Vec<(String, Option<MultiplexedConnection>)>,
-    /// If the server serves in terms: the key of the term record, and how long a successor waits
+    /// If the server serves in terms: the keys of the term record, and how long a successor waits
     /// besides its grace and `address_lag`.
-    pub terms: Option<(String, Duration)>,
+    pub terms: Option<([String; 5], Duration)>,
+    /// What has become of the last failover that clients have seen.
+    pub recovery: Option<Recovery>,
+    /// Whether the server hides how often replicas have attached.
+    pub hides_links: bool,
     /// How many shards the server's cluster has; zero outside a cluster.
     pub shards: usize,
     /// Whether `address_lag` applies to the node.
@@ -74,9 +80,8 @@ pub fn keys(prefix: &str, name: &str) -> Vec<String> {
     both.iter().flatten().flat_map(Resource::keys).map(str::to_owned).collect()
 }
 
-pub(crate) async fn probe(topology: Target, context: Context) -> Probe {
-    let (node, discovery) =
-        (topology.name(context.index), Discovery::new(topology, context.clone()));
+pub(crate) async fn probe(target: Target, context: Context) -> Probe {
+    let (node, discovery) = (target.name(context.index), Discovery::new(target, context.clone()));
     let server = match server(&discovery, &context).await {
         Err(NodeError::WrongServer(WrongServer::InCluster)) if discovery.enter_cluster() => {
             server(&discovery, &context).await
@@ -90,6 +95,14 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
     let mut endpoint = discovery.find().await?;
     endpoint.resolve(context).await?;
     let Session { found, connection, .. } = Session::open(&endpoint, 0, context).await?;
+    let inspect = Invocation::term(&context.settings.key_prefix, "inspect");
+    let reads = join(connection.invoke(&inspect), async {
+        connection.request(&info::command("stats")).await
+    });
+    let (record, stats) =
+        timeout(endpoint.connect_timeout(context), reads).await.map_err(|_| NodeError::TimedOut)?;
+    let record = record.ok().and_then(|reply| codec::record(reply).ok()?);
+    let links = found.replication.as_ref().and_then(|it| info::links(it, stats.as_ref().ok()?));
     let (Connection::Own { own, tag, .. }, Some(address)) = (connection, endpoint.address()) else {
         return Err(error::unsupported("a supplied connection cannot be examined"));
     };
@@ -120,7 +133,9 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,
-        terms: has_terms.then(|| (term_key(&context.settings.key_prefix), PRIMARY_LEASE)),
+        terms: has_terms.then(|| (term_keys(&context.settings.key_prefix), PRIMARY_LEASE)),
+        recovery: record.filter(|it| it.begins > 0).map(|it| it.recovery),
+        hides_links: links.is_none(),
         shards: discovery.shards().len(),
         has_lag: !discovery.has_sentinels(),
     })
@@ -133,7 +148,7 @@ async fn reach(
 ) -> (String, Option<MultiplexedConnection>) {
     let open = async {
         let address = primary.address()?.at(&replica.host, replica.port)?;
-        match primary.moved_to(address).open(context).await.ok()? {
+        match Endpoint::new(address, None, None).open(context).await.ok()? {
             Connection::Own { own, .. } => Some(own),
             Connection::Supplied { .. } => None,
         }

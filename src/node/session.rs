@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures::FutureExt;
+use futures::{FutureExt, future::join};
 use redis::{Cmd, PushInfo, PushKind, RedisError, Value, cmd};
 use tokio::time::timeout;
 
@@ -20,13 +20,13 @@ use super::{
     handshake::{self, ServerInfo},
     info::{self, Replication},
     liveness::{Liveness, SessionEnd},
-    timing::{TIMER_SLACK, timeout_at},
+    timing::{LONE_CHECK_AGE, TIMER_SLACK, timeout_at},
     transport::{Connection, Endpoint, OnPush},
 };
 use crate::{
     error::NodeError,
     proto::{
-        nodes::{NodeClock, SessionInfo},
+        nodes::{NodeClock, SessionInfo, Takeover},
         time::Time,
     },
     runtime::{Clock, lock},
@@ -44,6 +44,8 @@ pub(super) struct Session {
     /// The write that a heartbeat sends, and why the server refused the last one.
     write: Cmd,
     refusal: Mutex<Option<NodeError>>,
+    /// When the last check began that found a lone server without replicas.
+    checked: Mutex<Time>,
     clock: Clock,
     node_timeout: Duration,
     drift: f64,
@@ -74,7 +76,7 @@ impl Session {
         context: &Context,
         listens: bool,
     ) -> Result<Option<Self>, NodeError> {
-        let liveness = Arc::<Liveness>::default();
+        let (liveness, began) = (Arc::<Liveness>::default(), context.clock.now());
         let on_push = listens.then(|| on_push(context.clone(), epoch, liveness.clone()));
         let Some(mut connection) = endpoint.connect(context, on_push).await? else {
             return Ok(None);
@@ -88,6 +90,7 @@ impl Session {
             epoch,
             node_clock: Mutex::new(found.clock),
             refusal: Mutex::new(found.refusal.clone()),
+            checked: Mutex::new(began),
             found,
             liveness,
             clock: context.clock,
@@ -109,9 +112,15 @@ impl Session {
     }
 
     /// The connection as the protocol sees it.
-    pub(super) fn link(&self) -> SessionInfo {
+    pub(super) fn link(&self, takeover: Option<Takeover>) -> SessionInfo {
         let ServerInfo { incarnation, listens: pushes, .. } = self.found;
-        SessionInfo { epoch: self.epoch, incarnation, clock: *lock(&self.node_clock), pushes }
+        SessionInfo {
+            epoch: self.epoch,
+            incarnation,
+            clock: *lock(&self.node_clock),
+            pushes,
+            takeover,
+        }
     }
 
     /// Runs a script, and returns its replies.
@@ -122,7 +131,13 @@ impl Session {
     ) -> Result<Vec<Value>, NodeError> {
         let (sent, lease) = (self.clock.now(), self.liveness.lease.get());
         lease.inspect(|lease| lease.need());
-        let call = self.invoke(invocation);
+        let call = async {
+            if self.needs_check(sent) {
+                // Box this rare path, so that it does not enlarge the future of every call.
+                return Box::pin(self.invoke_and_check(invocation, sent)).await;
+            }
+            self.invoke(invocation).await
+        };
         let reply = timeout_at(self.clock, deadline, call).await.inspect_err(|error| {
             if *error == NodeError::TimedOut {
                 self.unanswered(sent);
@@ -142,25 +157,45 @@ impl Session {
         Ok(answers)
     }
 
-    /// Runs a script. Requests use a [copy](codec::Edition) of their script that only this server
-    /// has, so `NOSCRIPT` means that either the scripts were flushed, or another server has replied
-    /// (S9).
-    async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
-        let failed = |error| self.failed(&error);
-        if invocation.script != Script::Batch {
-            return self.connection.invoke(invocation).await.map_err(failed);
+    /// Whether the server may have got a replica since the last check. The client would then have
+    /// to be a member of its term (S9).
+    fn needs_check(&self, now: Time) -> bool {
+        self.found.replication.is_some()
+            && self.liveness.lease.get().is_none()
+            && now.since(*lock(&self.checked)) > LONE_CHECK_AGE
+    }
+
+    /// Runs a script, and checks the server in the same round trip.
+    async fn invoke_and_check(
+        &self,
+        invocation: &Invocation,
+        sent: Time,
+    ) -> Result<Value, NodeError> {
+        let (reply, ()) = join(self.invoke(invocation), self.heartbeat(true)).await;
+        if self.needs_check(sent) {
+            return reply.and(Err(self.liveness.cause().map_or(NodeError::TimedOut, Into::into)));
         }
-        let call = invocation.encode(self.found.batch.hash(), self.connection.tag());
+        reply
+    }
+
+    /// Runs a script. Requests and the term record use a [copy](codec::Edition) of their script
+    /// that only this server has, so `NOSCRIPT` means that either the scripts were flushed, or
+    /// another server has replied (S9).
+    pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
+        let failed = |error| self.failed(&error);
+        let edition = match invocation.script {
+            Script::Batch => &self.found.batch,
+            Script::Term => &self.found.term,
+            _ => return self.connection.invoke(invocation).await.map_err(failed),
+        };
+        let call = invocation.encode(edition.hash(), self.connection.tag());
         match self.connection.request(&call).await {
             // Box this rare path, so that it does not enlarge the future of every call.
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 Box::pin(async {
                     let server = self.connection.request(&info::command("server")).await;
                     self.expect_same_incarnation(&server.map_err(failed)?)?;
-                    self.connection
-                        .load_and_run(self.found.batch.load(), call)
-                        .await
-                        .map_err(failed)
+                    self.connection.load_and_run(edition.load(), call).await.map_err(failed)
                 })
                 .await
             }
@@ -212,8 +247,10 @@ impl Session {
         if checks_incarnation && read != Value::Nil {
             let _ = self.expect_same_incarnation(&read);
         }
-        if info::replication(&read).is_some_and(|it| self.is_replicated(&it)) {
-            self.liveness.lose(SessionEnd::Replicated);
+        match info::replication(&read) {
+            Some(it) if self.is_replicated(&it) => self.liveness.lose(SessionEnd::Replicated),
+            Some(_) => *lock(&self.checked) = sent,
+            None => {}
         }
         let refusal = replies.next().and_then(handshake::refusal);
         refusal.iter().for_each(|refusal| self.judge(refusal));

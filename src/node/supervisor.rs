@@ -9,7 +9,7 @@ use std::{future::pending, pin::pin, sync::Arc};
 use futures::future::BoxFuture;
 use redis::Value;
 use tokio::{
-    sync::watch,
+    sync::{Notify, watch},
     time::{sleep, timeout},
 };
 
@@ -18,21 +18,26 @@ use super::{
     context::Context,
     discovery::Discovery,
     error,
-    failover::{Primary, Term},
+    failover::Primary,
     history::Roster,
     liveness::{PrimaryLease, SessionEnd},
     log::NodeLog,
     session::Session,
+    term::Member,
     timing::{
-        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, LONGEST_BACKOFF, OUTAGE_BACKOFF, PLANNED,
-        STEADY_AFTER, USEFUL_AFTER, backoff,
+        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, LONGEST_BACKOFF, OUTAGE_BACKOFF,
+        SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
     },
     transport::Endpoint,
     url::Target,
 };
 use crate::{
     error::{NodeError, WrongServer},
-    proto::{nodes::Status, time::Time},
+    health::Recovery,
+    proto::{
+        nodes::{Status, Takeover},
+        time::Time,
+    },
     runtime::{Owned, Rng, spawn},
     telemetry,
 };
@@ -45,6 +50,8 @@ pub(crate) type PendingCall = BoxFuture<'static, Result<Vec<Value>, NodeError>>;
 pub(crate) struct Node {
     name: Arc<str>,
     state: watch::Receiver<NodeState>,
+    /// Tells the supervisor to leave the term.
+    leaves: Arc<Notify>,
     _supervisor: Owned,
 }
 
@@ -55,13 +62,15 @@ struct NodeState {
     /// See [`Status`].
     attempt: Option<Time>,
     resumes: Option<Time>,
+    /// Set if the session's term began with a failover.
+    failover: Option<(Takeover, Recovery)>,
 }
 
 impl Node {
     /// Connects to the node and stays connected. The first attempts of a client's nodes all count
     /// as begun at `started` (R5). Needs a runtime.
     pub(crate) fn open(
-        topology: Target,
+        target: Target,
         context: Context,
         roster: Arc<Roster>,
         started: Time,
@@ -71,20 +80,23 @@ impl Node {
         } else {
             String::new()
         };
-        let name: Arc<str> = (topology.name(context.index) + &partition).into();
+        let name: Arc<str> = (target.name(context.index) + &partition).into();
         let session = Err(NodeError::Down("connecting".to_owned()));
-        let (sender, state) = watch::channel(NodeState { session, attempt: None, resumes: None });
-        let discovery = Discovery::new(topology, context.clone());
+        let (sender, state) =
+            watch::channel(NodeState { session, attempt: None, resumes: None, failover: None });
+        let leaves = Arc::<Notify>::default();
+        let discovery = Discovery::new(target, context.clone());
         let supervisor = Supervisor {
             name: name.clone(),
             context,
             discovery,
             roster,
             state: sender,
+            leaves: leaves.clone(),
             attempt: started,
             epoch: 0,
         };
-        Self { name, state, _supervisor: Owned(spawn(supervisor.run())) }
+        Self { name, state, leaves, _supervisor: Owned(spawn(supervisor.run())) }
     }
 
     /// The node's address, without credentials.
@@ -100,6 +112,20 @@ impl Node {
     /// Why a connected node does not accept writes, as its last heartbeat found.
     pub(crate) fn refusal(&self) -> Option<NodeError> {
         self.state.borrow().live().ok()?.refusal()
+    }
+
+    /// What has become of the last failover of a connected node.
+    pub(crate) fn recovery(&self) -> Option<Recovery> {
+        self.state.borrow().failover.clone().map(|(_, recovery)| recovery)
+    }
+
+    /// Leaves the primary's term for good, so that a failover does not wait for this client. The
+    /// client must never count this node's votes again. Does nothing on a lone server.
+    pub(crate) async fn leave(&self) {
+        self.leaves.notify_one();
+        let is_member =
+            |it: &NodeState| it.live().is_ok_and(|it| it.liveness.lease.get().is_some());
+        let _ = self.state.clone().wait_for(|state| !is_member(state)).await;
     }
 
     /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it
@@ -124,7 +150,7 @@ impl NodeState {
 
     fn status(&self) -> Status {
         Status {
-            link: self.live().map(|session| session.link()),
+            link: self.live().map(|session| session.link(self.failover.as_ref().map(|it| it.0))),
             attempt: self.attempt,
             resumes: self.resumes,
         }
@@ -137,6 +163,7 @@ struct Supervisor {
     discovery: Discovery,
     roster: Arc<Roster>,
     state: watch::Sender<NodeState>,
+    leaves: Arc<Notify>,
     /// When the present connection attempt began.
     attempt: Time,
     /// How many sessions there have been.
@@ -148,13 +175,17 @@ impl Supervisor {
         let (clock, mut log) = (self.context.clock, NodeLog::new(self.name.clone()));
         // How many attempts in a row have failed, and how many sessions in a row were short-lived.
         let (mut failures, mut short_lived) = (0_u32, 0_u32);
+        let mut member = None;
         loop {
-            match self.connect(&mut log).await {
-                Ok((session, term)) => {
+            match self.connect(&mut member).await {
+                Ok(session) => {
                     (failures, self.epoch) = (0, session.epoch);
                     let since = clock.now();
                     let connected = log.connected(&session, short_lived, since);
-                    let (end, last_reply) = self.serve(session, term).await;
+                    let (end, last_reply) = self.serve(session, &mut member, &mut log).await;
+                    if end == SessionEnd::Left {
+                        return;
+                    }
                     let is_steady = clock.now().since(since) >= STEADY_AFTER;
                     short_lived = if is_steady { 0 } else { short_lived.saturating_add(1) };
                     log.lost(end, short_lived, clock.now());
@@ -180,7 +211,7 @@ impl Supervisor {
                     } else {
                         (failures, OUTAGE_BACKOFF)
                     };
-                    self.publish(Err(error), None);
+                    self.publish(Err(error));
                     backoff(failures, longest).await;
                 }
             }
@@ -188,9 +219,8 @@ impl Supervisor {
         }
     }
 
-    /// Finds the server, opens a session, and waits until the server's term has begun, if it has
-    /// one.
-    async fn connect(&self, log: &mut NodeLog) -> Result<(Session, Option<Term>), NodeError> {
+    /// Finds the server, opens a session, and joins the server's term if it has one.
+    async fn connect(&self, member: &mut Option<Member>) -> Result<Session, NodeError> {
         let (&Context { index, clock, .. }, began) = (&self.context, self.context.clock.now());
         let mut endpoint = self.discovery.find().await?;
         self.resolve(&mut endpoint).await?;
@@ -207,15 +237,16 @@ impl Supervisor {
                 "the server is the same as node {other}, at a different address"
             ))
         })?;
-        let term = self.join_term(&session, log).await?;
-        if let Some(term) = &term {
-            session.found.incarnation = term.incarnation(session.found.incarnation);
+        if self.join_term(&session, member).await? {
+            // Another server of the group may be older, so this is never a new deployment (R5).
+            session.found.incarnation.earliest_start = Time::ORIGIN;
             session.liveness.lease.get_or_init(|| PrimaryLease::new(clock, began));
+        } else {
+            *member = None;
         }
-        session.found.incarnation.latest_start =
-            self.roster.start_of(index, &session, term.as_ref(), clock.now());
+        session.found.incarnation.latest_start = self.roster.start_of(index, &session, clock.now());
         session.liveness.heard(clock.now());
-        Ok((session, term))
+        Ok(session)
     }
 
     /// Looks the host name up. If that is slow, reports DNS as the reason why the node is down.
@@ -230,71 +261,64 @@ impl Supervisor {
         lookup.await
     }
 
-    /// If the server is the primary of a group, joins its term and waits until the term has begun.
+    /// Joins the server's term if it is the primary of a group, and returns whether it is.
     async fn join_term(
         &self,
         session: &Session,
-        log: &mut NodeLog,
-    ) -> Result<Option<Term>, NodeError> {
-        let (found, &Context { index, clock, .. }) = (&session.found, &self.context);
-        self.roster.remember_replicas(index, session, clock.now());
+        member: &mut Option<Member>,
+    ) -> Result<bool, NodeError> {
         let is_group =
-            self.discovery.is_group() || self.roster.was_replicated(index, session, clock.now());
-        let replication = found.replication.clone().filter(|_| is_group);
-        let Some((run_id, replication)) = found.run_id.as_deref().zip(replication) else {
-            return Ok(None);
+            self.roster.is_replicated(self.context.index, session) || self.discovery.is_group();
+        let replication = session.found.replication.as_ref().filter(|_| is_group);
+        let Some((run_id, replication)) = session.found.run_id.as_deref().zip(replication) else {
+            return Ok(false);
         };
         if session.is_supplied() {
             return Err(error::unsupported(
                 "the server has replicas, and a supplied connection cannot follow a failover safely (pass its URL instead)",
             ));
         }
-        let primary = self.primary(session);
-        let lag = self.discovery.lag();
-        let mut term =
-            Term::join(&primary, &self.context, (run_id, found.incarnation), replication, lag)
-                .await?;
-        let (id, joined) = (term.incarnation(found.incarnation).id, clock.now());
-        let on_wait = |resumes: Time| {
-            let left = resumes.since(clock.now());
-            self.publish(Err(NodeError::Failover { left }), Some(resumes));
-            if clock.now().since(joined) >= PLANNED {
-                log.failover(id, left);
-            }
-        };
-        term.begin(&primary, on_wait).await?;
-        // Do not log a term whose grace was already over when this client first connected.
-        let left = term.counts_from().since(clock.now());
-        if term.incarnation(found.incarnation).is_successor && (self.epoch > 0 || !left.is_zero()) {
-            log.failover(id, left);
-        }
-        Ok(Some(term))
+        Member::join(member, &self.primary(session), run_id, replication).await?;
+        Ok(true)
     }
 
     /// Offers the session to callers until it ends. Returns the cause, and the time of the server's
     /// last reply.
-    async fn serve(&self, session: Session, term: Option<Term>) -> (SessionEnd, Time) {
+    async fn serve(
+        &self,
+        session: Session,
+        member: &mut Option<Member>,
+        log: &mut NodeLog,
+    ) -> (SessionEnd, Time) {
         let (session, &Context { index, clock, .. }) = (Arc::new(session), &self.context);
         self.roster.remember_server(index, &session, Time::NEVER);
-        self.publish(Ok(session.clone()), None);
-        let primary = self.primary(&session);
-        let term_ends = async {
-            match term.zip(session.liveness.lease.get()) {
-                Some((term, lease)) => term.keep(&primary, lease).await,
-                None => pending().await,
-            }
+        let (primary, is_member) = (self.primary(&session), member.is_some());
+        let membership_ends = async {
+            let Some((member, lease)) = member.as_mut().zip(session.liveness.lease.get()) else {
+                self.publish(Ok(session.clone()));
+                return pending().await;
+            };
+            let report = |member: &Member| {
+                log.term(member, clock.now());
+                self.publish_membership(&session, member);
+            };
+            member.keep(&primary, lease, report).await
         };
         let end = tokio::select! {
             biased;
             end = session.liveness.lost() => end,
             never = self.send_heartbeats(&session) => never,
-            () = term_ends => SessionEnd::Deposed,
+            () = self.leaves.notified(), if is_member => SessionEnd::Left,
+            end = membership_ends => end,
             () = self.address_moves(&primary), if !session.is_supplied() => SessionEnd::Moved,
         };
+        match member.take_if(|_| matches!(end, SessionEnd::Left | SessionEnd::Expelled)) {
+            Some(member) if end == SessionEnd::Left => member.leave(&primary).await,
+            _ => {}
+        }
         session.liveness.lose(end);
-        self.publish(Err(end.into()), None);
+        self.publish(Err(end.into()));
         self.roster.remember_server(index, &session, clock.now());
-        self.roster.remember_replicas(index, &session, clock.now());
         (end, session.liveness.last())
     }
 
@@ -330,8 +354,34 @@ impl Supervisor {
         Primary { discovery: &self.discovery, context: &self.context, session }
     }
 
-    fn publish(&self, session: Result<Arc<Session>, NodeError>, resumes: Option<Time>) {
-        self.state.send_replace(NodeState { session, attempt: Some(self.attempt), resumes });
+    /// Offers the session to callers once the client is admitted to the term.
+    fn publish_membership(&self, session: &Arc<Session>, member: &Member) {
+        if member.is_admitted() {
+            let failover = member.takeover.zip(member.recovery().cloned());
+            self.publish_state(Ok(session.clone()), None, failover);
+        } else if self.context.clock.now().since(member.joined) >= SLOW_ADMISSION {
+            let cause = "neither the replicas nor another client has acknowledged this client yet";
+            let resumes = member.joined.plus(self.primary(session).life());
+            self.publish_state(Err(NodeError::Down(cause.to_owned())), Some(resumes), None);
+        }
+    }
+
+    fn publish(&self, session: Result<Arc<Session>, NodeError>) {
+        self.publish_state(session, None, None);
+    }
+
+    fn publish_state(
+        &self,
+        session: Result<Arc<Session>, NodeError>,
+        resumes: Option<Time>,
+        failover: Option<(Takeover, Recovery)>,
+    ) {
+        self.state.send_replace(NodeState {
+            session,
+            attempt: Some(self.attempt),
+            resumes,
+            failover,
+        });
         self.report();
     }
 
@@ -344,6 +394,6 @@ impl Supervisor {
 /// However the supervisor ends, its node is down from then on.
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        self.publish(Err(NodeError::Down("its background task has ended".to_owned())), None);
+        self.publish(Err(NodeError::Down("its background task has ended".to_owned())));
     }
 }

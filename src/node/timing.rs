@@ -88,19 +88,21 @@ pub(super) const LOOK_UP_AGE: Duration = Duration::from_secs(2);
 pub(super) const IDLE: Duration = Duration::from_secs(30);
 pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);
 
-/// How often a client that waits for a term looks for testimony.
+/// How often a client refreshes the term record while a new term may be about to open.
 pub(super) const RECHECK: Duration = Duration::from_millis(200);
 
-/// How long the client waits for testimony before it logs a failover. Testimony would end the
-/// pause.
-pub(super) const PLANNED: Duration = Duration::from_millis(1500);
+/// A member's entry outlasts the takeover delay by at least this much, which covers an idle
+/// client's interval between look-ups.
+pub(super) const LEAST_WINDOW: Duration = Duration::from_secs(8);
 
-/// The least grace after testimony. Waiters need it to subscribe and restore their places, or
-/// others would pass them (R4).
-pub(super) const SETTLE: Duration = Duration::from_secs(1);
+/// How long a new member waits for the replicas to acknowledge its entry, before it asks again.
+pub(super) const ACKNOWLEDGEMENT: Duration = Duration::from_millis(100);
 
-/// How long a replica that is away may still be promoted. `scripts/term.lua` assumes the same.
-pub(super) const REPLICA_MEMORY: Duration = Duration::from_secs(3600);
+/// A new member that waits longer than this for its admission reports its node as down.
+pub(super) const SLOW_ADMISSION: Duration = Duration::from_secs(4);
+
+/// A lone server's reply counts only if the server had no replica this long before the call.
+pub(super) const LONE_CHECK_AGE: Duration = Duration::from_secs(5);
 
 /// Sleeps before the next connection attempt, after this many `failures` in a row. The time is
 /// random, so that clients do not reconnect in lockstep.

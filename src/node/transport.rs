@@ -33,6 +33,8 @@ pub(super) enum Endpoint {
         address: Box<Address>,
         /// In a cluster, the prefix of each key.
         tag: Option<Arc<str>>,
+        /// The configuration epoch in which the sentinels name this primary.
+        epoch: Option<u64>,
         /// The addresses of the host name, once it has been resolved.
         resolved: Option<Resolved>,
     },
@@ -54,8 +56,8 @@ impl AsyncDNSResolver for Resolved {
 }
 
 impl Endpoint {
-    pub(super) fn new(address: Address, tag: Option<Arc<str>>) -> Self {
-        Self::Own { address: Box::new(address), tag, resolved: None }
+    pub(super) fn new(address: Address, tag: Option<Arc<str>>, epoch: Option<u64>) -> Self {
+        Self::Own { address: Box::new(address), tag, epoch, resolved: None }
     }
 
     pub(super) fn address(&self) -> Option<&Address> {
@@ -65,12 +67,17 @@ impl Endpoint {
         }
     }
 
-    /// An endpoint with the same hash tag on another server.
-    pub(super) fn moved_to(&self, address: Address) -> Self {
+    pub(super) fn epoch(&self) -> Option<u64> {
         match self {
-            Self::Own { tag, .. } => Self::new(address, tag.clone()),
-            Self::Supplied(_) => self.clone(),
+            Self::Own { epoch, .. } => *epoch,
+            Self::Supplied(_) => None,
         }
+    }
+
+    /// What tells the primaries of a group apart. Sentinels may choose one server twice, with
+    /// another in between.
+    pub(super) fn identity(&self) -> Option<(&str, Option<u64>)> {
+        Some((self.address()?.server(), self.epoch()))
     }
 
     /// Whether a connection can carry pushes, which needs RESP3.
@@ -119,7 +126,7 @@ impl Endpoint {
         on_push: Option<OnPush>,
     ) -> Result<Option<Connection>, NodeError> {
         let (address, tag, resolved) = match self {
-            Self::Own { address, tag, resolved } => (address, tag.clone(), resolved.as_ref()),
+            Self::Own { address, tag, resolved, .. } => (address, tag.clone(), resolved.as_ref()),
             Self::Supplied(manager) => {
                 return Ok(Some(Connection::Supplied { manager: manager.clone(), run_id: None }));
             }

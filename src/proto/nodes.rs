@@ -12,8 +12,7 @@ use super::{
 };
 use crate::error::NodeError;
 
-/// One incarnation of a server: the life of its process, or the time for which it serves in place
-/// of another.
+/// One incarnation of a server: the life of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Incarnation {
     /// A digest of the run id; 0 if the server reports none.
@@ -21,8 +20,15 @@ pub(crate) struct Incarnation {
     /// The server started between these two times.
     pub(crate) earliest_start: Time,
     pub(crate) latest_start: Time,
-    /// Whether the server has taken over from another. This only affects which error is reported.
-    pub(crate) is_successor: bool,
+}
+
+/// When the replies of a primary that has taken over from another begin to count (R14).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Takeover {
+    /// A command sent from then on can prolong a valid vote.
+    pub(crate) renews_from: Time,
+    /// A command sent from then on counts in full. This time moves up if the term opens early.
+    pub(crate) opens: Time,
 }
 
 /// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines
@@ -63,6 +69,8 @@ pub(crate) struct SessionInfo {
     pub(crate) clock: NodeClock,
     /// Whether the node pushes to this client. If not, the client polls.
     pub(crate) pushes: bool,
+    /// If set, this takes the place of the incarnation's grace.
+    pub(crate) takeover: Option<Takeover>,
 }
 
 impl SessionInfo {
@@ -139,13 +147,15 @@ impl Nodes {
         };
         self.deployed = self.deployed.filter(is_oldest);
         for index in self.indices() {
-            let Ok(SessionInfo { incarnation, .. }) = self.status[index].link else { continue };
+            let Ok(SessionInfo { incarnation, takeover, .. }) = self.status[index].link else {
+                continue;
+            };
             let is_exempt =
                 timing.restart_grace.is_zero() || self.is_newly_deployed(index, incarnation);
-            self.grace_ends[index] = if is_exempt {
-                Time::ORIGIN
-            } else {
-                incarnation.latest_start.plus(timing.grace())
+            self.grace_ends[index] = match takeover {
+                Some(takeover) => takeover.opens,
+                None if is_exempt => Time::ORIGIN,
+                None => incarnation.latest_start.plus(timing.grace()),
             };
         }
     }
@@ -212,6 +222,12 @@ impl Nodes {
         self.grace_ends[index]
     }
 
+    /// From when a connected node can prolong a valid vote.
+    pub(crate) fn renews_from(&self, index: NodeIndex) -> Time {
+        let takeover = self.link(index).ok().and_then(|link| link.takeover);
+        takeover.map_or(Time::ORIGIN, |takeover| takeover.renews_from.min(takeover.opens))
+    }
+
     /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many
     /// are down.
     pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
@@ -246,7 +262,7 @@ impl Nodes {
     /// The error for a connected node that is in its grace.
     pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
         let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
-        Some(match self.link(index).ok()?.incarnation.is_successor {
+        Some(match self.link(index).ok()?.takeover.is_some() {
             true => NodeError::Failover { left },
             false => NodeError::RestartGrace { left },
         })
@@ -316,15 +332,10 @@ mod tests {
 
     /// A node whose incarnation `id` started at `start`, reached at 100 s.
     fn up(id: u64, start: u64) -> Status {
-        let incarnation = Incarnation {
-            id,
-            earliest_start: at(start),
-            latest_start: at(start),
-            is_successor: false,
-        };
+        let incarnation = Incarnation { id, earliest_start: at(start), latest_start: at(start) };
         let clock = NodeClock { micros: 0, at: Time::ORIGIN };
         Status {
-            link: Ok(SessionInfo { epoch: id, incarnation, clock, pushes: true }),
+            link: Ok(SessionInfo { epoch: id, incarnation, clock, pushes: true, takeover: None }),
             attempt: Some(at(100)),
             resumes: None,
         }

@@ -13,8 +13,11 @@ const SUFFIXES: [&str; 3] = [":redlock-fifo:queue", ":redlock-fifo:waiters", ":r
 /// Follows the name in the first key of a semaphore, so that a lock of the same name is unrelated.
 pub(crate) const SEMAPHORE: &str = ":redlock-fifo:permits";
 
-/// Follows the prefix in the key of a replicated server's term record.
-const TERM: &str = ":redlock-fifo:term";
+/// Occurs in every key that the crate derives, and therefore in no name.
+const RESERVED: &str = ":redlock-fifo:";
+
+/// Follows the prefix in the keys of a replicated server's term record.
+pub(crate) const TERM: &str = ":redlock-fifo:term";
 
 /// A valid name and its four keys. The keys share one allocation, because every request builds its
 /// own set.
@@ -68,8 +71,8 @@ impl Resource {
             }
             None => ("{", "}"),
         };
-        if SUFFIXES.iter().chain([&SEMAPHORE, &TERM]).any(|suffix| keys.ends_with(suffix)) {
-            return refuse("the name ends in a reserved suffix, such as `:redlock-fifo:queue`");
+        if keys.contains(RESERVED) {
+            return refuse("the name contains `:redlock-fifo:`, which is reserved");
         }
         keys.push_str(kind);
         let (name, length) = ((prefix.len(), length), keys.len());
@@ -100,9 +103,9 @@ impl Resource {
     }
 }
 
-/// The key of a replicated server's term record.
-pub(crate) fn term_key(prefix: &str) -> String {
-    format!("{prefix}{TERM}")
+/// The keys of a replicated server's term record; see `term.lua`.
+pub(crate) fn term_keys(prefix: &str) -> [String; 5] {
+    ["", ":ends", ":serials", ":stamps", ":awaited"].map(|set| format!("{prefix}{TERM}{set}"))
 }
 
 /// A key's Redis Cluster hash tag: the text between the first `{` and the next `}`, unless it is

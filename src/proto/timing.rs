@@ -203,14 +203,6 @@ impl Timing {
         duration.saturating_add(self.drift(duration))
     }
 
-    /// The shortest lease period whose drift allowance is `allowance`.
-    pub(crate) fn with_drift(&self, allowance: Duration) -> Duration {
-        scaled(
-            allowance.saturating_sub(GRANULARITY),
-            1.0 / self.clock_drift_factor.max(f64::EPSILON),
-        )
-    }
-
     fn drift(&self, duration: Duration) -> Duration {
         scaled(duration, self.clock_drift_factor).saturating_add(GRANULARITY)
     }

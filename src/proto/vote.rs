@@ -62,6 +62,9 @@ pub(crate) struct Sent {
     /// The connection that carried the command, and the end of that server's grace.
     pub(crate) epoch: u64,
     pub(crate) grace_end: Time,
+    /// Whether the server is a successor, and whether it could prolong a valid vote then (R14).
+    pub(crate) is_to_successor: bool,
+    pub(crate) renews: bool,
     /// When the command's deadline has surely passed on the node's clock.
     pub(crate) ends: Time,
     /// The vote's `expires` before this command.
@@ -94,6 +97,11 @@ pub(crate) struct Vote {
     /// The send time of the last command that returned a vote or a ticket. The request's view of
     /// this node's queue is at least that recent.
     pub(crate) known_as_of: Time,
+    /// Whether the last reply "voted" gave the vote validity.
+    pub(crate) has_counted: bool,
+    /// The latest connection on which the node has backed all that the request relies on. At first,
+    /// that is the connection of the first command.
+    backed_on: Option<u64>,
     /// The highest expiry that a push may repeat.
     last_near_expiry: u64,
     /// Why the last call failed.
@@ -120,6 +128,21 @@ impl Vote {
 
     pub(crate) fn is_open(&self) -> bool {
         matches!(self.call, Call::Open | Call::Pushed)
+    }
+
+    /// Whether the server of the connection `epoch` has everything that the request had on this
+    /// node: its place, and its vote for as long as that is valid (R14).
+    pub(crate) fn is_reclaimed(&self, epoch: u64, now: Time) -> bool {
+        let has_nothing = self.validity(now).is_none() && !self.is_open() && self.expires <= now;
+        self.backed_on == Some(epoch) || has_nothing
+    }
+
+    /// Whether the vote is valid although a restarted server has forgotten it. A successor's denial
+    /// is no such case, because the holder is expected to restore its vote there.
+    pub(crate) fn is_forgotten(&self, now: Time) -> bool {
+        self.is_denied()
+            && self.validity(now).is_some()
+            && self.last.is_some_and(|last| !last.is_to_successor)
     }
 
     /// The earliest time for the next command; `None` while a call is open (R1).
@@ -208,6 +231,7 @@ impl Vote {
             _ => {}
         }
         (self.last, self.call, self.is_prompted) = (Some(sent), Call::Open, false);
+        self.backed_on.get_or_insert(sent.epoch);
         self.expires = self.expires.max(expires);
         self.pace = self.pace.max(sent.at).plus(PAUSE);
     }
@@ -244,6 +268,9 @@ impl Vote {
         // ends at once.
         if let Some(validity) = &mut self.validity {
             validity.until = validity.until.min(last.grace_end);
+        }
+        if self.validity(now).is_none() {
+            self.backed_on = Some(last.epoch);
         }
     }
 
@@ -314,16 +341,18 @@ impl Vote {
             _ => now,
         };
         (self.standing, self.known_as_of) = (Standing::Voted { counter, since, ttl }, last.at);
+        let (until, old) = (last.at.plus(timing.validity(ttl)), self.validity(now));
+        if old.is_none_or(|old| old.until <= until) {
+            self.backed_on = Some(last.epoch);
+        }
         // A vote is valid if it continues a valid one, or if it was requested after the grace (R6).
-        let until = last.at.plus(timing.validity(ttl));
-        self.validity = match self.validity(now) {
+        self.has_counted = if old.is_some() { last.renews } else { last.at >= last.grace_end };
+        self.validity = match old {
+            _ if !self.has_counted => old,
             Some(Validity { until: old, first, seen }) => {
                 Some(Validity { until: until.max(old), first, seen: seen.max(counter) })
             }
-            None if last.at >= last.grace_end => {
-                Some(Validity { until, first: counter, seen: counter })
-            }
-            None => None,
+            None => Some(Validity { until, first: counter, seen: counter }),
         };
     }
 }

@@ -5,7 +5,7 @@
 -- ARGV    the deadline, and then these for each command:
 --           name    one of COMMANDS
 --           id      the request's holder id
---           number  the ticket, or '' before the request has one
+--           ticket  the ticket, or '' before the request has one
 --           floor   the counter is raised to this: the higher of the ticket and the token (R8)
 --           hint    in microseconds; the counter's minimum after a ticket or a vote (R8)
 --           ttl     in ms; the duration of the vote

@@ -33,7 +33,7 @@ local MINUTE = 60000
 local REVOKED = 'revoked:'
 
 -- A whole number as text. Lua's own conversion keeps only 14 digits, and a counter has 16.
-local function digits(ticket) return string.format('%.0f', ticket) end
+local function digits(number) return string.format('%.0f', number) end
 
 -- Reads the state of the four keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages
 -- their votes.

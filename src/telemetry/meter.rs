@@ -19,6 +19,7 @@ pub(super) const LOST: &str = "redlock_fifo_leases_lost_total";
 pub(super) const SPLIT_VOTES: &str = "redlock_fifo_split_votes_total";
 pub(super) const UNPOLLED: &str = "redlock_fifo_unpolled_grants_total";
 pub(super) const FAILOVERS: &str = "redlock_fifo_failovers_total";
+pub(super) const RECOVERIES: &str = "redlock_fifo_recoveries_total";
 pub(super) const REFUSALS: &str = "redlock_fifo_refusals_total";
 pub(super) const NODE_ERRORS: &str = "redlock_fifo_node_errors_total";
 
@@ -83,6 +84,7 @@ pub(crate) fn describe() {
         describe_counter!(SPLIT_VOTES, Unit::Count, "Times a waiter gave its votes back.");
         describe_counter!(UNPOLLED, Unit::Count, "Turns missed because a future was not polled.");
         describe_counter!(FAILOVERS, Unit::Count, "Failovers of the node, counted by each client.");
+        describe_counter!(RECOVERIES, Unit::Count, "Pauses after a failover that have ended.");
         describe_counter!(REFUSALS, Unit::Count, "Requests that failed.");
         describe_counter!(NODE_ERRORS, Unit::Count, "Failed calls to the node.");
     }

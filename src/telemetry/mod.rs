@@ -20,6 +20,7 @@ use tracing::{Instrument, Span, debug, debug_span, error, field::Empty, info, wa
 use self::meter::{MODES, Meter};
 use crate::{
     error::{Error, ErrorKind, LeaseLost, NodeError, WrongServer},
+    health::Recovery,
     proto::{
         event::{EventKind, Subject},
         id::Kind,
@@ -366,6 +367,9 @@ fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
 pub(crate) fn node_known(node: &str) {
     Meter::Node(node).change(meter::NODES_UP, 0);
     Meter::Node(node).count(meter::FAILOVERS, 0, None);
+    for pause in ["short", "full"] {
+        Meter::Node(node).count(meter::RECOVERIES, 0, Some(("pause", pause)));
+    }
     for kind in
         "down timed_out broken refused not_a_lock garbled late failover wrong_server".split(' ')
     {
@@ -406,12 +410,20 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
     }
 }
 
-/// A node has a new primary, whose votes count after `left`.
-pub(crate) fn failover(node: &str, left: Duration) {
+/// A node has a new primary, whose votes count after `left` at the latest. `objection` says why this
+/// client does not check in.
+pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objection: Option<&str>) {
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
-    let help = "the node grants no locks until the old primary's leases have expired; lower restart_grace to shorten the \
-                pause";
-    warn!(target: TARGET, node, resumes_in_ms = millis(left), help, "failover");
+    let help = "the node grants no locks until all clients have checked in with the new primary, or until the old \
+                primary's leases have expired";
+    warn!(target: TARGET, node, resumes_in_ms = millis(left), %recovery, objection, help, "failover");
+}
+
+/// The pause after a failover has ended, `paused` after this client reached the new primary.
+pub(crate) fn recovered(node: &str, paused: Duration, recovery: &Recovery) {
+    let pause = if *recovery == Recovery::Early { "short" } else { "full" };
+    Meter::Node(node).count(meter::RECOVERIES, 1, Some(("pause", pause)));
+    info!(target: TARGET, node, paused_ms = millis(paused), %recovery, "locks resume");
 }
 
 /// A server does not report whether it has replicas.

@@ -28,7 +28,7 @@ use self::{
 };
 use crate::{
     node::{Transport, codec},
-    proto::resource::{self, Resource, SEMAPHORE, term_key},
+    proto::resource::{self, Resource, SEMAPHORE, TERM},
 };
 
 /// A set of servers in this process, which several clients can share.
@@ -357,7 +357,7 @@ fn untagged(key: &str) -> &str {
 /// The first keys of the locks and semaphores that have a holder or a queue, in order.
 fn locks_in_use(store: &Store, now: i64) -> Vec<String> {
     let in_use = |key| match resource::owner_of(untagged(key)) {
-        _ if key.ends_with(&term_key("")) => None,
+        _ if key.contains(TERM) => None,
         // A semaphore's totals outlive its votes, and so does every counter.
         (owner, 0) if !owner.ends_with(SEMAPHORE) => Some(owner),
         (owner, 1) => Some(owner),

@@ -22,6 +22,8 @@ pub(crate) struct ReplicationState {
     pub(crate) lag: Duration,
     /// The replicas that this server lists, each with the offset that it has acknowledged.
     pub(crate) replicas: BTreeMap<ServerId, u64>,
+    /// How often a replica has attached.
+    pub(super) syncs: u64,
     id: u128,
     offset: u64,
     /// The id of the previous stream, and the offset at which it ended.
@@ -46,6 +48,7 @@ impl ReplicationState {
             primary: None,
             lag: Duration::ZERO,
             replicas: BTreeMap::new(),
+            syncs: 0,
             id: Rng.uuid().as_u128(),
             offset: 0,
             former: None,
@@ -92,6 +95,7 @@ impl Fleet {
         own.has_backlog = true;
         own.replicas.clear();
         its.replicas.insert(replica, its.offset);
+        its.syncs += 1;
     }
 
     /// `REPLICAOF NO ONE`. The writes that are still on their way are lost.
@@ -107,6 +111,18 @@ impl Fleet {
         let incoming = self.servers[replica].replication.incoming.iter_mut();
         incoming.for_each(|write| write.arrives = Duration::ZERO);
         self.replicate();
+    }
+
+    /// `WAIT`, except that it does not wait: the replicas acknowledge what they have. Returns how
+    /// many have everything.
+    pub(super) fn prompt_replicas(&mut self, primary: ServerId) -> usize {
+        let replicas = self.servers.iter_mut().map(|server| &mut server.replication);
+        replicas
+            .filter(|it| it.primary == Some(primary))
+            .for_each(|it| it.next_acknowledgement = Duration::ZERO);
+        self.replicate();
+        let own = &self.servers[primary].replication;
+        own.replicas.values().filter(|offset| **offset >= own.offset).count()
     }
 
     pub(super) fn detach(&mut self, replica: ServerId) {

@@ -166,6 +166,7 @@ impl Fleet {
             (ServerMode::Sentinel, _) => Err("ERR unknown command".to_owned()),
             (ServerMode::Cluster, ["CLUSTER", "SLOTS"]) => Ok(self.cluster_slots(index)),
             (_, ["TIME"]) => Ok(lua::time(server.micros(now))),
+            (_, ["WAIT", _, _]) => Ok(count(self.prompt_replicas(index))),
             (_, ["SCRIPT", "LOAD", code]) => server.load(code),
             (_, ["SCRIPT", "FLUSH"]) => {
                 server.scripts.clear();
@@ -275,6 +276,7 @@ impl Server {
                 )
             }
             "replication" => self.replication.info(),
+            "stats" => format!("sync_full:{}\r\nsync_partial_ok:0\r\n", self.replication.syncs),
             _ => String::new(),
         }
     }

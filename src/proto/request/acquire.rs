@@ -121,8 +121,7 @@ impl Request {
         }
     }
 
-    /// Makes the request the holder if its turn has come, and returns the fencing token. Without
-    /// `hold`, no guard gets the lease yet, and it is renewed until then.
+    /// Takes a fresh grant, if there is one. Without `hold`, the lease is renewed until a guard gets it.
     fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
         let token = self.fresh_grant(cx)?;
         let (now, ttl) = (cx.now, self.ttl);

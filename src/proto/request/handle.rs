@@ -105,7 +105,7 @@ impl Request {
 
     /// Handles a node's reply that the holder has no vote there (R7).
     fn on_denial(&mut self, was_deleted: bool, cx: Cx<'_>) {
-        let forgotten = self.count(|vote| vote.is_denied() && vote.validity(cx.now).is_some());
+        let forgotten = self.count(|vote| vote.is_forgotten(cx.now));
         if self.valid_until(cx.now).is_none() || forgotten >= self.quorum().size() {
             self.lose(LeaseLost::QuorumLost, cx);
         } else if was_deleted {

@@ -140,5 +140,5 @@ impl LeaseState {
 /// The round in which a node last confirmed a valid vote with a long enough ttl.
 fn confirmed_in(vote: &Vote, lease: &LeaseState, cx: Cx<'_>) -> Option<u32> {
     let is_whole = matches!(vote.standing, Standing::Voted { ttl, .. } if ttl >= lease.wanted(cx));
-    (is_whole && vote.validity(cx.now).is_some()).then_some(vote.replied_round)
+    (is_whole && vote.has_counted && vote.validity(cx.now).is_some()).then_some(vote.replied_round)
 }

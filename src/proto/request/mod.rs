@@ -319,6 +319,16 @@ impl Request {
         self.votes[node].validity(now).is_some()
     }
 
+    /// Until when the request counts any vote.
+    pub(crate) fn counts_until(&self, now: Time) -> Option<Time> {
+        self.valid(now).map(|validity| validity.until).max()
+    }
+
+    /// See [`Vote::is_reclaimed`].
+    pub(crate) fn is_reclaimed(&self, node: NodeIndex, epoch: u64, now: Time) -> bool {
+        self.votes[node].is_reclaimed(epoch, now)
+    }
+
     /// Whether at most a bare quorum is known to have the lease, so that one more fault could end
     /// it.
     pub(crate) fn is_on_bare_quorum(&self, cx: Cx<'_>) -> bool {

@@ -68,8 +68,22 @@ impl Request {
             vote.failure = None;
         }
         let (round, epoch, expires_before) = (self.round, link.epoch, vote.expires);
+        let (is_to_successor, renews) = (link.takeover.is_some(), now >= nodes.renews_from(node));
         vote.send(
-            Sent { op, at: now, ttl, place, expiry, round, epoch, grace_end, ends, expires_before },
+            Sent {
+                op,
+                at: now,
+                ttl,
+                place,
+                expiry,
+                round,
+                epoch,
+                grace_end,
+                is_to_successor,
+                renews,
+                ends,
+                expires_before,
+            },
             expires,
         );
         let (resource, id, ticket) = (self.resource.clone(), self.id.clone(), self.ticket);
@@ -247,7 +261,11 @@ impl Request {
     }
 }
 
-/// When to query a node again if its vote is not valid, which is at the end of its grace (R6).
+/// When to query a node again because its last reply did not count (R6, R14).
 fn when_counted(vote: &Vote, node: NodeIndex, cx: Cx<'_>) -> Time {
-    if vote.validity(cx.now).is_some() { Time::NEVER } else { cx.nodes.grace_end(node) }
+    match vote.validity(cx.now) {
+        Some(_) if vote.has_counted => Time::NEVER,
+        Some(_) => cx.nodes.renews_from(node),
+        None => cx.nodes.grace_end(node),
+    }
 }

@@ -100,13 +100,9 @@ impl Server {
     /// The result of a handshake.
     pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> SessionInfo {
         let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
-        let incarnation = Incarnation {
-            id: self.restarts + 1,
-            earliest_start: start,
-            latest_start: start,
-            is_successor: false,
-        };
-        SessionInfo { epoch, incarnation, clock: self.clock(now), pushes: true }
+        let incarnation =
+            Incarnation { id: self.restarts + 1, earliest_start: start, latest_start: start };
+        SessionInfo { epoch, incarnation, clock: self.clock(now), pushes: true, takeover: None }
     }
 
     /// Restarts without its last change if it keeps a backup, or else with no data.

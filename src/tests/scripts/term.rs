@@ -1,236 +1,241 @@
-//! `term.lua` against its header. A real server and a memory node's store run each call, and must agree on the answer
-//! and on the term record.
-
-use std::time::Duration;
+//! `term.lua` against its header. A real server and a memory node's store run each call, and must
+//! agree on the reply and on the keys. The simulation shows that the rules are safe.
 
 use redis::{Value, from_redis_value};
 
 use super::subject::{MINUTE, Subject};
 use crate::{
+    Recovery,
     error::NodeError,
-    node::{
-        codec::{self, Invocation, TermRecord, TermUpdate},
-        info::{Replica, Replication},
-    },
+    node::codec::{self, Invocation, MemberEntry, TermRecord},
+    proto::resource::term_keys,
     testing::store::Store,
     tests::invoke,
 };
 
-const KEY: &str = "record";
-
 /// Minutes, so that a slow machine changes nothing.
-const TAKEOVER_DELAY: u64 = 8 * MINUTE;
-const UPTIME: u64 = 20 * MINUTE;
+const LEASE: u64 = 3 * MINUTE;
+const DELAY: u64 = 8 * MINUTE;
+const GRACE: u64 = 30 * MINUTE;
+const LIFE: u64 = GRACE + LEASE;
 
-const JOIN: TermUpdate = TermUpdate::Join {
-    delay: Duration::from_millis(TAKEOVER_DELAY),
-    uptime: Duration::from_millis(UPTIME),
-};
-
-const BEAT: TermUpdate = TermUpdate::Refresh { confirmed: 0 };
-
-fn vouch(served: u64) -> TermUpdate {
-    TermUpdate::Vouch { served: Duration::from_millis(served) }
+/// A join on the server `run`, whose stream of writes is `replid`. A new term is named after both.
+fn join(run: &str, replid: &str) -> Invocation {
+    let server = Invocation::term("", "join").with("run", run).with("replid", replid);
+    let times = server.with("delay", DELAY).with("grace", GRACE).with("uptime", 2 * GRACE);
+    times.with("term", format!("{run}{replid}")).with("unlisted", 0).with("member", "")
 }
 
-/// A primary that has never been a replica.
-fn original(id: &str, replicas: usize) -> Replication {
-    let replicas = vec![Replica { host: "h".to_owned(), port: 1, offset: 0 }; replicas];
-    Replication { is_primary: true, id: id.to_owned(), replicas, ..Replication::default() }
-}
-
-fn promoted(id: &str, replicas: usize) -> Replication {
-    Replication { former_id: Some("former".to_owned()), ..original(id, replicas) }
-}
-
-/// The predecessor's run id and replication id.
-fn previous(record: &TermRecord) -> Option<(&str, &str)> {
-    record.previous.as_ref().map(|it| (&*it.run_id, &*it.id))
-}
-
-/// The data that the primaries of a group pass on to each other.
+/// The keys that the primaries of a group pass on to each other.
 struct Group {
     real: Subject,
     fake: Store,
+    /// The last reply.
+    record: TermRecord,
 }
 
 impl Group {
-    fn new() -> Self {
-        Self { real: Subject::new(), fake: Store::default() }
+    /// A group whose first term is `a1`, with these members.
+    fn with(members: &[&str]) -> Self {
+        let (mut real, mut fake) = (Subject::new(), Store::default());
+        let record = run(&mut real, &mut fake, &join("a", "1")).expect("a term");
+        let mut group = Self { real, fake, record };
+        for member in members {
+            group.register(member);
+        }
+        group
     }
 
     /// `None` if the term is over.
-    fn update(
-        &mut self,
-        update: TermUpdate,
-        run_id: &str,
-        replication: &Replication,
-    ) -> Option<TermRecord> {
-        let replicas = replication.replicas.len();
-        let invocation = Invocation::term(KEY, update, run_id, replication, replicas);
-        let (now, answers) = self.real.call(&invocation);
-        let (reply, _) = invoke(&invocation, &mut self.fake, now * 1000, |_| 0);
-        assert_eq!(codec::envelope(reply.clone()), Some((now, answers)));
-        assert_eq!(self.stored().as_deref(), self.fake.get(now as i64, KEY).expect("a string"));
-        codec::record(reply).expect("an answer")
+    fn run(&mut self, call: Invocation) -> Option<TermRecord> {
+        run(&mut self.real, &mut self.fake, &call).inspect(|record| self.record = record.clone())
     }
 
-    fn join(&mut self, run_id: &str, replication: &Replication) -> TermRecord {
-        self.update(JOIN, run_id, replication).expect("a join never finds its term over")
+    /// A refresh of `member`, just after a look-up.
+    fn refresh(&self, member: &str) -> Invocation {
+        let call = Invocation::term("", "refresh").with("term", &self.record.id);
+        let times = call.with("confirmed", self.record.now).with("lease", LEASE).with("life", LIFE);
+        times.with("member", format!("id:{member}")).with("stamp", 7).with("links", "1/1/0")
     }
 
-    fn stored(&mut self) -> Option<String> {
-        from_redis_value(self.real.redis(&["GET", KEY]).expect("a string")).expect("text")
+    fn entry(&mut self, call: Invocation) -> MemberEntry {
+        self.run(call).expect("its term").entry
     }
 
-    /// Makes the times in the term record older. No other word of it has thirteen digits.
+    fn register(&mut self, member: &str) -> MemberEntry {
+        self.entry(self.refresh(member).with("register", 1))
+    }
+
+    fn check_in(&mut self, member: &str, top: u64) -> Recovery {
+        let call =
+            self.refresh(member).with("register", 1).with("check_in", format!("id:{member}"));
+        self.run(call.with("top", top)).expect("its term").recovery
+    }
+
+    fn promote(&mut self) -> TermRecord {
+        self.run(join("b", "2").with("former", "1").with("member", "id:x")).expect("a term")
+    }
+
+    /// Makes all stored times older. Nothing else has thirteen digits.
     fn later(&mut self, millis: u64) {
         let older = |word: &str| match word.parse::<u64>() {
             Ok(time) if word.len() == 13 => (time - millis).to_string(),
             _ => word.to_owned(),
         };
-        let words: Vec<_> = self.stored().expect("a term record").split(' ').map(older).collect();
-        let set = ["SET", KEY, &words.join(" ")];
-        self.real.redis(&set).expect("written");
-        self.fake.command(0, &set).expect("written");
-    }
-}
-
-#[test]
-fn the_first_term_of_an_original_primary_runs_since_its_start() {
-    let mut group = Group::new();
-    let first = group.join("a", &original("1", 1));
-    assert_eq!((first.begins, first.since), (0, first.now - UPTIME));
-    assert_eq!((first.replicas, previous(&first)), (1, None));
-    for update in [JOIN, BEAT, vouch(MINUTE)] {
-        let again = group.update(update, "a", &original("1", 1)).expect("its term");
-        assert_eq!(TermRecord { now: first.now, ..again }, first, "{update:?}");
-    }
-    assert_eq!(group.real.redis(&["PTTL", KEY]), Ok(Value::Int(-1)));
-}
-
-#[test]
-fn s9_a_term_keeps_the_latest_look_up_that_is_not_in_the_future_and_inherits_none() {
-    let mut group = Group::new();
-    let now = group.join("a", &original("1", 1)).now;
-    for (confirmed, kept) in [(now - 5, now - 5), (now - 9, now - 5), (now + UPTIME, now - 5)] {
-        let refresh = TermUpdate::Refresh { confirmed };
-        assert_eq!(
-            group.update(refresh, "a", &original("1", 1)).expect("its term").confirmed,
-            kept
-        );
-    }
-    assert_eq!(group.join("b", &promoted("2", 0)).confirmed, 0);
-}
-
-#[test]
-fn s1_a_promoted_server_waits_even_if_no_term_record_has_reached_it() {
-    let term = Group::new().join("b", &promoted("2", 0));
-    assert_eq!((term.begins, term.since), (term.now + TAKEOVER_DELAY, term.now + TAKEOVER_DELAY));
-    assert_eq!(previous(&term), None);
-}
-
-#[test]
-fn s1_another_run_begins_a_term_at_its_first_join() {
-    for successor in [promoted("2", 0), original("2", 0), original("1", 0)] {
-        let mut group = Group::new();
-        group.join("a", &original("1", 1));
-        let last = group.update(BEAT, "a", &original("1", 1)).expect("its term");
-        group.later(3 * MINUTE);
-        let term = group.join("b", &successor);
-        assert_eq!(
-            (term.begins, term.since),
-            (term.now + TAKEOVER_DELAY, term.now + TAKEOVER_DELAY)
-        );
-        assert_eq!(previous(&term), Some(("a", "1")));
-        let gap = term.previous.as_ref().expect("a predecessor").gap;
-        assert_eq!(gap, Duration::from_millis(term.now - last.now + 3 * MINUTE));
-
-        group.later(MINUTE);
-        let again = group.join("b", &successor);
-        assert_eq!((again.begins, again.previous), (term.begins - MINUTE, term.previous));
-    }
-}
-
-#[test]
-fn s1_only_a_join_begins_a_term() {
-    let mut group = Group::new();
-    for update in [BEAT, vouch(MINUTE)] {
-        assert_eq!(group.update(update, "a", &original("1", 1)), None);
-        assert_eq!(group.stored(), None);
-    }
-    group.join("b", &promoted("2", 1));
-    let stored = group.stored();
-    for update in [BEAT, vouch(MINUTE)] {
-        for (run_id, id) in [("a", "1"), ("a", "2"), ("b", "1")] {
-            assert_eq!(group.update(update, run_id, &promoted(id, 1)), None, "{run_id} {id}");
-            assert_eq!(group.stored(), stored);
+        let [record, ends, ..] = term_keys("");
+        let words: Vec<_> = self
+            .fake
+            .get(0, &record)
+            .expect("text")
+            .expect("a record")
+            .split(' ')
+            .map(older)
+            .collect();
+        let mut writes = vec![["SET".to_owned(), record, words.join(" ")].to_vec()];
+        for (end, member) in self.fake.members(0, &ends).expect("a set") {
+            writes.push(vec![
+                "ZADD".into(),
+                ends.clone(),
+                older(&end.to_string()),
+                member.to_string(),
+            ]);
+        }
+        for write in writes {
+            let words = Vec::from_iter(write.iter().map(String::as_str));
+            self.real.redis(&words).expect("written");
+            self.fake.command(0, &words).expect("written");
         }
     }
 }
 
-#[test]
-fn s1_a_new_replication_id_begins_a_term_only_after_a_promotion() {
-    let mut group = Group::new();
-    let first = group.join("a", &original("1", 0));
-    let attached = group.join("a", &original("2", 1));
-    assert_eq!((attached.begins, attached.since, previous(&attached)), (0, first.since, None));
-    assert!(group.update(BEAT, "a", &original("2", 1)).is_some());
-
-    let back = group.join("a", &promoted("3", 1));
-    assert_eq!((back.begins, previous(&back)), (back.now + TAKEOVER_DELAY, Some(("a", "2"))));
-}
-
-#[test]
-fn testimony_begins_a_term_at_once_but_changes_none_that_has_begun() {
-    let (mut group, successor) = (Group::new(), promoted("2", 1));
-    group.join("a", &original("1", 1));
-    group.join("b", &successor);
-    let term = group.update(vouch(MINUTE), "b", &successor).expect("its term");
-    assert_eq!((term.begins, term.since), (term.now, term.now - MINUTE));
-    let again = group.update(vouch(2 * MINUTE), "b", &successor).expect("its term");
-    assert_eq!((again.begins, again.since), (term.begins, term.since));
-}
-
-#[test]
-fn s1_testimony_never_shortens_what_the_predecessor_had_to_wait() {
-    let mut group = Group::new();
-    let first = group.join("a", &original("1", 1));
-    group.join("b", &promoted("2", 1));
-    let second = group.update(vouch(2 * UPTIME), "b", &promoted("2", 1)).expect("its term");
-    assert_eq!(second.since, first.since);
-
-    let waiting = group.join("c", &promoted("3", 1));
-    group.later(MINUTE);
-    group.join("d", &promoted("4", 1));
-    let last = group.update(vouch(MINUTE), "d", &promoted("4", 1)).expect("its term");
-    assert_eq!((last.begins, last.since), (waiting.begins - MINUTE, waiting.since - MINUTE));
-}
-
-#[test]
-fn s1_a_missing_replica_is_expected_for_an_hour_even_by_a_successor() {
-    let mut group = Group::new();
-    assert_eq!(group.join("a", &original("1", 1)).replicas, 1);
-    for (minutes, attached, expected) in [(0, 2, 2), (50, 2, 2), (50, 1, 2)] {
-        group.later(minutes * MINUTE);
-        let term = group.update(BEAT, "a", &original("1", attached)).expect("its term");
-        assert_eq!(term.replicas, expected);
+fn run(real: &mut Subject, fake: &mut Store, call: &Invocation) -> Option<TermRecord> {
+    let (now, replies) = real.call(call);
+    let (reply, _) = invoke(call, fake, now * 1000, |_| 0);
+    assert_eq!(codec::envelope(reply.clone()), Some((now, replies)));
+    let [record, sets @ ..] = term_keys("");
+    let stored: Option<String> =
+        from_redis_value(real.redis(&["GET", &record]).expect("text")).expect("text");
+    assert_eq!(stored.as_deref(), fake.get(0, &record).expect("text"));
+    for set in sets {
+        let words = ["ZRANGE", &set, "0", "-1", "WITHSCORES"];
+        assert_eq!(real.redis(&words).ok(), fake.command(0, &words).ok());
     }
-    assert_eq!(group.join("b", &promoted("2", 0)).replicas, 2);
-    group.later(11 * MINUTE);
-    assert_eq!(group.update(BEAT, "b", &promoted("2", 1)).expect("its term").replicas, 1);
+    codec::record(reply).expect("a reply")
+}
+
+fn awaiting(names: &[&str]) -> Recovery {
+    Recovery::Awaiting(names.iter().map(ToString::to_string).collect())
+}
+
+#[test]
+fn s9_another_run_a_promotion_or_another_epoch_begins_a_term_and_a_first_replica_does_not() {
+    for (call, is_new) in [
+        (join("a", "1"), false),
+        (join("a", "2"), false),
+        (join("b", "1"), true),
+        (join("a", "2").with("former", "9"), true),
+        (join("a", "1").with("epoch", 1), true),
+    ] {
+        let record = Group::with(&[]).run(call.clone()).expect("a term");
+        assert_eq!(record.begins, if is_new { record.now + DELAY } else { 0 }, "{call:?}");
+    }
+}
+
+#[test]
+fn s9_a_promoted_server_waits_even_if_no_term_record_has_reached_it() {
+    let record =
+        run(&mut Subject::new(), &mut Store::default(), &join("b", "2").with("former", "1"));
+    assert!(
+        record.is_some_and(
+            |it| it.begins == it.now + DELAY && it.recovery == Recovery::UnknownClients
+        )
+    );
+}
+
+#[test]
+fn s9_a_term_keeps_the_latest_look_up_that_is_not_in_the_future_and_inherits_none() {
+    let mut group = Group::with(&[]);
+    let now = group.record.now;
+    for (confirmed, kept) in [(now - 5, now - 5), (now - 9, now - 5), (now + GRACE, now - 5)] {
+        let record = group.run(group.refresh("x").with("confirmed", confirmed));
+        assert_eq!(record.expect("its term").confirmed, kept);
+    }
+    let stale = group.refresh("x");
+    assert_eq!(group.promote().confirmed, 0);
+    assert_eq!(group.run(stale), None);
+}
+
+#[test]
+fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
+    let mut group = Group::with(&["x", "y"]);
+    group.later(LIFE + MINUTE);
+    assert_eq!(group.entry(group.refresh("y").with("confirmed", 0)), MemberEntry::Unknown);
+    assert_eq!(group.entry(group.refresh("x")), MemberEntry::Admitted);
+    assert_eq!(group.entry(group.refresh("y")), MemberEntry::Missing);
+}
+
+#[test]
+fn s9_a_newcomer_is_admitted_by_a_member_that_has_seen_it_or_as_the_oldest() {
+    let mut group = Group::with(&["x"]);
+    assert_eq!(["y", "z"].map(|it| group.register(it)), [MemberEntry::Registered; 2]);
+    assert_eq!(group.record.steady_links, "1/1/0");
+    group.run(group.refresh("z").with("links", "1/2/0"));
+    assert_eq!(group.record.steady_links, "");
+
+    group.run(group.refresh("x").with("seen", 2));
+    assert_eq!(
+        ["y", "z"].map(|it| group.register(it)),
+        [MemberEntry::Admitted, MemberEntry::Registered]
+    );
+    for member in ["id:x", "id:y"] {
+        group.run(Invocation::term("", "leave").with("term", "a1").with("member", member));
+    }
+    assert_eq!(group.register("z"), MemberEntry::Admitted);
+}
+
+#[test]
+fn s9_a_term_opens_early_when_all_have_checked_in_and_the_clock_is_above_their_tokens() {
+    let mut group = Group::with(&["x", "y"]);
+    let record = group.promote();
+    assert_eq!((record.inherited, record.stamp, record.recovery), (2, 7, awaiting(&["x", "y"])));
+    assert_eq!(group.check_in("x", 1), awaiting(&["y"]));
+    assert_eq!(group.check_in("y", 1), Recovery::Early);
+
+    let mut group = Group::with(&["x"]);
+    let now = group.promote().now;
+    assert_eq!(group.check_in("x", (now + MINUTE) * 1000), awaiting(&[]));
+}
+
+#[test]
+fn s9_a_term_does_not_open_early_without_a_complete_list_of_members() {
+    let mut group = Group::with(&["x"]);
+    group.run(Invocation::term("", "leave").with("term", "a1").with("member", "id:x"));
+    assert_eq!(group.promote().recovery, Recovery::NoClients);
+
+    // The predecessor is closed, has just got its first replica, or was copied by other means.
+    for (first, former) in [
+        (join("c", "1").with("former", "0"), "1"),
+        (join("a", "3").with("unlisted", LIFE), "3"),
+        (join("a", "1"), "0"),
+    ] {
+        let mut group = Group::with(&["x"]);
+        group.run(first);
+        group.register("x");
+        let record = group.run(join("b", "2").with("former", former)).expect("a term");
+        assert_eq!(record.recovery, Recovery::UnknownClients);
+    }
 }
 
 #[test]
 fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
-    let mut group = Group::new();
-    group.join("a", &original("1", 1));
+    let mut group = Group::with(&["x"]);
     group.real.server.command(&["CONFIG", "SET", "maxmemory", "1"]);
-    assert_eq!(previous(&group.join("b", &promoted("2", 1))), Some(("a", "1")));
+    group.promote();
+    assert_eq!(group.check_in("x", 1), Recovery::Early);
 
     group.real.server.command(&["CONFIG", "SET", "maxmemory", "0"]);
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
-    let (now, answers) = group.real.call(&Invocation::term(KEY, JOIN, "b", &promoted("2", 1), 1));
-    let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(answers).collect());
+    let (now, replies) = group.real.call(&join("b", "2"));
+    let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(replies).collect());
     assert_eq!(codec::record(reply), Err(NodeError::deposed()));
 }

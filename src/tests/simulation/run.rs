@@ -81,6 +81,7 @@ pub(super) fn in_virtual_time(seed: u64, play: impl Future<Output = History>) ->
 }
 
 /// A client as the run sees it.
+#[derive(Clone)]
 pub(super) struct Process {
     pub(super) redlock: FifoRedlock,
     pub(super) life: Life,

@@ -57,7 +57,7 @@ impl Checker<'_> {
         // A script must have full access to its keys, even if it does nothing.
         let script: String =
             cmd("SCRIPT").arg(&["LOAD", "return 0"]).query_async(&mut self.connection).await?;
-        let record = self.server.terms.iter().map(|(record, _)| record.clone());
+        let record = self.server.terms.iter().flat_map(|(keys, _)| keys.clone());
         for key in names.iter().chain(&example).flat_map(|name| of(self.nodes, name)).chain(record)
         {
             let key = format!("{}{key}", self.server.tag);

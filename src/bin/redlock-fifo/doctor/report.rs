@@ -21,9 +21,11 @@ pub(super) struct Facts {
     pub(super) version: String,
     pub(super) round_trip_ms: f64,
     pub(super) replicas: u64,
-    /// How long new locks pause once a replica has taken over from a crashed primary; `None`
-    /// without replicas.
+    /// How long new locks pause after a failover if a client does not check in; `None` without
+    /// replicas.
     pub(super) failover_pause_ms: Option<u128>,
+    /// Whether the last failover's pause ended early, and if not, why.
+    pub(super) last_failover: Option<String>,
 }
 
 #[derive(Serialize, PartialEq)]
@@ -121,8 +123,15 @@ impl Serialize for Report {
 
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Facts { node, address, version, round_trip_ms, replicas, failover_pause_ms } in
-            &self.servers
+        for Facts {
+            node,
+            address,
+            version,
+            round_trip_ms,
+            replicas,
+            failover_pause_ms,
+            last_failover,
+        } in &self.servers
         {
             let (version, replicas) = (plain(version), counted(*replicas, "replica"));
             writeln!(
@@ -132,8 +141,11 @@ impl Display for Report {
             if let Some(pause) = failover_pause_ms.map(|millis| millis.div_ceil(1000)) {
                 writeln!(
                     f,
-                    "  after a crash, new locks pause for the failover plus {pause} s (see restart_grace)"
+                    "  after a failover, new locks pause until all clients have checked in, at most {pause} s"
                 )?;
+            }
+            if let Some(recovery) = last_failover {
+                writeln!(f, "  last failover: {}", plain(recovery))?;
             }
         }
         for Finding { level, node, problem, advice, .. } in &self.findings {

@@ -125,6 +125,15 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
             "Attach a replica. A server that should stand alone needs a restart without its data.";
         report.warning("replication", problem, advice);
     }
+    if server.terms.is_some() && server.hides_links {
+        let problem =
+            "INFO stats lacks sync_full, so a new client waits until another one admits it";
+        report.note(
+            "replication",
+            problem,
+            "Shut clients down cleanly, so that none is awaited in vain.",
+        );
+    }
     if matches!(server.shards, 1 | 2) {
         let problem = "the cluster has too few shards for a majority, so a forced takeover can cause a second holder";
         let advice = "Stop a primary before you force a takeover, or use three shards.";
@@ -139,7 +148,7 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
             eviction(&format!("the replica {address}"), &mut replica, report).await;
         } else {
             let problem = format!("the replica {address} cannot be reached from here");
-            let advice = "This is usual for managed services. Planned failovers then pause locks like a crash.";
+            let advice = "This is usual for managed services. Its clock and its eviction policy were not checked.";
             report.note("replication", problem, advice);
         }
     }
@@ -154,10 +163,13 @@ impl Examined {
 
     /// Lists the server, with the pause that a failover causes for clients with this `setup`.
     pub(super) fn describe(&self, setup: &ClientSettings, report: &mut Report) {
-        let ProbedServer { address, replicas, terms, has_lag, .. } = &self.server;
+        let ProbedServer { address, replicas, terms, has_lag, recovery, .. } = &self.server;
         let lag = if *has_lag { setup.address_lag } else { Duration::ZERO };
-        let overlap = terms.as_ref().filter(|_| !replicas.is_empty()).map(|(_, overlap)| *overlap);
-        if overlap.is_some() && setup.restart_grace.is_zero() {
+        let primary_lease = terms
+            .as_ref()
+            .filter(|_| !replicas.is_empty())
+            .map(|(_, primary_lease)| *primary_lease);
+        if primary_lease.is_some() && setup.restart_grace.is_zero() {
             let problem = format!(
                 "restart_grace is zero, so a failover of {} can cause a second holder",
                 self.node
@@ -173,7 +185,9 @@ impl Examined {
                 version: self.version.clone(),
                 round_trip_ms: self.round_trip.as_micros() as f64 / 1000.0,
                 replicas: replicas.len() as u64,
-                failover_pause_ms: overlap.map(|it| (it + lag + setup.restart_grace).as_millis()),
+                failover_pause_ms: primary_lease
+                    .map(|it| (it + lag + setup.restart_grace).as_millis()),
+                last_failover: recovery.as_ref().map(ToString::to_string),
             });
         }
     }

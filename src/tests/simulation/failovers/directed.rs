@@ -9,6 +9,7 @@ use crate::{
         deployment::ENDPOINT,
         server::{Condition, SERVICE, ServerMode},
     },
+    tests::simulation::life,
 };
 
 const TTL: Ms = 6000;
@@ -23,6 +24,7 @@ const USUAL: Setup = Setup {
     apart: 0,
     delay: 1,
     proxy: None,
+    is_mature: true,
 };
 const SENTINEL: Setup = Setup { topology: Some(Topology::Sentinel), ..USUAL };
 
@@ -59,10 +61,6 @@ impl Stage {
         }
         assert!(self.is_held());
         holder
-    }
-
-    fn network(&self) -> Network {
-        self.sim.with(|world| world.network.clone())
     }
 
     fn set(&self, server: usize, condition: Condition) {
@@ -155,16 +153,15 @@ fn s9_a_holder_soon_leaves_servers_whose_address_has_moved_to_others() {
         stage.network().change(|state| Deployment::start(state, Topology::Address, 1));
         pass(3000).await;
         let network = stage.network();
-        let servers = Vec::from_iter(network.state().connections.values().map(|it| it.server));
-        assert_eq!(servers.iter().min(), Some(&3));
+        assert!(network.state().connections.values().all(|it| it.host != 0 || it.server == 3));
         vec![holder]
     });
 }
 
 /// The primary freezes, its successor serves and crashes, and the sentinels choose the first one again.
 #[test]
-fn s9_does_not_hold_if_sentinels_return_to_a_primary_that_was_frozen() {
-    let broken = broken(Setup { replicas: 1, ..SENTINEL }, async |stage| {
+fn s9_a_primary_that_the_sentinels_choose_again_begins_a_new_term() {
+    assert_kept(Setup { replicas: 1, ..SENTINEL }, async |stage| {
         let announce = |primary| {
             stage.network().change(|state| {
                 let deployment = &mut stage.group.truth.lock().unwrap().deployment;
@@ -185,7 +182,6 @@ fn s9_does_not_hold_if_sentinels_return_to_a_primary_that_was_frozen() {
         stage.processes[1] = stage.start(1);
         vec![holder, stage.contend(1, 0, TTL, 300)]
     });
-    assert!(broken.contains(&"S1"), "{broken:?}");
 }
 
 #[test]
@@ -268,6 +264,74 @@ fn connections_to_sentinels_are_kept_even_to_one_that_answers_last() {
     });
 }
 
+#[test]
+fn s9_locks_resume_within_seconds_with_idle_clients_and_after_one_has_left() {
+    for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
+        assert_kept(Setup { topology: Some(topology), grace: 30_000, ..USUAL }, async |stage| {
+            let guard =
+                stage.processes[0].redlock.lock("r", Duration::from_secs(10)).await.unwrap();
+            pass(60_000).await;
+            stage.processes.pop().unwrap().redlock.shutdown(Duration::from_secs(1)).await.unwrap();
+            // This client ends without a shutdown.
+            drop(stage.start(2).redlock.lock("other", Duration::from_secs(10)).await.unwrap());
+            pass(1000).await;
+            stage.fail_over(CRASH, &[0; CLIENTS]);
+            stage.expect_lock("pause", 0, Duration::from_secs(4)).await;
+            assert!(stage.health(0).contains("last failover: all clients checked in"));
+            pass(20_000).await;
+            assert!(guard.is_held());
+            Vec::new()
+        });
+    }
+}
+
+#[test]
+fn a_new_client_is_admitted_by_the_replicas_or_by_a_member_or_once_the_dead_have_expired() {
+    assert_kept(USUAL, async |stage| {
+        let wait = async |stage: &mut Stage| {
+            let since = stage.sim.now();
+            stage.processes[2] = stage.start(2);
+            stage.expect_lock("L1", 2, SETTLED).await;
+            stage.sim.now() - since
+        };
+        stage.sim.with(|world| (1..3).for_each(|replica| stall(world, replica, 1)));
+        pass(200).await;
+        assert!(wait(stage).await < 100);
+        stage.sim.with(|world| stall(world, 1, 60_000));
+        assert!((100..1500).contains(&wait(stage).await));
+        stage.sim.with(|world| {
+            world.lives.iter().for_each(Life::end);
+            world.lives.fill_with(Life::default);
+        });
+        assert!((10_000..20_000).contains(&wait(stage).await));
+        stage.processes.drain(..2);
+        Vec::new()
+    });
+}
+
+/// The holder is no member, because it has not yet noticed the replica.
+#[test]
+fn s9_a_server_that_was_alone_lately_has_no_complete_list_of_its_clients() {
+    assert_kept(Setup { topology: None, grace: 12_000, ..USUAL }, async |stage| {
+        let holder = stage.contend(0, 0, 12_000, 120_000);
+        pass(100).await;
+        stage
+            .sim
+            .with(|world| (0..2).for_each(|server| cut(world, (0, server), [true; 2], 20_000)));
+        let network = stage.network();
+        let replica = network.change(|state| state.fleet.add(ServerMode::Standalone));
+        network.change(|state| state.fleet.follow(replica, 0));
+        pass(6000).await;
+        network.change(|state| {
+            state.fleet.servers[replica].store.delete("r0");
+            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+            deployment.promote(state, 0, replica);
+            deployment.announce(state);
+        });
+        vec![holder, stage.contend(1, 0, TTL, 300)]
+    });
+}
+
 /// The pause is longer than the default time limit of 12 s.
 #[test]
 fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
@@ -277,7 +341,13 @@ fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
         let (listener, _listening) = Listener::listen();
         stage.fail_over(CRASH, &[0]);
         drop(stage.processes[0].redlock.lock("free", Duration::from_secs(3)).await.unwrap());
-        assert!(listener.only("failover").number("resumes_in_ms") > 0);
+        assert!(listener.only("failover").number("resumes_in_ms") > 12_000);
+        assert!(listener.only("locks resume").number("paused_ms") > 12_000);
+        let health = stage.health(0);
+        assert!(
+            health.contains("no check-in from client ") && !health.contains("client 0"),
+            "{health}"
+        );
         Vec::new()
     });
 }
@@ -286,15 +356,15 @@ fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
 fn l6_a_lone_server_keeps_its_leases_when_it_gets_a_replica_and_loses_it() {
     assert_kept(Setup { topology: None, ..USUAL }, async |stage| {
         let network = stage.network();
-        let has_marker = |server: usize| {
+        let has_record = |server: usize| {
             network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"))
         };
         let guard = stage.processes[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
-        assert!(!has_marker(0));
+        assert!(!has_record(0));
         let replica = network.change(|state| state.fleet.add(ServerMode::Standalone));
         network.change(|state| state.fleet.follow(replica, 0));
         pass(10_000).await;
-        assert!(has_marker(replica));
+        assert!(has_record(replica));
         network.change(|state| state.stop(replica));
         pass(10_000).await;
         assert!(guard.is_held());
@@ -314,6 +384,11 @@ fn partitions_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_
                 tries.await.iter().filter(|outcome| outcome.is_err()).count()
             };
             assert_eq!(try_all().await, 0);
+            // A client that has died is awaited in vain.
+            let victim = stage.processes.pop().unwrap();
+            life::within(&victim.life, || victim.redlock.client.partitions().count());
+            pass(1000).await;
+            victim.life.end();
             stage.fail_over(CRASH, &[0; CLIENTS]);
             pass(2500).await;
             let is_paused = |it: &&crate::NodeHealth| {

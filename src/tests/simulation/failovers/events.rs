@@ -23,6 +23,7 @@ use crate::{
 pub(super) const CRASH: &str = "failover: the primary crashes";
 pub(super) const SPLIT: &str = "failover: the old primary stays alive";
 pub(super) const PLANNED: &str = "failover: planned";
+pub(super) const PLOTTED: &str = "failover: in a plot";
 pub(super) const SLOT_MOVE: &str = "failover: the hash slots move to another shard";
 pub(super) const RESTART: &str = "the only server restarts";
 pub(super) const STALL: &str = "a replica stalls";

@@ -1,11 +1,12 @@
 //! Failovers: the real client on one replicated deployment of each topology, or on a lone server that restarts.
 //!
 //! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of waiters through one
-//! failover, or has others attempt a `takeover` from a holder that stays behind. `SCENARIO` chooses one of the three.
+//! failover, has others attempt a `takeover` from a holder that stays behind, or plays a `plot`. `SCENARIO` chooses one.
 //! Only what the callers see is judged. All faults stay within the assumptions.
 
 mod directed;
 mod events;
+mod plots;
 
 use std::{
     sync::{Arc, Mutex},
@@ -19,8 +20,8 @@ use tokio::{
 };
 
 use self::events::{
-    ATTACHED, BLIND, CRASH, CUT, DNS, Group, PLANNED, RESET, RESTART, SLOT_MOVE, SPLIT, STALL,
-    Truth, blind, cut, disturb, stall,
+    ATTACHED, BLIND, CRASH, CUT, DNS, Group, PLANNED, PLOTTED, RESET, RESTART, SLOT_MOVE, SPLIT,
+    STALL, Truth, blind, cut, disturb, stall,
 };
 use super::{
     count::{self, count},
@@ -35,7 +36,7 @@ use super::{
     world::{Sim, World},
 };
 use crate::{
-    FifoRedlock, LockGuard,
+    FifoRedlock, LockGuard, Recovery,
     testing::{Topology, deployment::Deployment, network::Network},
 };
 
@@ -44,6 +45,7 @@ pub(super) const EXPECTED: &[&str] = &[
     CRASH,
     SPLIT,
     PLANNED,
+    PLOTTED,
     SLOT_MOVE,
     RESTART,
     STALL,
@@ -55,12 +57,13 @@ pub(super) const EXPECTED: &[&str] = &[
     "a proxy moves a connection",
     "order checked",
     "pause checked",
+    "a term has opened early",
 ];
 
-/// The promises that are judged. `order` is F1, F5 and F7 for a queue; `planned` is that a planned failover costs no lease
-/// and no grace.
+/// The promises that are judged. `order` is F1, F5 and F7 for a queue; `pause` is that locks resume within seconds if all clients
+/// are alive, and that a planned failover costs no lease.
 const PROMISES: &[&str] =
-    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "planned"];
+    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "pause"];
 
 const CLIENTS: usize = 3;
 
@@ -89,6 +92,8 @@ struct Setup {
     /// The longest that a message takes.
     delay: Ms,
     proxy: Option<Proxy>,
+    /// Whether the first term has lasted long enough for a successor to open early.
+    is_mature: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +114,7 @@ struct Stage {
 }
 
 async fn play(mut rng: SeededRng) -> History {
-    let drawn = rng.pick(&["storm", "queue", "queue", "takeover"]);
+    let drawn = rng.pick(&["storm", "queue", "queue", "takeover", "plot", "plot", "plot", "plot"]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
     let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
     let is_takeover = scenario == "takeover";
@@ -119,7 +124,7 @@ async fn play(mut rng: SeededRng) -> History {
         Some(Topology::Sentinel) if is_takeover => [Some(Proxy::Mesh), None, None, None],
         _ => [None; 4],
     };
-    let grace = rng.pick(&[3000, 6000, 6000, 12_000]);
+    let grace = rng.pick(&[3000, 6000, 12_000, 12_000, 30_000]);
     let setup = Setup {
         topology,
         replicas: rng.pick(&[1, 2, 2]),
@@ -129,12 +134,19 @@ async fn play(mut rng: SeededRng) -> History {
         apart: rng.pick(&[0, 0, 40, 500, grace / 2]),
         delay: rng.pick(&[1, 2, 5]),
         proxy: rng.pick(&proxies),
+        is_mature: rng.is(85),
+    };
+    let setup = match &*scenario {
+        "plot" if rng.is(25) => Setup { topology: Some(Topology::Sentinel), ..plots::SETUP },
+        "plot" => plots::SETUP,
+        _ => setup,
     };
     let mut stage = Stage::new(setup, rng).await;
     stage.sim.note(What::Plays(format!("{scenario}, {setup:?}")));
     let tasks = match &*scenario {
         "storm" => stage.storm().await,
         "queue" => stage.queue().await,
+        "plot" => plots::play(&mut stage).await,
         _ => stage.takeover().await,
     };
     stage.settle(tasks).await
@@ -186,7 +198,20 @@ impl Stage {
         let mut stage = Self { sim, rng, setup, group, processes: Vec::new(), agenda };
         stage.processes = (0..CLIENTS).map(|client| stage.start(client)).collect();
         sleep(Duration::from_millis(ATTACHED)).await;
+        if setup.is_mature {
+            stage.mature().await;
+        }
         stage
+    }
+
+    /// Waits until the term has lasted for longer than a member's entry, and no lone client can be left.
+    async fn mature(&self) {
+        let life = (self.setup.grace + 3000).max(self.setup.lag + 11_200);
+        sleep(Duration::from_millis(life + 4000)).await;
+    }
+
+    fn network(&self) -> Network {
+        self.sim.with(|world| world.network.clone())
     }
 
     /// Starts a process on the host of `client`.
@@ -325,15 +350,16 @@ impl Stage {
         if is_left_behind {
             self.sim.with(|world| blind(world, 0, 30_000));
         }
-        let is_smooth = kind == PLANNED
+        let is_smooth = self.setup.is_mature
+            && kind != RESTART
             && is_prompt
             && !is_left_behind
-            && self.setup.proxy != Some(Proxy::Mesh)
-            && self.setup.apart == 0
-            && self.setup.grace > 3000;
+            && self.setup.apart <= 500;
         if is_smooth {
             count("pause checked");
-            self.expect_lock("planned", 0, Duration::from_secs(3)).await;
+            // A client notices a silent primary only at its next look-up.
+            let within = if kind == PLANNED { 2 } else { 4 };
+            self.expect_lock("pause", 0, Duration::from_secs(within)).await;
         }
         self.processes[2] = self.start(2);
         waiters.push(self.enqueue(2, resource, ttl, 300).await);
@@ -347,7 +373,7 @@ impl Stage {
                 if is_orderly {
                     check_order(world, &calls);
                 }
-                if is_smooth {
+                if is_smooth && kind == PLANNED {
                     check_kept(world, calls[0]);
                 }
             });
@@ -410,6 +436,10 @@ impl Stage {
         for client in 0..self.processes.len() {
             self.expect_lock("L1", client, SETTLED).await;
         }
+        let recovery = self.processes[0].redlock.health().nodes()[0].recovery().cloned();
+        if recovery == Some(Recovery::Early) {
+            count("a term has opened early");
+        }
         self.agenda.abort();
         assert!(self.agenda.await.is_err_and(|end| end.is_cancelled()), "the agenda has panicked");
         self.sim.with(|world| std::mem::take(&mut world.history))
@@ -459,6 +489,6 @@ fn check_kept(world: &mut World, call: u16) {
         _ => None,
     });
     if ends.next() != Some(true) {
-        world.broken("planned", &[call], "the lease was lost".into());
+        world.broken("pause", &[call], "the lease was lost".into());
     }
 }

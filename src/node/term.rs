@@ -1,0 +1,353 @@
+//! A client's membership in a *term*, the time for which one server is a group's primary.
+//!
+//! A new primary may lack any number of writes. Its term therefore stays closed to new votes for a
+//! takeover delay, which outlasts the old primary's lease, and a grace, which outlasts the old
+//! votes. The clients end that pause early by *reclaiming*, as in NFSv4.1 (RFC 8881, section 8.4.2):
+//!
+//! 1. Each client registers in the term record (`scripts/term.lua`), and refreshes its entry. It
+//!    uses the node only once it is *admitted*: no successor can then open early without it.
+//! 2. A successor awaits the members that its copy of the record lists.
+//! 3. Each member restores its votes and places there, and then *checks in*, in one term only.
+//! 4. The term opens when all have checked in.
+//!
+//! `docs/protocol.md` explains why that is safe. A client that dies leaves its entry to expire.
+
+use std::time::Duration;
+
+use redis::cmd;
+use tokio::sync::Notify;
+
+use super::{
+    codec::{self, Invocation, MemberEntry, TermRecord},
+    context::Context,
+    error,
+    failover::Primary,
+    info::{self, Replication},
+    liveness::{PrimaryLease, SessionEnd},
+    timing::{
+        ACKNOWLEDGEMENT, HEARTBEAT, LEAST_WINDOW, LONE_CHECK_AGE, PRIMARY_LEASE, RECHECK, REFRESH,
+        SHARED_LOOK_UP_AGE, timeout_at,
+    },
+};
+use crate::{
+    error::NodeError,
+    health::Recovery,
+    proto::{
+        nodes::{NodeClock, Takeover},
+        time::Time,
+        timing::{as_millis, scaled},
+    },
+    runtime::Rng,
+};
+
+/// A client's membership in one term. It outlasts reconnects to the same primary.
+#[derive(Debug)]
+pub(super) struct Member {
+    id: String,
+    /// When the client joined the term.
+    pub(super) joined: Time,
+    /// What the server last reported.
+    reading: Reading,
+    standing: Admission,
+    /// The highest serial that a refresh has shown.
+    seen: u64,
+    /// The client's id in the previous term, until it has checked in with that id.
+    check_in: Option<String>,
+    /// Why the client does not check in, although the term awaits it.
+    pub(super) objection: Option<&'static str>,
+    /// `None` if the term has no predecessor.
+    pub(super) takeover: Option<Takeover>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Admission {
+    New,
+    /// A replica that has acknowledged this offset has the entry.
+    Registered {
+        offset: u64,
+    },
+    Admitted,
+}
+
+/// The term record, and the server's replication just after the script has run.
+#[derive(Debug)]
+struct Reading {
+    heard: Time,
+    record: TermRecord,
+    replication: Replication,
+    /// See [`info::links`].
+    links: Option<String>,
+}
+
+impl Member {
+    /// Joins the term of `primary`, or begins a term if the primary is new. `member` is the client's
+    /// last membership, which ends if it belongs to another term.
+    pub(super) async fn join(
+        member: &mut Option<Self>,
+        primary: &Primary<'_>,
+        run_id: &str,
+        replication: &Replication,
+    ) -> Result<(), NodeError> {
+        let Primary { session, context, discovery } = primary;
+        let (timing, started) = (&context.settings.timing, session.found.incarnation.latest_start);
+        let unlisted = timing.by_a_slow_clock(primary.life() + LONE_CHECK_AGE);
+        let join = Invocation::term(&context.settings.key_prefix, "join")
+            .with("term", Rng.uuid().to_string())
+            .with("run", run_id)
+            .with("replid", &replication.id)
+            .with("former", &replication.former_id)
+            .with("epoch", session.endpoint.epoch())
+            .with("cluster", session.connection.tag())
+            .with("delay", as_millis(primary.takeover_delay()))
+            .with("grace", as_millis(timing.grace()))
+            .with("uptime", as_millis(context.clock.now().since(started)))
+            .with("unlisted", if discovery.is_group() { 0 } else { as_millis(unlisted) })
+            .with("member", member.as_ref().map_or("", |it| &it.id));
+        let reading = primary.update(&join, &replication.id).await?;
+        *member = Some(match member.take() {
+            Some(same) if same.reading.record.id == reading.record.id => Self { reading, ..same },
+            previous => Self::new(previous, reading, primary),
+        });
+        Ok(())
+    }
+
+    /// Whether the client may check in is decided here, once.
+    fn new(previous: Option<Self>, reading: Reading, primary: &Primary<'_>) -> Self {
+        let (record, settings) = (&reading.record, &primary.context.settings);
+        let begins = reading.time_of(record.begins, primary.context);
+        let stamp = Time::ORIGIN.plus(Duration::from_millis(record.stamp));
+        let previous = previous.filter(|_| record.stamp > 0);
+        let objection = previous.as_ref().and_then(|previous| {
+            if previous.seen > record.inherited {
+                Some("the new primary does not know all clients")
+            } else if stamp.plus(primary.life()) < begins {
+                // The old primary may have dropped the entry, and admitted others in its place.
+                Some("the outage was too long")
+            } else if stamp <= primary.session.found.incarnation.latest_start {
+                // The copy may be a snapshot, which lacks members that the replicas had.
+                Some("the server has restarted")
+            } else {
+                None
+            }
+        });
+        // This client may have renewed its votes in another term until now. That term's primary
+        // must lose its lease before a renewal counts here.
+        let takeover = Takeover {
+            renews_from: reading.heard.plus(primary.takeover_delay()),
+            opens: begins.plus(settings.timing.grace()),
+        };
+        Self {
+            id: format!("{}:{}", Rng.uuid(), settings.client_name.as_deref().unwrap_or_default()),
+            joined: reading.heard,
+            standing: Admission::New,
+            seen: 0,
+            check_in: previous.filter(|_| objection.is_none()).map(|previous| previous.id),
+            objection,
+            takeover: (record.begins > 0).then_some(takeover),
+            reading,
+        }
+    }
+
+    pub(super) fn term_id(&self) -> &str {
+        &self.reading.record.id
+    }
+
+    pub(super) fn is_admitted(&self) -> bool {
+        self.standing == Admission::Admitted
+    }
+
+    /// What has become of the failover that began the term; `None` if there was none.
+    pub(super) fn recovery(&self) -> Option<&Recovery> {
+        self.takeover.and(Some(&self.reading.record.recovery))
+    }
+
+    /// Keeps the client a member, and `lease` up to date. Calls `report` after each refresh.
+    /// Returns when the term or the membership is over.
+    pub(super) async fn keep(
+        &mut self,
+        primary: &Primary<'_>,
+        lease: &PrimaryLease,
+        mut report: impl FnMut(&Self),
+    ) -> SessionEnd {
+        let (clock, is_due, is_done) = (primary.context.clock, Notify::new(), Notify::new());
+        let refreshes = async {
+            loop {
+                let (sent, seen) = (clock.now(), self.seen);
+                match self.refresh(primary, lease).await {
+                    Ok(MemberEntry::Missing) => return SessionEnd::Expelled,
+                    Ok(_) => report(self),
+                    Err(error) if error.is_deposed() => return SessionEnd::Deposed,
+                    // A failover may be under way, and must not wait for an idle client.
+                    Err(_) => lease.need(),
+                }
+                if self.reading.age() > SHARED_LOOK_UP_AGE + Rng.up_to(REFRESH) && !lease.is_idle()
+                {
+                    is_due.notify_waiters();
+                }
+                if !self.is_admitted() {
+                    primary.prompt_replicas(&self.reading.replication).await;
+                }
+                let (busy, idle) = self.intervals(sent, seen);
+                tokio::select! {
+                    biased;
+                    // Share the look-up with the other clients at once, so that they need no
+                    // look-up of their own.
+                    () = is_done.notified() => {}
+                    () = lease.sleep(|| sent, busy, idle) => {}
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            end = refreshes => end,
+            () = primary.confirm(lease, &is_due, &is_done) => SessionEnd::Deposed,
+        }
+    }
+
+    /// How long a busy and an idle client wait after a refresh. It was sent at `sent`, when the
+    /// client had `seen` this serial.
+    fn intervals(&self, sent: Time, seen: u64) -> (Duration, Duration) {
+        let interval = if !self.is_admitted() {
+            sent.since(self.joined).clamp(Duration::from_millis(1), REFRESH)
+        } else if seen > 0 && self.seen > seen {
+            // The next refresh admits the newcomer.
+            Duration::ZERO
+        } else if self.takeover.is_some_and(|it| sent < it.opens.min(it.renews_from)) {
+            RECHECK
+        } else {
+            return (REFRESH, HEARTBEAT);
+        };
+        (interval, interval)
+    }
+
+    /// Prolongs the client's entry, shares its latest look-up, and adopts the latest of any client.
+    /// Checks in if the driver has restored all votes.
+    async fn refresh(
+        &mut self,
+        primary: &Primary<'_>,
+        lease: &PrimaryLease,
+    ) -> Result<MemberEntry, NodeError> {
+        let Context { clock, settings, inbox, index, .. } = primary.context;
+        let (sent, timing, last) = (clock.now(), &settings.timing, &self.reading);
+        let server_clock = NodeClock { micros: last.record.now * 1000, at: last.heard };
+        let top =
+            self.check_in.as_ref().and_then(|_| inbox.reclaimed(*index, primary.session.epoch));
+        let refresh = Invocation::term(&settings.key_prefix, "refresh")
+            .with("term", self.term_id())
+            .with("member", &self.id)
+            .with("confirmed", server_clock.at(lease.confirmed(), timing.clock_drift_factor) / 1000)
+            .with("lease", as_millis(PRIMARY_LEASE))
+            .with("life", as_millis(timing.by_a_slow_clock(primary.life())))
+            .with("stamp", as_millis(sent.since(Time::ORIGIN)))
+            .with("links", last.links.as_deref().unwrap_or("-"))
+            .with("register", (self.standing == Admission::New).then_some(1))
+            .with("seen", self.is_admitted().then_some(self.seen))
+            .with("check_in", top.and(self.check_in.as_ref()))
+            .with("top", top);
+        let reading = primary.update(&refresh, &last.replication.id).await?;
+        // A replica that has left may have been promoted.
+        if reading.links != last.links {
+            lease.need();
+        }
+        self.reading = reading;
+        let Reading { record, replication, links, heard } = &self.reading;
+        if matches!(record.entry, MemberEntry::Unknown | MemberEntry::Missing) {
+            return Ok(record.entry);
+        }
+        // The server measured the age after the refresh was sent, however long the reply took.
+        lease.confirm(sent.minus(timing.by_a_slow_clock(self.reading.age())));
+        lease.refresh(sent);
+        self.seen = self.seen.max(record.serial);
+        self.check_in.take_if(|_| top.is_some());
+        if self.standing == Admission::New {
+            self.standing = Admission::Registered { offset: replication.offset };
+        }
+        // If the replicas have been the same for a whole life, no other copy can open early.
+        let is_replicated = links.as_ref() == Some(&record.steady_links)
+            && matches!(self.standing, Admission::Registered { offset } if replication.has_spread(offset));
+        if record.entry == MemberEntry::Admitted || is_replicated {
+            self.standing = Admission::Admitted;
+        }
+        if let (Some(takeover), Recovery::Early) = (&mut self.takeover, &record.recovery) {
+            takeover.opens = takeover.opens.min(*heard);
+        }
+        Ok(record.entry)
+    }
+
+    /// Removes the client's entry, so that no successor awaits it. The client must have no valid
+    /// vote. If this fails, the entry expires.
+    pub(super) async fn leave(self, primary: &Primary<'_>) {
+        let leave = Invocation::term(&primary.context.settings.key_prefix, "leave")
+            .with("term", self.term_id())
+            .with("member", &self.id);
+        let _ = primary.in_time(primary.session.invoke(&leave)).await;
+    }
+}
+
+impl Reading {
+    /// The time since the latest look-up that any client has shared.
+    fn age(&self) -> Duration {
+        Duration::from_millis(self.record.now.saturating_sub(self.record.confirmed))
+    }
+
+    /// The latest time at which the server's clock reads `millis`.
+    fn time_of(&self, millis: u64, context: &Context) -> Time {
+        let duration = Duration::from_millis(millis.abs_diff(self.record.now));
+        if millis < self.record.now {
+            self.heard.minus(scaled(duration, 1.0 - context.settings.timing.clock_drift_factor))
+        } else {
+            self.heard.plus(duration)
+        }
+    }
+}
+
+impl Primary<'_> {
+    /// How long after a client has reached a new primary its predecessor's lease may last.
+    fn takeover_delay(&self) -> Duration {
+        self.context.settings.timing.by_a_slow_clock(PRIMARY_LEASE + self.discovery.lag())
+    }
+
+    /// How long an entry lasts after a refresh. It outlasts every vote that the refresh lets count.
+    pub(super) fn life(&self) -> Duration {
+        let votes = self.context.settings.timing.restart_grace + PRIMARY_LEASE;
+        votes.max(self.takeover_delay() + LEAST_WINDOW)
+    }
+
+    /// Runs the term record's script. Fails unless the server is still the primary of that term
+    /// and of the stream `replid`.
+    async fn update(&self, script: &Invocation, replid: &str) -> Result<Reading, NodeError> {
+        let reply = self.in_time(self.session.invoke(script)).await?;
+        let (heard, (replication, links)) = (self.context.clock.now(), self.replication().await?);
+        let is_same = replication.is_primary && replication.id == replid;
+        let record = codec::record(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
+        Ok(Reading { heard, record, replication, links })
+    }
+
+    /// Reads the server's replication, and then its links.
+    async fn replication(&self) -> Result<(Replication, Option<String>), NodeError> {
+        let replies =
+            self.session.connection.requests(["replication", "stats"].map(info::command).into());
+        let replies =
+            self.in_time(async { replies.await.map_err(|it| error::failure(&it)) }).await?;
+        let [replication, stats] = replies.try_into().map_err(|_| NodeError::Garbled)?;
+        let replication = replication.map_err(|error| error::failure(&error))?;
+        let replication = info::replication(&replication).ok_or(NodeError::Garbled)?;
+        let links = stats.ok().and_then(|stats| info::links(&replication, &stats));
+        Ok((replication, links))
+    }
+
+    /// Makes the replicas acknowledge now, instead of within a second. The server may refuse.
+    async fn prompt_replicas(&self, replication: &Replication) {
+        let limit = ACKNOWLEDGEMENT.min(self.context.settings.timing.node_timeout / 2);
+        let wait = cmd("WAIT").arg(replication.replicas.len()).arg(as_millis(limit)).clone();
+        let _ = self.in_time(async { Ok(self.session.connection.request(&wait).await) }).await;
+    }
+
+    async fn in_time<T>(
+        &self,
+        call: impl Future<Output = Result<T, NodeError>>,
+    ) -> Result<T, NodeError> {
+        let Context { clock, settings, .. } = self.context;
+        timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), call).await
+    }
+}

@@ -1,0 +1,355 @@
+//! Plots against the early opening of a term: stale copies, second successors, and clients that come
+//! and go at the worst moment.
+//!
+//! Chance alone rarely reaches these cases. A run takes one of [`PLOTS`], shifts its steps a little,
+//! and adds some random ones. The clients contend for one lock throughout, and their work goes on
+//! for as long as a guard has promised, even if it reports a loss sooner.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use self::Step::*;
+use super::*;
+use crate::{
+    testing::{
+        deployment::ENDPOINT,
+        server::{ServerId, Shard},
+        store::Store,
+    },
+    tests::simulation::chaos,
+};
+
+/// The plots count time in tenths of the grace.
+const TICK: Ms = 1200;
+
+pub(super) const SETUP: Setup = Setup {
+    topology: Some(Topology::Address),
+    replicas: 3,
+    partitions: 1,
+    grace: 10 * TICK,
+    lag: 3 * TICK,
+    apart: 0,
+    delay: 2,
+    proxy: None,
+    is_mature: false,
+};
+
+/// How often the plot advances, and a holder looks at its guard.
+const MOMENT: Ms = 100;
+
+type Client = usize;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// A replica becomes the primary and gets the address. The old primary runs on.
+    Promote(ServerId),
+    /// A replica gets no more writes. Its primary goes on listing it, or with `Detach` does not.
+    Stall(ServerId),
+    Detach(ServerId),
+    Follow(ServerId, ServerId),
+    /// Server 0 saves its keys, and restarts with them.
+    Snapshot,
+    Restart,
+    /// The server's clock is half a grace ahead from the start.
+    Ahead(ServerId),
+    Start(Client),
+    /// The client is connected, but takes no more locks.
+    Rest(Client),
+    /// The client releases its lock and shuts down.
+    Leave(Client),
+    /// The client shuts down, and lets its lease expire.
+    Abandon(Client),
+    Kill(Client),
+    Freeze(Client, Ms),
+    Cut(Client, ServerId),
+    Heal(Client, ServerId),
+    /// Whether the client's DNS keeps each old address for as long as it may.
+    Lags(Client, bool),
+}
+
+/// At first, client 0 runs, server 0 is the primary, and servers 1 and 2 are its replicas.
+#[rustfmt::skip]
+const PLOTS: &[&[(Ms, Step)]] = &[
+    // Nothing is planned but the failover.
+    &[(1, Start(1)), (8, Promote(1))],
+    // The holder's key reaches no replica.
+    &[(0, Rest(0)), (0, Start(1)), (0, Rest(1)), (3, Stall(1)), (4, Start(0)), (7, Promote(1)), (7, Start(2))],
+    &[(1, Start(1)), (2, Stall(1)), (7, Abandon(0)), (7, Abandon(1)), (8, Promote(1)), (8, Start(2))],
+    // A holder checks in with the second successor, and the address leads it back to the first.
+    &[(7, Cut(0, 1)), (8, Promote(1)), (8, Start(1)), (11, Promote(2)), (14, Heal(0, 1)), (14, Lags(0, true)), (14, Cut(0, 2))],
+    // The old primary's members change after a successor has opened, and its other replica is promoted.
+    &[(8, Stall(1)), (8, Cut(0, 0)), (9, Cut(1, 1)), (9, Lags(1, true)), (10, Start(1)), (12, Promote(1)), (18, Lags(1, false)), (21, Promote(2))],
+    // A replica is replaced, and promoted soon or much later.
+    &[(6, Detach(1)), (6, Follow(3, 0)), (8, Cut(0, 0)), (8, Lags(1, true)), (9, Start(1)), (9, Cut(1, 1)), (10, Promote(1))],
+    &[(4, Detach(1)), (20, Cut(0, 0)), (20, Lags(1, true)), (20, Start(1)), (22, Promote(1)), (22, Cut(1, 1))],
+    // A member has seen a newcomer that the successor does not know.
+    &[(0, Rest(0)), (4, Stall(1)), (5, Start(1)), (5, Lags(1, true)), (5, Cut(1, 1)), (9, Promote(1)), (10, Start(2))],
+    // No member has seen the newcomer, or only another newcomer.
+    &[(0, Rest(0)), (4, Stall(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Start(2)), (5, Cut(1, 1)), (5, Cut(2, 1)), (8, Promote(1)), (10, Start(0))],
+    &[(0, Rest(0)), (4, Detach(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Cut(1, 1)), (8, Promote(1)), (9, Start(2))],
+    // The successor knows no member.
+    &[(0, Leave(0)), (3, Stall(1)), (5, Start(1)), (5, Cut(1, 1)), (8, Promote(1)), (8, Start(2))],
+    // The replicas have a newcomer, but the snapshot does not.
+    &[(0, Rest(0)), (7, Snapshot), (7, Cut(0, 0)), (8, Start(1)), (11, Freeze(1, 20)), (11, Restart), (11, Heal(0, 0)), (12, Start(2))],
+    // A client leaves just before a failover to a clock that is behind, or ahead.
+    &[(0, Ahead(0)), (0, Rest(0)), (1, Start(1)), (9, Leave(1)), (10, Promote(1)), (10, Start(2))],
+    &[(0, Ahead(1)), (1, Start(1)), (7, Leave(1)), (9, Promote(1))],
+    // The successor lacks the latest tokens, and its clock is behind.
+    &[(0, Ahead(0)), (1, Start(1)), (4, Stall(1)), (9, Rest(0)), (9, Rest(1)), (10, Promote(1)), (10, Start(2))],
+    // A client whose entry has expired returns to the old primary.
+    &[(1, Start(1)), (5, Cut(0, 0)), (19, Cut(0, 1)), (19, Lags(0, true)), (20, Promote(1)), (21, Heal(0, 0))],
+    // Two failovers in a row, with a clock that is behind.
+    &[(0, Ahead(0)), (1, Start(1)), (8, Promote(1)), (9, Cut(1, 2)), (10, Promote(2))],
+    &[(0, Ahead(0)), (0, Ahead(1)), (0, Rest(0)), (1, Start(1)), (5, Stall(1)), (7, Promote(1)), (8, Follow(2, 1)), (9, Leave(1)), (11, Promote(2)), (11, Start(2))],
+    // The second successor's copy is of a term that still awaits the holder.
+    &[(7, Cut(0, 1)), (7, Cut(0, 2)), (7, Lags(0, true)), (8, Promote(1)), (8, Follow(2, 1)), (8, Start(1)), (11, Promote(2))],
+    // A deposed successor outlives its pause, and its own replica is promoted.
+    &[(7, Cut(0, 1)), (7, Lags(0, true)), (8, Promote(1)), (8, Start(1)), (8, Cut(1, 2)), (9, Follow(3, 1)), (13, Lags(0, false)), (16, Promote(2)),
+        (16, Lags(1, true)), (21, Lags(1, false)), (24, Cut(0, 3)), (25, Promote(3))],
+    // A member misses a whole term.
+    &[(7, Cut(0, 1)), (8, Promote(1)), (8, Start(1)), (8, Cut(1, 2)), (22, Promote(2)), (22, Lags(1, true))],
+];
+
+/// The state of a run beyond its stage.
+struct Plot<'a> {
+    stage: &'a mut Stage,
+    /// The primaries so far, each with the time of its promotion.
+    primaries: Vec<(ServerId, Ms)>,
+    lags: [bool; CLIENTS],
+    snapshot: Option<Store>,
+    /// Tells a client's worker to release its lock and end.
+    rests: [Arc<AtomicBool>; CLIENTS],
+    workers: Vec<JoinHandle<()>>,
+    /// What all workers lock, and the longest that they hold it.
+    resource: usize,
+    holds: Ms,
+}
+
+/// Plays one plot, and returns the workers.
+pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
+    let mut steps = draw(&mut stage.rng);
+    let resource = stage.rng.pick(&[0, 0, 0, SEMAPHORES]);
+    let holds = stage.rng.pick(&[2 * TICK, 10 * TICK, 100 * TICK, 100 * TICK]);
+    let (primaries, (lags, snapshot, rests, workers)) = (vec![(0, 0)], Default::default());
+    let mut plot = Plot { stage, primaries, lags, snapshot, rests, workers, resource, holds };
+    let skews = steps.iter().map(|(_, step)| *step).filter(|step| matches!(step, Ahead(_)));
+    skews.chain([Detach(3), Leave(1), Leave(2)]).for_each(|step| plot.take(step));
+    steps.retain(|(_, step)| !matches!(step, Ahead(_)));
+    plot.stage.mature().await;
+    plot.take(Start(0));
+
+    let end = steps.iter().map(|(at, _)| *at).max().unwrap_or(0) + 20 * TICK;
+    for now in (0..end).step_by(MOMENT as usize) {
+        let due = steps.iter().filter(|(at, _)| (now..now + MOMENT).contains(at));
+        due.for_each(|(_, step)| plot.take(*step));
+        plot.resolve();
+        sleep(Duration::from_millis(MOMENT)).await;
+    }
+    for client in 0..CLIENTS {
+        (0..4).for_each(|server| plot.take(Heal(client, server)));
+        [Start(client), Rest(client)].into_iter().for_each(|step| plot.take(step));
+    }
+    plot.workers
+}
+
+/// The steps of a run, each with its time in milliseconds.
+fn draw(rng: &mut SeededRng) -> Vec<(Ms, Step)> {
+    let jitter = rng.pick(&[0, TICK / 2, TICK, 2 * TICK]);
+    let plot = rng.pick(PLOTS).iter();
+    let mut steps: Vec<_> =
+        plot.map(|(tick, step)| (tick * TICK + rng.below(jitter), *step)).collect();
+    for _ in 0..rng.pick(&[0, 0, 1, 3, 10]) {
+        let (client, server) = (rng.below(CLIENTS as u64) as usize, rng.below(4) as usize);
+        let (other, ticks) = (rng.below(4) as usize, rng.pick(&[1, 2, 4, 8, 14]));
+        let for_servers = [
+            Promote(server),
+            Stall(server),
+            Detach(server),
+            Follow(server, other),
+            Snapshot,
+            Restart,
+        ];
+        let for_clients = [
+            Start(client),
+            Rest(client),
+            Leave(client),
+            Abandon(client),
+            Kill(client),
+            Freeze(client, ticks),
+        ];
+        let for_links = [
+            Cut(client, server),
+            Heal(client, server),
+            Lags(client, rng.is(70)),
+            Promote(server),
+            Start(client),
+        ];
+        let step = rng.pick(&[&for_servers[..], &for_clients, &for_links].concat());
+        steps.push((rng.below(25 * TICK), step));
+    }
+    steps
+}
+
+impl Plot<'_> {
+    /// Takes a step, unless it is impossible or breaks an assumption.
+    fn take(&mut self, step: Step) {
+        let (sim, network) = (self.stage.sim.clone(), self.stage.network());
+        let (now, primary) = (sim.now(), self.primaries[self.primaries.len() - 1].0);
+        sim.note(What::Fault("plot", format!("{step:?}")));
+        let truth = self.stage.group.truth.clone();
+        let attached = truth.lock().unwrap().attached.clone();
+        let is_replica =
+            |it: ServerId| network.state().fleet.servers[it].replication.primary.is_some();
+        match step {
+            Promote(server) => {
+                // Only sentinels return to a server that has stayed a primary.
+                let may_return =
+                    server != primary && self.stage.setup.topology == Some(Topology::Sentinel);
+                if is_replica(server) && attached.get(&server).is_none_or(|it| it + ATTACHED <= now)
+                {
+                    network.change(|state| state.fleet.promote(server));
+                } else if is_replica(server) || !may_return {
+                    return;
+                }
+                count(PLOTTED);
+                self.primaries.push((server, now));
+            }
+            Stall(server) | Detach(server) => network.change(|state| {
+                let replica = &mut state.fleet.servers[server].replication;
+                replica.lag = Duration::MAX;
+                if let (Detach(_), Some(primary)) = (step, replica.primary) {
+                    state.fleet.servers[primary].replication.replicas.remove(&server);
+                }
+            }),
+            Follow(server, source)
+                if server != primary && server != source && !is_replica(source) =>
+            {
+                truth.lock().unwrap().attached.insert(server, now);
+                network.change(|state| {
+                    state.fleet.servers[server].replication.lag = Duration::from_millis(2);
+                    state.fleet.follow(server, source);
+                });
+            }
+            Snapshot => self.snapshot = Some(network.state().fleet.servers[0].store.clone()),
+            Restart if primary == 0 => network.change(|state| {
+                let Some(snapshot) = self.snapshot.take() else { return };
+                count(PLOTTED);
+                state.stop(0);
+                state.fleet.start_from(0, snapshot);
+            }),
+            Follow(..) | Restart => {}
+            Ahead(server) => network.state().fleet.servers[server].step = 5000 * TICK as i64,
+            Start(client) => self.start(client),
+            Rest(client) => self.rests[client].store(true, Ordering::Relaxed),
+            Leave(client) | Abandon(client) => {
+                let limit = Duration::from_millis(if let Leave(_) = step { TICK } else { 0 });
+                self.rests[client].fetch_or(!limit.is_zero(), Ordering::Relaxed);
+                let Process { redlock, life } = self.stage.processes[client].clone();
+                let shutdown = async move {
+                    // With a lease that is abandoned, the limit must leave time to leave the term.
+                    let _ = redlock.shutdown(limit).await;
+                    let _ = redlock.shutdown(Duration::from_secs(1)).await;
+                };
+                tokio::spawn(life.gate(Part::Callers, Box::pin(shutdown)));
+            }
+            Kill(client) => sim.with(|world| chaos::die(world, client, String::new())),
+            Freeze(client, ticks) => {
+                sim.with(|world| chaos::pause(world, client, ticks * TICK, String::new()))
+            }
+            Cut(client, server) | Heal(client, server) => network.change(|state| {
+                let (link, is_cut) = (state.link(client, server), matches!(step, Cut(..)));
+                (link.blocks_commands, link.blocks_replies) = (is_cut, is_cut);
+            }),
+            Lags(client, lags) => self.lags[client] = lags,
+        }
+    }
+
+    /// Tells the sentinels of the primary, and each host of the server that its DNS may name now.
+    fn resolve(&self) {
+        let (now, lag) = (self.stage.sim.now(), self.stage.setup.lag - MOMENT);
+        let (epoch, primary) =
+            (self.primaries.len() - 1, self.primaries[self.primaries.len() - 1].0);
+        let oldest = self.primaries.iter().rfind(|(_, since)| since + lag <= now).unwrap().0;
+        let network = self.stage.network();
+        let state = &mut *network.state();
+        for (host, lags) in state.hosts.iter_mut().zip(self.lags) {
+            host.names.insert(ENDPOINT.to_owned(), [if lags { oldest } else { primary }].into());
+        }
+        for sentinel in state.fleet.servers.iter_mut().skip(4) {
+            sentinel.view[0] = Shard { primary, epoch: epoch as u64, slots: 0..0 };
+        }
+    }
+
+    /// Starts a worker on the host of `client`, and a new process unless the last one still serves.
+    fn start(&mut self, client: usize) {
+        let Process { redlock, life } = &self.stage.processes[client];
+        if life.is_dead() || redlock.client.table.is_shut_down() {
+            self.stage.sim.with(|world| {
+                chaos::resume(world, client);
+                world.lives[client] = Life::default();
+            });
+            self.stage.processes[client] = self.stage.start(client);
+        }
+        std::mem::take(&mut self.rests[client]).store(true, Ordering::Relaxed);
+        let (Process { redlock, life }, sim) =
+            (self.stage.processes[client].clone(), self.stage.sim.clone());
+        let (rests, mut rng, resource, holds) =
+            (self.rests[client].clone(), self.stage.rng.fork(), self.resource, self.holds);
+        let work = async move {
+            while !rests.load(Ordering::Relaxed) && !redlock.client.table.is_shut_down() {
+                let ttl = rng.pick(&[4 * TICK, 10 * TICK, 10 * TICK]);
+                let permits = (resource == SEMAPHORES).then_some((2, 3));
+                let shared = permits.is_some() || rng.is(15);
+                let call = Call { shared, permits, ..Call::new(client, resource, Kind::Lock, ttl) };
+                let call = sim.with(|world| world.call(call));
+                let (name, ttl) = (format!("r{resource}"), Duration::from_millis(ttl));
+                let request = match permits {
+                    Some((weight, limit)) => {
+                        redlock.semaphore(name, limit).acquire_many(weight, ttl)
+                    }
+                    None if shared => redlock.lock(name, ttl).shared(),
+                    None => redlock.lock(name, ttl),
+                };
+                sim.note(What::Asks(call));
+                tokio::select! {
+                    biased;
+                    Ok(guard) = request.wait_forever() => work(&sim, call, &guard, rng.between(holds / 4, holds), &rests).await,
+                    () = until(|| rests.load(Ordering::Relaxed) || redlock.client.table.is_shut_down()) => {}
+                }
+            }
+        };
+        self.workers.push(tokio::spawn(life.gate(Part::Callers, Box::pin(work))));
+    }
+}
+
+/// Holds a lease for `lasts`, or until told to rest. The history counts the lease as valid until
+/// the latest end that the guard has reported.
+async fn work(sim: &Sim, call: u16, guard: &LockGuard, lasts: Ms, rests: &AtomicBool) {
+    let end = sim.now() + lasts;
+    let is_valid = || {
+        let valid = sim.now() + guard.remaining().as_millis() as Ms;
+        sim.with(|world| {
+            if valid > world.history.call(call).valid.max(world.now()) {
+                world.call_mut(call).valid = valid;
+                world.at(valid - 1, move |world| {
+                    if world.history.call(call).valid == valid {
+                        world.note(What::Over(call));
+                    }
+                });
+            }
+            valid > world.now()
+        })
+    };
+    if is_valid() {
+        sim.note(What::Had(call, guard.fencing_token()));
+        until(|| !is_valid() || sim.now() >= end || rests.load(Ordering::Relaxed)).await;
+    }
+    if guard.is_held() {
+        sim.note(What::Releases(call));
+    }
+}
+
+async fn until(is_over: impl Fn() -> bool) {
+    while !is_over() {
+        sleep(Duration::from_millis(MOMENT)).await;
+    }
+}
