@@ -1,8 +1,8 @@
 //! Measures redlock-fifo beside other locks, on servers that it starts itself. A run takes about
-//! five minutes.
+//! ten minutes.
 //!
 //! ```text
-//! apt-get install redis-server postgresql etcd-server
+//! apt-get install redis-server postgresql etcd-server valgrind
 //! cargo run --release -p redlock-fifo-bench                 # also writes results.md and waits.svg
 //! cargo run --release -p redlock-fifo-bench -- free sick    # only prints these tables
 //! ```
@@ -12,6 +12,8 @@
 mod chart;
 mod client;
 mod etcd;
+mod names;
+mod recovery;
 mod relay;
 mod servers;
 mod workloads;
@@ -20,20 +22,36 @@ use std::{env, fs, path::Path, process::ExitCode, thread, time::Duration};
 
 use crate::{
     client::{NODE_TIMEOUT, RETRY, TTL},
-    servers::{Pair, postgres_program, version},
+    servers::{postgres_program, version},
 };
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const WORKLOADS: [&str; 6] = ["free", "contention", "queue", "permits", "sick", "failover"];
+const WORKLOADS: [&str; 10] = [
+    "free",
+    "names",
+    "instructions",
+    "shards",
+    "contention",
+    "queue",
+    "permits",
+    "sick",
+    "failover",
+    "recovery",
+];
 
-#[tokio::main]
-async fn main() -> ExitCode {
-    let Err(error) = run(env::args().skip(1).collect()).await else { return ExitCode::SUCCESS };
+fn main() -> ExitCode {
+    let args: Vec<String> = env::args().skip(1).collect();
+    let outcome = match args.split_first() {
+        Some((first, rest)) if first == "cycles" => names::cycles(rest),
+        _ => run(args),
+    };
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
     eprintln!("{error}");
     ExitCode::FAILURE
 }
 
+#[tokio::main]
 async fn run(names: Vec<String>) -> Result<()> {
     if let Some(name) = names.iter().find(|name| !WORKLOADS.contains(&name.as_str())) {
         return Err(format!("`{name}` is not a workload; choose among {WORKLOADS:?}").into());
@@ -46,12 +64,18 @@ async fn run(names: Vec<String>) -> Result<()> {
     };
     publish(header().await?);
 
-    // A fresh primary with a replica grants no lock for 30 s. That time passes during the other
-    // workloads.
-    let pairs = is_wanted("failover").then(|| [Pair::start(), Pair::start()]);
     let mut chart = None;
     if is_wanted("free") {
         publish(workloads::free().await?);
+    }
+    if is_wanted("names") {
+        publish(names::names().await?);
+    }
+    if is_wanted("instructions") {
+        publish(names::instructions().await?);
+    }
+    if is_wanted("shards") {
+        publish(names::shards().await?);
     }
     if is_wanted("contention") {
         let table;
@@ -67,8 +91,11 @@ async fn run(names: Vec<String>) -> Result<()> {
     if is_wanted("sick") {
         publish(workloads::sick().await?);
     }
-    if let Some(pairs) = pairs {
-        publish(workloads::failover(pairs).await?);
+    if is_wanted("failover") {
+        publish(workloads::failover().await?);
+    }
+    if is_wanted("recovery") {
+        publish(recovery::recovery().await?);
     }
 
     if names.is_empty() {

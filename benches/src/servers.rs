@@ -112,10 +112,25 @@ impl Pair {
         until("the replica did not attach", async || self.replica_says("link_status:up")).await
     }
 
-    pub fn crash(&self) {
+    /// Kills the primary, and promotes the replica after `outage`.
+    pub async fn crash(&self, outage: Duration) -> Result<()> {
         self.primary.kill();
+        sleep(outage).await;
         self.replica.command(&["REPLICAOF", "NO", "ONE"]);
         self.address.point_to(self.replica.port());
+        Ok(())
+    }
+
+    /// Lets a new replica take over, and stops the old primary, as a managed service does during maintenance.
+    pub async fn replace(&self) -> Result<()> {
+        self.replica.restart();
+        self.replica.follow(&self.primary).await;
+        sleep(Duration::from_secs(3)).await;
+        self.primary.command(&["FAILOVER"]);
+        until("the replica was not promoted", async || self.replica_says("role:master")).await?;
+        self.primary.kill();
+        self.address.point_to(self.replica.port());
+        Ok(())
     }
 
     pub async fn hand_over(&self) -> Result<()> {
@@ -140,7 +155,7 @@ async fn postgres(network: Network) -> Result<Node> {
     let [initdb, postgres] = ["initdb", "postgres"].map(postgres_program);
     let (initdb, postgres, port) = (initdb.display(), postgres.display(), free_port()?);
     let script = format!(
-        "{initdb} -D data -U bench -A validity --no-locale --no-sync && \
+        "{initdb} -D data -U bench -A trust --no-locale --no-sync && \
          exec {postgres} -D data -h 127.0.0.1 -p {port} -k ''"
     );
     // After SIGKILL, PostgreSQL would leave its shared memory behind.
@@ -259,6 +274,6 @@ pub async fn until(complaint: &str, condition: impl AsyncFn() -> bool) -> Result
     Ok(())
 }
 
-fn free_port() -> Result<u16> {
+pub fn free_port() -> Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use crate::{
     Result, chart,
     client::{Client, Kind, NODE_TIMEOUT, RETRY, TTL, redis_client, url},
+    recovery::MATURE,
     servers::{Network, Pair, Subject, until},
     time,
 };
@@ -278,7 +279,12 @@ pub async fn permits() -> Result<String> {
     Ok(section("Permits", &about, "semaphore | nodes | mean permits in use", &rows))
 }
 
-pub async fn failover([planned, crashing]: [Pair; 2]) -> Result<String> {
+pub async fn failover() -> Result<String> {
+    let [planned, crashing] = [Pair::start(), Pair::start()];
+    try_join_all([planned.attached(), crashing.attached()]).await?;
+    let connect = |pair: &Pair| FifoRedlock::connect([url(pair.address.port)]);
+    let _members = try_join_all([connect(&planned), connect(&crashing)]).await?;
+    sleep(MATURE).await;
     let mut rows = Vec::new();
     for kind in Kind::LOCKS.into_iter().filter(|kind| kind.runs_on(3)) {
         let mut subject = Subject::start(kind, 3, Network::Relay).await?;
@@ -292,16 +298,11 @@ pub async fn failover([planned, crashing]: [Pair; 2]) -> Result<String> {
         let gap = gap(kind, subject.ports(), kill).await?;
         rows.push(format!("{} | {victim} is killed | {gap}", kind.name()));
     }
-    planned.attached().await?;
     let pause = gap(Kind::Fifo, vec![planned.address.port], planned.hand_over()).await?;
     rows.push(format!(
         "redlock-fifo | a primary hands over to its replica by `FAILOVER` | {pause}"
     ));
-    let crash = async {
-        crashing.crash();
-        Ok(())
-    };
-    crashing.attached().await?;
+    let crash = crashing.crash(Duration::ZERO);
     let pause = gap(Kind::Fifo, vec![crashing.address.port], crash).await?;
     rows.push(format!("redlock-fifo | a primary is killed, and its replica promoted | {pause}"));
     let about = format!(
@@ -384,7 +385,7 @@ pub fn median(mut times: Vec<Duration>) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-fn section(title: &str, about: &str, columns: &str, rows: &[String]) -> String {
+pub fn section(title: &str, about: &str, columns: &str, rows: &[String]) -> String {
     let rule = "---|".repeat(columns.split('|').count());
     let rows = rows.join(" |\n| ");
     format!("\n## {title}\n\n{about}\n\n| {columns} |\n|{rule}\n| {rows} |\n")

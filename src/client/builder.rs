@@ -229,8 +229,8 @@ impl Builder {
         self
     }
 
-    /// How long a server's vote is ignored after a restart or an unplanned failover: zero, or above
-    /// one second. Use the same value in all clients. This also caps the lease period: whatever the
+    /// How long a server's vote is ignored after a restart, or after a failover that a client has
+    /// missed: zero, or above one second. Use the same value in all clients. This also caps the lease period: whatever the
     /// ttl, a lease is valid for at most this long after each renewal, so a longer outage ends it.
     ///
     /// Defaults to 30 s, which covers the usual ttls. Zero turns the grace off. That is safe only
@@ -243,7 +243,7 @@ impl Builder {
     /// How long a service's address may still lead to the old primary after it has first led to the
     /// new one: the time to live of its DNS record, and any caching on top. In a cluster, this is
     /// the time for all members to learn of the failover. Use the same value in all clients. It
-    /// adds to the pause after an unplanned failover; Sentinel does not need it.
+    /// adds to the full pause after a failover; Sentinel does not need it.
     ///
     /// Defaults to 5 s, because managed services publish records that last about that long.
     pub fn address_lag(mut self, lag: Duration) -> Self {

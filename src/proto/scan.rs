@@ -3,11 +3,8 @@
 //! A quorum of votes is not enough: with two permits, three nodes could vote for {1, 2}, {2, 3} and
 //! {3, 1}. So a request with a quorum *scans*: every node lists the requests that have its votes.
 //! An id is *cleared* once a quorum of one round's lists lack it, and stays cleared. The request
-//! gets its permits when the ids that are not cleared fit into the limit.
-//!
-//! To see why this is safe, take the holder whose scan began last. Every other holder has had a
-//! quorum since before that scan, so at least one list in any quorum shows it. The last holder has
-//! therefore counted all the others, and together they fit into the limit.
+//! gets its permits when the ids that are not cleared fit into the limit. See *Permits* in
+//! `docs/protocol.md` for why that is safe.
 
 use super::{
     message::{List, Listed},

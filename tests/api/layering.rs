@@ -5,15 +5,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The layers, from top to bottom. Modules in one layer do not import each other, except in the
-/// layer of `client`.
+/// The layers, from top to bottom. Modules in one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
-    // `client` and `admin` import each other.
-    &["admin", "client"],
+    &["client"],
+    &["admin"],
     &["lock"],
     &["driver", "testing"],
     &["node"],
-    &["health", "settings", "telemetry"],
+    &["telemetry"],
+    &["health", "settings"],
     &["runtime"],
     // The core imports no node, no clock, no telemetry, and nothing from tokio.
     &["proto"],
@@ -40,7 +40,7 @@ fn sources() -> Vec<(String, String)> {
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
                 // Tests may use what they like.
-                if name.ends_with("tests.rs") || name.contains("tests/") {
+                if name.contains("tests/") {
                     continue;
                 }
                 let text = fs::read_to_string(&path).unwrap();
@@ -89,9 +89,7 @@ fn imports_run_downward_only() {
             continue;
         }
         for import in imports(&text) {
-            let inside =
-                module == import || [layer(module), layer(&import)] == [layer("client"); 2];
-            assert!(inside || layer(&import) > layer(module), "{file} imports {import}");
+            assert!(module == import || layer(&import) > layer(module), "{file} imports {import}");
         }
     }
 }

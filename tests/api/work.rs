@@ -157,7 +157,7 @@ async fn a_shutdown_lets_running_work_take_further_locks_and_refuses_all_else() 
     assert!(began.elapsed() < secs(6));
     join_all(jobs).await.into_iter().for_each(|job| job.unwrap().unwrap().unwrap());
 
-    // Work under another client's lease gets nothing from a client whose shutdown is over.
+    // After a shutdown, even work under a lease is refused.
     let late = other.lock("a", TTL).run(|_| redlock.lock("free", TTL)).await.unwrap();
     assert_eq!(late.unwrap_err().kind(), &ErrorKind::ShutDown);
     assert_no_residue(&cluster, &[&other]).await;

@@ -52,7 +52,7 @@ impl World {
         let least = match call.renews {
             None => {
                 let left = valid_until.saturating_sub(now);
-                // Until the caller took the grant, each node's vote was refreshed separately.
+                // The votes were refreshed at different times, so they may expire at different times.
                 left.saturating_sub(left / 50 + 3 + call.lag + few)
             }
             // A renewal is sent after a third of the ttl, and its reply comes a round trip later.

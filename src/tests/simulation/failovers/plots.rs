@@ -60,6 +60,9 @@ enum Step {
     Abandon(Client),
     Kill(Client),
     Freeze(Client, Ms),
+    /// The client's DNS, or its link to a server, is slow but works.
+    SlowDns(Client),
+    Slow(Client, ServerId),
     Cut(Client, ServerId),
     Heal(Client, ServerId),
     /// Whether the client's DNS keeps each old address for as long as it may.
@@ -75,31 +78,38 @@ const PLOTS: &[&[(Ms, Step)]] = &[
     &[(0, Rest(0)), (0, Start(1)), (0, Rest(1)), (3, Stall(1)), (4, Start(0)), (7, Promote(1)), (7, Start(2))],
     &[(1, Start(1)), (2, Stall(1)), (7, Abandon(0)), (7, Abandon(1)), (8, Promote(1)), (8, Start(2))],
     // A holder checks in with the second successor, and the address leads it back to the first.
-    &[(7, Cut(0, 1)), (8, Promote(1)), (8, Start(1)), (11, Promote(2)), (14, Heal(0, 1)), (14, Lags(0, true)), (14, Cut(0, 2))],
+    &[(7, Cut(0, 1)), (8, Promote(1)), (8, Start(1)), (11, Promote(2)), (12, Heal(0, 1)), (13, Lags(0, true)), (13, Cut(0, 2))],
     // The old primary's members change after a successor has opened, and its other replica is promoted.
     &[(8, Stall(1)), (8, Cut(0, 0)), (9, Cut(1, 1)), (9, Lags(1, true)), (10, Start(1)), (12, Promote(1)), (18, Lags(1, false)), (21, Promote(2))],
     // A replica is replaced, and promoted soon or much later.
-    &[(6, Detach(1)), (6, Follow(3, 0)), (8, Cut(0, 0)), (8, Lags(1, true)), (9, Start(1)), (9, Cut(1, 1)), (10, Promote(1))],
+    &[(0, Rest(0)), (4, Cut(0, 0)), (6, Detach(1)), (6, Follow(3, 0)), (8, Start(1)), (8, Cut(1, 1)), (9, Promote(1)), (9, Start(2))],
     &[(4, Detach(1)), (20, Cut(0, 0)), (20, Lags(1, true)), (20, Start(1)), (22, Promote(1)), (22, Cut(1, 1))],
     // A member has seen a newcomer that the successor does not know.
     &[(0, Rest(0)), (4, Stall(1)), (5, Start(1)), (5, Lags(1, true)), (5, Cut(1, 1)), (9, Promote(1)), (10, Start(2))],
     // No member has seen the newcomer, or only another newcomer.
     &[(0, Rest(0)), (4, Stall(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Start(2)), (5, Cut(1, 1)), (5, Cut(2, 1)), (8, Promote(1)), (10, Start(0))],
     &[(0, Rest(0)), (4, Detach(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Cut(1, 1)), (8, Promote(1)), (9, Start(2))],
+    // A newcomer is admitted when the last member expires, just before the old primary's lease ends.
+    &[(0, Rest(0)), (4, Stall(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Lags(1, true)), (5, Cut(1, 1)), (15, Promote(1)), (15, Start(2))],
+    // A slow client stays with the old primary for as long as it can.
+    &[(1, SlowDns(0)), (7, Cut(0, 1)), (7, Lags(0, true)), (8, Promote(1)), (8, Start(1))],
+    &[(1, Slow(0, 0)), (6, Cut(0, 1)), (6, Freeze(0, 19)), (7, Promote(1)), (7, Start(1))],
+    &[(1, Slow(0, 0)), (1, Start(1)), (4, Stall(1)), (8, Promote(1)), (8, Start(2))],
     // The successor knows no member.
     &[(0, Leave(0)), (3, Stall(1)), (5, Start(1)), (5, Cut(1, 1)), (8, Promote(1)), (8, Start(2))],
     // The replicas have a newcomer, but the snapshot does not.
     &[(0, Rest(0)), (7, Snapshot), (7, Cut(0, 0)), (8, Start(1)), (11, Freeze(1, 20)), (11, Restart), (11, Heal(0, 0)), (12, Start(2))],
     // A client leaves just before a failover to a clock that is behind, or ahead.
     &[(0, Ahead(0)), (0, Rest(0)), (1, Start(1)), (9, Leave(1)), (10, Promote(1)), (10, Start(2))],
-    &[(0, Ahead(1)), (1, Start(1)), (7, Leave(1)), (9, Promote(1))],
+    &[(0, Ahead(1)), (0, Rest(0)), (1, Start(1)), (7, Abandon(1)), (8, Promote(1)), (8, Start(2))],
     // The successor lacks the latest tokens, and its clock is behind.
-    &[(0, Ahead(0)), (1, Start(1)), (4, Stall(1)), (9, Rest(0)), (9, Rest(1)), (10, Promote(1)), (10, Start(2))],
+    &[(0, Ahead(0)), (0, Rest(0)), (4, Stall(1)), (6, Start(0)), (7, Rest(0)), (8, Promote(1)), (8, Start(2))],
     // A client whose entry has expired returns to the old primary.
     &[(1, Start(1)), (5, Cut(0, 0)), (19, Cut(0, 1)), (19, Lags(0, true)), (20, Promote(1)), (21, Heal(0, 0))],
     // Two failovers in a row, with a clock that is behind.
     &[(0, Ahead(0)), (1, Start(1)), (8, Promote(1)), (9, Cut(1, 2)), (10, Promote(2))],
-    &[(0, Ahead(0)), (0, Ahead(1)), (0, Rest(0)), (1, Start(1)), (5, Stall(1)), (7, Promote(1)), (8, Follow(2, 1)), (9, Leave(1)), (11, Promote(2)), (11, Start(2))],
+    &[(0, Ahead(0)), (0, Ahead(1)), (0, Rest(0)), (1, Start(1)), (1, Rest(1)), (4, Stall(1)), (6, Start(1)), (7, Rest(1)),
+        (7, Promote(1)), (7, Follow(2, 1)), (9, Leave(1)), (10, Promote(2)), (10, Start(2))],
     // The second successor's copy is of a term that still awaits the holder.
     &[(7, Cut(0, 1)), (7, Cut(0, 2)), (7, Lags(0, true)), (8, Promote(1)), (8, Follow(2, 1)), (8, Start(1)), (11, Promote(2))],
     // A deposed successor outlives its pause, and its own replica is promoted.
@@ -145,6 +155,7 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
         sleep(Duration::from_millis(MOMENT)).await;
     }
     for client in 0..CLIENTS {
+        plot.stage.network().state().hosts[client].dns_delay = Duration::ZERO;
         (0..4).for_each(|server| plot.take(Heal(client, server)));
         [Start(client), Rest(client)].into_iter().for_each(|step| plot.take(step));
     }
@@ -223,7 +234,9 @@ impl Plot<'_> {
             Follow(server, source)
                 if server != primary && server != source && !is_replica(source) =>
             {
-                truth.lock().unwrap().attached.insert(server, now);
+                if !is_replica(server) {
+ truth.lock().unwrap().attached.insert(server, now);
+}
                 network.change(|state| {
                     state.fleet.servers[server].replication.lag = Duration::from_millis(2);
                     state.fleet.follow(server, source);
@@ -259,6 +272,8 @@ impl Plot<'_> {
                 let (link, is_cut) = (state.link(client, server), matches!(step, Cut(..)));
                 (link.blocks_commands, link.blocks_replies) = (is_cut, is_cut);
             }),
+            SlowDns(client) => network.state().hosts[client].dns_delay = Duration::from_millis(2 * TICK),
+            Slow(client, server) => network.state().link(client, server).delay = routes::link((150, 240)).delay,
             Lags(client, lags) => self.lags[client] = lags,
         }
     }
