@@ -95,7 +95,7 @@ impl Builder {
     /// Adds a node that is reached through your own `ConnectionManager`. Prefer
     /// [`nodes`](Self::nodes) if you have a URL.
     ///
-    /// Every safety promise holds for such a node. A manager reconnects silently, so the client
+    /// Every safety promise holds for such a node, if its server never has a replica. A manager reconnects silently, so the client
     /// sends `INFO server` with each call to detect a restart. The node cannot push, so waiters
     /// poll it. The client cannot replace a manager's hung connection, or follow an address that
     /// moves while the old server is running.

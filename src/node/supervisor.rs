@@ -25,8 +25,8 @@ use super::{
     session::Session,
     term::Member,
     timing::{
-        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, LONGEST_BACKOFF, OUTAGE_BACKOFF,
-        SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
+        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, LONGEST_BACKOFF, LOOK_UP_AGE,
+        OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
     },
     transport::Endpoint,
     url::Target,
@@ -52,6 +52,7 @@ pub(crate) struct Node {
     state: watch::Receiver<NodeState>,
     /// Tells the supervisor to leave the term.
     leaves: Arc<Notify>,
+    is_member: watch::Receiver<bool>,
     _supervisor: Owned,
 }
 
@@ -84,7 +85,7 @@ impl Node {
         let session = Err(NodeError::Down("connecting".to_owned()));
         let (sender, state) =
             watch::channel(NodeState { session, attempt: None, resumes: None, failover: None });
-        let leaves = Arc::<Notify>::default();
+        let (leaves, (membership, is_member)) = (Arc::<Notify>::default(), watch::channel(false));
         let discovery = Discovery::new(target, context.clone());
         let supervisor = Supervisor {
             name: name.clone(),
@@ -93,10 +94,11 @@ impl Node {
             roster,
             state: sender,
             leaves: leaves.clone(),
+            is_member: membership,
             attempt: started,
             epoch: 0,
         };
-        Self { name, state, leaves, _supervisor: Owned(spawn(supervisor.run())) }
+        Self { name, state, leaves, is_member, _supervisor: Owned(spawn(supervisor.run())) }
     }
 
     /// The node's address, without credentials.
@@ -123,9 +125,7 @@ impl Node {
     /// client must never count this node's votes again. Does nothing on a lone server.
     pub(crate) async fn leave(&self) {
         self.leaves.notify_one();
-        let is_member =
-            |it: &NodeState| it.live().is_ok_and(|it| it.liveness.lease.get().is_some());
-        let _ = self.state.clone().wait_for(|state| !is_member(state)).await;
+        let _ = self.is_member.clone().wait_for(|is_member| !is_member).await;
     }
 
     /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it
@@ -164,6 +164,8 @@ struct Supervisor {
     roster: Arc<Roster>,
     state: watch::Sender<NodeState>,
     leaves: Arc<Notify>,
+    /// Whether a session is open in which the client is a member of a term.
+    is_member: watch::Sender<bool>,
     /// When the present connection attempt began.
     attempt: Time,
     /// How many sessions there have been.
@@ -293,6 +295,7 @@ impl Supervisor {
         let (session, &Context { index, clock, .. }) = (Arc::new(session), &self.context);
         self.roster.remember_server(index, &session, Time::NEVER);
         let (primary, is_member) = (self.primary(&session), member.is_some());
+        self.is_member.send_replace(is_member);
         let membership_ends = async {
             let Some((member, lease)) = member.as_mut().zip(session.liveness.lease.get()) else {
                 self.publish(Ok(session.clone()));
@@ -316,6 +319,7 @@ impl Supervisor {
             Some(member) if end == SessionEnd::Left => member.leave(&primary).await,
             _ => {}
         }
+        self.is_member.send_replace(false);
         session.liveness.lose(end);
         self.publish(Err(end.into()));
         self.roster.remember_server(index, &session, clock.now());
@@ -341,9 +345,15 @@ impl Supervisor {
     /// Completes when a new connection reaches a different usable server. New clients use that
     /// server, so staying with the old one would give the node two votes (S1).
     async fn address_moves(&self, primary: &Primary<'_>) {
-        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
+        let (clock, timing) = (self.context.clock, &self.context.settings.timing);
+        let least = timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
+        // A primary that has just restarted looks like a lone server, and may be about to be
+        // replaced. Without `cold_start_grace`, a new client does not allow for restarts anyway.
+        let grace_end = primary.session.found.incarnation.latest_start.plus(timing.grace());
+        let is_lone = primary.session.liveness.lease.get().is_none();
         loop {
-            sleep(least + Rng.up_to(least)).await;
+            let is_young = is_lone && timing.cold_start_grace && clock.now() < grace_end;
+            sleep(if is_young { LOOK_UP_AGE } else { least + Rng.up_to(least) }).await;
             if primary.is_current().await == Ok(false) {
                 return telemetry::moved(&self.name);
             }

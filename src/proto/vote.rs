@@ -99,9 +99,9 @@ pub(crate) struct Vote {
     pub(crate) known_as_of: Time,
     /// Whether the last reply "voted" gave the vote validity.
     pub(crate) has_counted: bool,
-    /// The latest connection on which the node has backed all that the request relies on. At first,
-    /// that is the connection of the first command.
-    backed_on: Option<u64>,
+    /// The connection on which the node last reported a vote or a place, or else that of the first
+    /// command; and until when that server keeps the vote at least.
+    backing: Option<(u64, Time)>,
     /// The highest expiry that a push may repeat.
     last_near_expiry: u64,
     /// Why the last call failed.
@@ -131,10 +131,15 @@ impl Vote {
     }
 
     /// Whether the server of the connection `epoch` has everything that the request had on this
-    /// node: its place, and its vote for as long as that is valid (R14).
-    pub(crate) fn is_reclaimed(&self, epoch: u64, now: Time) -> bool {
-        let has_nothing = self.validity(now).is_none() && !self.is_open() && self.expires <= now;
-        self.backed_on == Some(epoch) || has_nothing
+    /// node: its place, and its vote for as long as that is valid, up to `limit` (R14).
+    pub(crate) fn is_restored(&self, epoch: u64, limit: Time, now: Time) -> bool {
+        let relied_on = self.validity(now).map_or(Time::ORIGIN, |it| it.until.min(limit));
+        self.backing.is_none_or(|(on, until)| on == epoch && until >= relied_on)
+    }
+
+    /// Whether the request neither counts this node, nor can have anything on it.
+    pub(crate) fn is_void(&self, now: Time) -> bool {
+        self.validity(now).is_none() && !self.is_open() && self.expires <= now
     }
 
     /// Whether the vote is valid although a restarted server has forgotten it. A successor's denial
@@ -231,7 +236,7 @@ impl Vote {
             _ => {}
         }
         (self.last, self.call, self.is_prompted) = (Some(sent), Call::Open, false);
-        self.backed_on.get_or_insert(sent.epoch);
+        self.backing.get_or_insert((sent.epoch, Time::ORIGIN));
         self.expires = self.expires.max(expires);
         self.pace = self.pace.max(sent.at).plus(PAUSE);
     }
@@ -269,8 +274,8 @@ impl Vote {
         if let Some(validity) = &mut self.validity {
             validity.until = validity.until.min(last.grace_end);
         }
-        if self.validity(now).is_none() {
-            self.backed_on = Some(last.epoch);
+        if self.is_denied() {
+            self.backing = Some((last.epoch, Time::ORIGIN));
         }
     }
 
@@ -342,9 +347,7 @@ impl Vote {
         };
         (self.standing, self.known_as_of) = (Standing::Voted { counter, since, ttl }, last.at);
         let (until, old) = (last.at.plus(timing.validity(ttl)), self.validity(now));
-        if old.is_none_or(|old| old.until <= until) {
-            self.backed_on = Some(last.epoch);
-        }
+        self.backing = self.backing.max(Some((last.epoch, until)));
         // A vote is valid if it continues a valid one, or if it was requested after the grace (R6).
         self.has_counted = if old.is_some() { last.renews } else { last.at >= last.grace_end };
         self.validity = match old {

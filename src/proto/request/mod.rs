@@ -324,9 +324,16 @@ impl Request {
         self.valid(now).map(|validity| validity.until).max()
     }
 
-    /// See [`Vote::is_reclaimed`].
+    /// Whether the request has nothing left to restore on a node's connection `epoch` (R14). A
+    /// waiter that was cut off must first return to the queue, or later waiters would pass it.
     pub(crate) fn is_reclaimed(&self, node: NodeIndex, epoch: u64, now: Time) -> bool {
-        self.votes[node].is_reclaimed(epoch, now)
+        let vote = &self.votes[node];
+        let (limit, needs_place) = match &self.phase {
+            Phase::Held(lease) => (lease.max_hold_end, false),
+            phase => (None, matches!(phase, Phase::Waiting { .. } | Phase::Aside(Aside::CutOff))),
+        };
+        vote.is_restored(epoch, limit.unwrap_or(Time::NEVER), now)
+            || !needs_place && vote.is_void(now)
     }
 
     /// Whether at most a bare quorum is known to have the lease, so that one more fault could end

@@ -5,6 +5,7 @@ use test_support::events::Listener;
 use super::*;
 use crate::{
     NodeError,
+    proto::resource::term_keys,
     testing::{
         deployment::ENDPOINT,
         server::{Condition, SERVICE, ServerMode},
@@ -399,4 +400,83 @@ fn partitions_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_
             Vec::new()
         },
     );
+}
+
+#[test]
+fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_during_its_grace() {
+    assert_kept(USUAL, async |stage| {
+        stage.sim.with(|world| world.lives[0].end());
+        stage.sim.with(|world| world.lives[0] = Life::default());
+        let network = stage.network();
+        network.change(|state| {
+            state.stop(0);
+            state.fleet.start(0);
+            state.fleet.promote(1);
+            (1..3).for_each(|host| {
+                drop(state.hosts[host].names.insert(ENDPOINT.to_owned(), [1].into()))
+            });
+        });
+        stage.processes[0] =
+            run::start_client(&stage.sim, 0, stage.builder().cold_start_grace(true));
+        let latecomer = stage.contend(0, 0, TTL, 60_000);
+        pass(2000).await;
+        network.state().hosts[0].names.insert(ENDPOINT.to_owned(), [1].into());
+        vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
+    });
+}
+
+#[test]
+fn a_lease_with_a_short_max_hold_does_not_prolong_the_pause() {
+    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
+        let lock = stage.processes[0].redlock.lock("r", Duration::from_secs(30));
+        let _guard = lock.max_hold(Duration::from_secs(20)).await.unwrap();
+        stage.fail_over(PLANNED, &[0; CLIENTS]);
+        stage.expect_lock("pause", 0, Duration::from_secs(3)).await;
+        Vec::new()
+    });
+}
+
+#[test]
+fn f1_waiters_that_stood_aside_during_an_outage_return_before_the_term_opens() {
+    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
+        let network = stage.network();
+        *network.state().link(1, 1) = routes::link((150, 150));
+        let mut waiters = Vec::new();
+        for client in 0..CLIENTS {
+            waiters.push(stage.enqueue(client, 0, 3000, 5000).await);
+        }
+        network.change(|state| state.stop(0));
+        pass(8000).await;
+        network.change(|state| {
+            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+            deployment.promote(state, 0, 1);
+            deployment.announce(state);
+        });
+        let (calls, tasks): (Vec<u16>, Vec<_>) = waiters.into_iter().unzip();
+        join_all(tasks).await;
+        stage.sim.with(|world| check_order(world, &calls));
+        Vec::new()
+    });
+}
+
+#[test]
+fn a_client_that_is_not_yet_admitted_leaves_no_entry_when_it_shuts_down() {
+    assert_kept(USUAL, async |stage| {
+        stage.sim.with(|world| {
+            stall(world, 1, 60_000);
+            world.lives.iter().for_each(Life::end);
+            world.lives.fill_with(Life::default);
+        });
+        let job = stage.start(0);
+        pass(1000).await;
+        job.redlock.shutdown(Duration::from_secs(1)).await.unwrap();
+        job.life.end();
+        let (network, [_, ends, ..]) = (stage.network(), term_keys(""));
+        assert_eq!(
+            network.state().fleet.servers[0].store.members(0, &ends).unwrap().len(),
+            CLIENTS
+        );
+        stage.processes = vec![stage.start(1)];
+        Vec::new()
+    });
 }

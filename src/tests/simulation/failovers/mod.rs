@@ -36,7 +36,7 @@ use super::{
     world::{Sim, World},
 };
 use crate::{
-    FifoRedlock, LockGuard, Recovery,
+    Builder, FifoRedlock, LockGuard, Recovery,
     testing::{Topology, deployment::Deployment, network::Network},
 };
 
@@ -216,13 +216,16 @@ impl Stage {
 
     /// Starts a process on the host of `client`.
     fn start(&self, client: usize) -> Process {
+        run::start_client(&self.sim, client, self.builder())
+    }
+
+    fn builder(&self) -> Builder {
         let url = self.group.truth.lock().unwrap().deployment.url.clone();
-        let builder = FifoRedlock::builder()
+        FifoRedlock::builder()
             .nodes([url])
             .partitions(self.setup.partitions)
             .restart_grace(Duration::from_millis(self.setup.grace))
-            .address_lag(Duration::from_millis(self.setup.lag));
-        run::start_client(&self.sim, client, builder)
+            .address_lag(Duration::from_millis(self.setup.lag))
     }
 
     /// One of the kinds of failover that the topology has.

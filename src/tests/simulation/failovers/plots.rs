@@ -235,8 +235,8 @@ impl Plot<'_> {
                 if server != primary && server != source && !is_replica(source) =>
             {
                 if !is_replica(server) {
- truth.lock().unwrap().attached.insert(server, now);
-}
+                    truth.lock().unwrap().attached.insert(server, now);
+                }
                 network.change(|state| {
                     state.fleet.servers[server].replication.lag = Duration::from_millis(2);
                     state.fleet.follow(server, source);
@@ -272,8 +272,12 @@ impl Plot<'_> {
                 let (link, is_cut) = (state.link(client, server), matches!(step, Cut(..)));
                 (link.blocks_commands, link.blocks_replies) = (is_cut, is_cut);
             }),
-            SlowDns(client) => network.state().hosts[client].dns_delay = Duration::from_millis(2 * TICK),
-            Slow(client, server) => network.state().link(client, server).delay = routes::link((150, 240)).delay,
+            SlowDns(client) => {
+                network.state().hosts[client].dns_delay = Duration::from_millis(2 * TICK)
+            }
+            Slow(client, server) => {
+                network.state().link(client, server).delay = routes::link((150, 240)).delay
+            }
             Lags(client, lags) => self.lags[client] = lags,
         }
     }
