@@ -69,10 +69,8 @@ impl Admin {
     /// Only names under this client's `key_prefix` are listed, without the prefix. Each node scans
     /// all its keys (`SCAN`) in steps of about a millisecond, so keep this off hot paths.
     ///
-    /// A name is found by its counter, which is kept for a minute after the last request or
-    /// renewal. Locks of other Redlock clients may be missing, because those clients create no
-    /// counter. A held lock may be missing if its holder has died, or if its renewals are more than
-    /// a minute apart, which the default `restart_grace` prevents.
+    /// The scan reads the first bytes of every string under the prefix, so it is cheaper with a
+    /// `key_prefix`. A lock of another Redlock client is listed only if somebody waits for it.
     ///
     /// # Cancel safety
     ///

@@ -9,6 +9,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the real clock")]
 
+mod billing;
 mod chart;
 mod client;
 mod etcd;
@@ -27,7 +28,7 @@ use crate::{
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const WORKLOADS: [&str; 10] = [
+const WORKLOADS: [&str; 11] = [
     "free",
     "names",
     "instructions",
@@ -38,6 +39,7 @@ const WORKLOADS: [&str; 10] = [
     "sick",
     "failover",
     "recovery",
+    "billing",
 ];
 
 fn main() -> ExitCode {
@@ -96,6 +98,9 @@ async fn run(names: Vec<String>) -> Result<()> {
     }
     if is_wanted("recovery") {
         publish(recovery::recovery().await?);
+    }
+    if is_wanted("billing") {
+        publish(billing::billing().await?);
     }
 
     if names.is_empty() {

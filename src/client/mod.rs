@@ -213,12 +213,12 @@ impl FifoRedlock {
         Semaphore::new(self.client.clone(), name.into(), permits)
     }
 
-    /// Whether locks can be acquired now, and the state of each node. This does no I/O, so a health
-    /// check can call it often.
+    /// Whether locks can be acquired now, and the state of each node. This returns at once, so a
+    /// health check can call it often.
     ///
-    /// The client checks each node every 2 s, also while it is idle. A node that has closed its
-    /// connection shows at once, one that refuses writes within 2 s, and one that hangs within
-    /// about 6 s. All recover by themselves.
+    /// A node that has closed its connection shows at once. An idle client checks its nodes only
+    /// every 20 s, but each call of this method prompts a check, at most every 2 s. Later calls then
+    /// show a node that refuses writes, or after about 4 s one that hangs. All recover by themselves.
     ///
     /// # Examples
     ///

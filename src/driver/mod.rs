@@ -176,7 +176,12 @@ async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
 }
 
 fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Replies> {
-    let invocation = Invocation::batch(&batch.commands, batch.node_deadline);
+    let invocation = Invocation::batch(
+        &batch.commands,
+        batch.node_deadline,
+        table.nodes.len(),
+        &table.settings.key_prefix,
+    );
     // If Tokio's cooperative budget ran out between two calls, a new request could overtake a
     // release.
     let call = unconstrained(table.nodes[batch.node].call(batch.epoch, invocation, batch.deadline));

@@ -29,7 +29,7 @@ use crate::{
     proto::{
         event::{EventKind, Subject},
         message::Reply,
-        nodes::Nodes,
+        nodes::{Nodes, Status},
         quorum::{NodeIndex, PerNode, Quorum},
         request::{Cx, End, Outlook, Purpose, Request, Step, Tally},
         resource::Resource,
@@ -310,6 +310,10 @@ impl Table {
             (state.driver_ran, state.asleep_until) = (state.now, None);
             state.apply_reports(&self.inbox);
             for (node, epoch, push) in pushes {
+                // After a check-in, nothing from the old primary may count (R14).
+                if !state.known.link(node).is_ok_and(|link| link.epoch == epoch) {
+                    continue;
+                }
                 state.counters[node] = state.counters[node].max(push.counter);
                 if let Some(key) = state.keys.get(&push.request).copied() {
                     state.change(key, |request, cx| request.handle_push(node, epoch, push, cx));
@@ -349,7 +353,7 @@ impl Table {
     pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
         while self.with_state(State::fire_timers) {}
         self.with_state(|state| {
-            state.apply_reports(&self.inbox);
+            state.apply(self.inbox.take_reports());
             for node in state.known.indices() {
                 Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
             }
@@ -691,10 +695,17 @@ impl State {
         self.effects.wakes_driver |= self.has_no_handles && self.rows.is_empty();
     }
 
-    /// Applies what the supervisors have reported. A connection that has come or gone concerns
-    /// every request.
+    /// Applies what the supervisors have reported, if anything.
     fn apply_reports(&mut self, inbox: &Inbox) {
-        let mut reports = inbox.take_reports();
+        let reports = inbox.take_reports();
+        if !reports.is_empty() {
+            self.apply(reports);
+        }
+    }
+
+    /// Applies these reports, and the latest readings of the clocks. A connection that has come or
+    /// gone concerns every request.
+    fn apply(&mut self, mut reports: BTreeMap<NodeIndex, Status>) {
         if reports.iter().all(|(node, status)| self.known.read_clock(*node, status))
             && !self.known.have_clocks_changed(&self.settings.timing)
         {

@@ -297,6 +297,9 @@ impl LockGuard {
     where
         F: Future<Output = Result<(), Error>>,
     {
+        if let [entry] = &self.entries[..] {
+            return call(entry).await;
+        }
         let outcomes = join_all(self.entries.iter().map(call)).await;
         let failed = outcomes.into_iter().filter_map(Result::err);
         failed.min_by_key(|error| !matches!(error.kind(), ErrorKind::Lost(_))).map_or(Ok(()), Err)

@@ -16,7 +16,7 @@ use crate::{
     proto::{
         id::{Kind, digest, uuid_of},
         message::{Command, List, Listed, Op, Push, Reply},
-        resource::{Resource, term_keys},
+        resource::{Resource, shared_counter, term_keys},
         timing::as_millis,
     },
 };
@@ -58,11 +58,14 @@ impl Script {
     }
 
     fn assemble(self) -> String {
+        const COUNTER: &str = include_str!("../scripts/counter.lua");
         const COMMON: &str = include_str!("../scripts/common.lua");
         const LOCKS: &str = include_str!("../scripts/locks.lua");
         const PERMITS: &str = include_str!("../scripts/permits.lua");
         let files: &[&str] = match self {
             Self::Batch => &[
+                COUNTER,
+                include_str!("../scripts/free.lua"),
                 COMMON,
                 LOCKS,
                 PERMITS,
@@ -71,8 +74,12 @@ impl Script {
                 include_str!("../scripts/release.lua"),
                 include_str!("../scripts/batch.lua"),
             ],
-            Self::Inspect => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/inspect.lua")],
-            Self::Revoke => &[COMMON, LOCKS, PERMITS, include_str!("../scripts/revoke.lua")],
+            Self::Inspect => {
+                &[COUNTER, COMMON, LOCKS, PERMITS, include_str!("../scripts/inspect.lua")]
+            }
+            Self::Revoke => {
+                &[COUNTER, COMMON, LOCKS, PERMITS, include_str!("../scripts/revoke.lua")]
+            }
             Self::List => &[include_str!("../scripts/list.lua")],
             Self::Handshake => &[include_str!("../scripts/handshake.lua")],
             Self::Term => &[include_str!("../scripts/term.lua")],
@@ -153,41 +160,46 @@ impl Invocation {
         Self { script, words, keys: keys.len(), answers }
     }
 
-    /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock.
-    pub(crate) fn batch(commands: &[Command], deadline: u64) -> Self {
-        let keys: Vec<&str> = commands.iter().flat_map(|command| command.resource.keys()).collect();
-        let mut call = Self::new(Script::Batch, &keys, commands.len());
-        call.words.arg(deadline);
+    /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock, and the client has
+    /// this many `nodes`.
+    ///
+    /// Several nodes agree on a token soonest if each name has its own counter. A single node uses
+    /// one for all names, and so keeps no key for a name that is not in use. Clients with two nodes
+    /// use both, because they may run beside clients with one or three during a rollout (S2).
+    pub(crate) fn batch(commands: &[Command], deadline: u64, nodes: usize, prefix: &str) -> Self {
+        let (counters, stride) = match nodes {
+            1 => ("shared", 3),
+            2 => ("both", 4),
+            _ => ("own", 4),
+        };
+        let shared = (nodes <= 2).then(|| shared_counter(prefix));
+        let mut keys = Vec::with_capacity(stride * commands.len() + 1);
+        commands.iter().for_each(|command| keys.extend(&command.resource.keys()[..stride]));
+        keys.extend(shared.as_deref());
+        let (mut call, mut numbers) =
+            (Self::new(Script::Batch, &keys, commands.len()), String::new());
+        call.words.arg(deadline).arg(counters);
         for command in commands {
-            let name = match command.op {
-                Op::Enqueue => "enqueue",
-                Op::Try => "try",
-                Op::GiveBack => "give back",
-                Op::Confirm => "confirm",
-                Op::Repair => "repair",
-                Op::Release => "release",
-            };
-            optional(call.words.arg(name).arg(&**command.id.text()), command.ticket);
-            call.words.arg(&[command.floor, command.hint, as_millis(command.ttl), command.expiry]);
-            optional(&mut call.words, command.since);
+            write_numbers(command, &mut numbers);
+            call.words.arg(name_of(command)).arg(&**command.id.text()).arg(&numbers);
         }
         call
     }
 
     pub(crate) fn inspect(resource: &Resource) -> Self {
-        let mut call = Self::new(Script::Inspect, &resource.keys(), 1);
+        let mut call = Self::new(Script::Inspect, &resource.keys()[..3], 1);
         call.words.arg(MOST_REPORTED).arg(u8::from(resource.is_semaphore()));
         call
     }
 
     pub(crate) fn revoke(resource: &Resource, id: &str, at_once: bool) -> Self {
-        let mut call = Self::new(Script::Revoke, &resource.keys(), 1);
+        let mut call = Self::new(Script::Revoke, &resource.keys()[..3], 1);
         call.words.arg(id).arg(u8::from(at_once)).arg(u8::from(resource.is_semaphore()));
         call
     }
 
     pub(crate) fn list(prefix: &str, cursor: u64) -> Self {
-        let mut call = Self::new(Script::List, &[], 1);
+        let mut call = Self::new(Script::List, &[&shared_counter(prefix)], 1);
         call.words.arg(cursor).arg(prefix);
         call
     }
@@ -215,7 +227,7 @@ impl Invocation {
     }
 
     /// The command for a server that knows the script by `hash`. In a cluster, `tag` goes in front
-    /// of each key; `list.lua` has no keys, and gets it as an argument.
+    /// of each key.
     ///
     /// While a hash slot is being moved, a server runs a script whose keys all exist, but aborts it
     /// at the first use of a key that the script has emptied. Votes and totals would then disagree
@@ -234,7 +246,7 @@ impl Invocation {
                 call.arg(keys.len()).arg(keys)
             }
         };
-        call.arg(arguments).arg(tag.filter(|_| self.script == Script::List));
+        call.arg(arguments);
         call
     }
 
@@ -260,11 +272,46 @@ pub(crate) fn words(cmd: &Cmd) -> Vec<&[u8]> {
     cmd.args_iter().filter_map(word).collect()
 }
 
-fn optional(cmd: &mut Cmd, value: Option<u64>) {
-    match value {
-        Some(value) => cmd.arg(value),
-        None => cmd.arg(""),
+/// The command's name. Those that `free.lua` may finish have names of their own.
+fn name_of(command: &Command) -> &'static str {
+    let is_writer = command.id.kind() == Kind::Exclusive;
+    let is_first = is_writer && command.ticket.is_none() && command.floor == 0;
+    match command.op {
+        Op::Enqueue if is_first => "lock",
+        Op::Try if is_first => "try lock",
+        Op::Release if is_writer => "unlock",
+        Op::Enqueue => "enqueue",
+        Op::Try => "try",
+        Op::GiveBack => "give back",
+        Op::Confirm => "confirm",
+        Op::Repair => "repair",
+        Op::Release => "release",
+    }
+}
+
+/// Replaces `text` by the numbers that the command needs.
+fn write_numbers(command: &Command, text: &mut String) {
+    let &Command { ttl, hint, expiry, floor, ticket, since, .. } = command;
+    let numbers = match command.op {
+        Op::Release => [None, Some(hint).filter(|it| *it > 0), None, None, None, None],
+        _ => [
+            Some(as_millis(ttl)),
+            Some(hint),
+            Some(expiry),
+            Some(floor).filter(|it| *it > 0),
+            ticket,
+            since,
+        ],
     };
+    let count = numbers.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
+    text.clear();
+    for number in &numbers[..count] {
+        match number {
+            Some(number) => text.push_str(itoa::Buffer::new().format(*number)),
+            None => text.push('-'),
+        }
+        text.push(' ');
+    }
 }
 
 /// Splits a script's reply into the node's clock, in milliseconds, and the commands' replies. A
@@ -308,7 +355,11 @@ fn only<T>(answers: &[Value], parse: fn(&str, &[Value]) -> Option<T>) -> Result<
 pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, NodeError>> {
     let mut replies = Vec::with_capacity(answers.len());
     for answer in answers {
-        replies.push(read(answer, |word, values| reply(word, values, &replies)));
+        replies.push(match number(answer) {
+            Some(found @ (0 | 1)) => Ok(Reply::Released { found: found == 1 }),
+            Some(counter) => Ok(Reply::Voted { counter, outranked: false, owners: None }),
+            None => read(answer, |word, values| reply(word, values, &replies)),
+        });
     }
     replies
 }
@@ -350,7 +401,6 @@ fn reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> 
         }
         ("gone", []) => Reply::Gone,
         ("revoked", []) => Reply::Revoked,
-        ("released", [found]) => Reply::Released { found: flag(found)? },
         _ => return None,
     })
 }
@@ -419,10 +469,7 @@ pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), Node
 
 /// The reply of `revoke.lua`: whether the holder had the vote.
 pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
-    only(answers, |word, values| match (word, values) {
-        ("released", [found]) => flag(found),
-        _ => None,
-    })
+    answers.first().and_then(flag).ok_or(NodeError::Garbled)
 }
 
 /// The term record; see `term.lua`. Times are in milliseconds of the server's clock.
@@ -651,12 +698,14 @@ mod tests {
             ("refused 5 70 [id]", waiting(None, Some([one, none]))),
             ("gone", Reply::Gone),
             ("revoked", Reply::Revoked),
-            ("released 0", Reply::Released { found: false }),
         ]
         .into_iter()
         .map(|(words, reply)| (answer(words), Ok(reply)))
         .unzip();
         assert_eq!(replies(&words), expected);
+        let voted = Reply::Voted { counter: 2, outranked: false, owners: None };
+        let short = [Reply::Released { found: false }, Reply::Released { found: true }, voted];
+        assert_eq!(replies(&[0, 1, 2].map(Value::Int)), short.map(Ok));
     }
 
     #[test]
@@ -677,13 +726,12 @@ mod tests {
             "waiting 5 1 -2 0 []",
             "waiting 5 1 70 [id] 0",
             "refused 5 70",
-            "released 2",
             "gone 0",
             "won",
             "error 1",
         ];
         let others =
-            [Value::Nil, Value::Okay, Value::Array(vec![]), Value::Set(vec![bulk("gone")])];
+            [Value::Nil, Value::Int(-1), Value::Array(vec![]), Value::Set(vec![bulk("gone")])];
         for value in garbled.map(answer).into_iter().chain(others).chain([bulk("gone")]) {
             let replies = replies(&[answer("voted 5 0 0"), value.clone()]);
             assert_eq!(replies[1], Err(NodeError::Garbled), "{value:?}");
@@ -790,10 +838,6 @@ mod tests {
         assert_eq!(
             words(&handshake.encode(hash, Some("{t}"))),
             ["EVALSHA", hash, "3", "{t}a", "{t}{b}", "{t}a:redlock-fifo:absent", "channel"]
-        );
-        assert_eq!(
-            words(&Invocation::list("app:", 7).encode(hash, Some("{t}")))[2..],
-            ["0", "7", "app:", "{t}"]
         );
     }
 

@@ -89,6 +89,8 @@ impl From<SessionEnd> for NodeError {
 pub(super) struct Liveness {
     lost: OnceLock<SessionEnd>,
     notify: Notify,
+    /// Asks the supervisor for a heartbeat.
+    pub(super) doubts: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
     /// Set if the server is the primary of a group.

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     error::{NodeError, WrongServer},
     health::Recovery,
-    proto::resource::{Resource, term_keys},
+    proto::resource::{Resource, shared_counter, term_keys},
 };
 
 /// How many extra connections the probe opens to find out whether an address leads to several
@@ -63,6 +63,8 @@ pub struct ProbedServer {
     /// If the server serves in terms: the keys of the term record, and how long a successor waits
     /// besides its grace and `address_lag`.
     pub terms: Option<([String; 5], Duration)>,
+    /// The key of the counter that all names share if there are fewer than three nodes.
+    pub shared_counter: String,
     /// What has become of the last failover that clients have seen.
     pub recovery: Option<Recovery>,
     /// Whether the server hides how often replicas have attached.
@@ -134,6 +136,7 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         hides_replication: found.replication.is_none(),
         replicas,
         terms: has_terms.then(|| (term_keys(&context.settings.key_prefix), PRIMARY_LEASE)),
+        shared_counter: shared_counter(&context.settings.key_prefix),
         recovery: record.filter(|it| it.begins > 0).map(|it| it.recovery),
         hides_links: links.is_none(),
         shards: discovery.shards().len(),

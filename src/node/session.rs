@@ -44,7 +44,7 @@ pub(super) struct Session {
     /// The write that a heartbeat sends, and why the server refused the last one.
     write: Cmd,
     refusal: Mutex<Option<NodeError>>,
-    /// When the last check began that found a lone server without replicas.
+    /// When the last heartbeat began that found a lone server unchanged.
     checked: Mutex<Time>,
     clock: Clock,
     node_timeout: Duration,
@@ -157,12 +157,14 @@ impl Session {
         Ok(answers)
     }
 
-    /// Whether the server may have got a replica since the last check. The client would then have
-    /// to be a member of its term (S9).
+    /// Whether a lone server may have got a replica since the last check, so that the client would
+    /// have to join its term; or may have been replaced, if it hides its replication (S9).
     fn needs_check(&self, now: Time) -> bool {
-        self.found.replication.is_some()
-            && self.liveness.lease.get().is_none()
-            && now.since(*lock(&self.checked)) > LONE_CHECK_AGE
+        self.is_checked() && now.since(*lock(&self.checked)) > LONE_CHECK_AGE
+    }
+
+    fn is_checked(&self) -> bool {
+        self.found.run_id.is_some() && self.liveness.lease.get().is_none()
     }
 
     /// Runs a script, and checks the server in the same round trip.
@@ -171,7 +173,7 @@ impl Session {
         invocation: &Invocation,
         sent: Time,
     ) -> Result<Value, NodeError> {
-        let (reply, ()) = join(self.invoke(invocation), self.heartbeat(true)).await;
+        let (reply, ()) = join(self.invoke(invocation), self.heartbeat()).await;
         if self.needs_check(sent) {
             return reply.and(Err(self.liveness.cause().map_or(NodeError::TimedOut, Into::into)));
         }
@@ -213,26 +215,17 @@ impl Session {
         Err(SessionEnd::Switched.into())
     }
 
-    /// Sends a heartbeat, which finds out whether the server accepts writes. It also reads the
-    /// server's clock, unless `checks_server` is set. In that case it checks for a new replica or,
-    /// if the server hides its replication, for a new incarnation.
-    pub(super) async fn heartbeat(&self, checks_server: bool) {
-        let sent = self.clock.now();
-        let checks_incarnation =
-            checks_server && self.found.replication.is_none() && self.found.run_id.is_some();
-        let read = match checks_server {
-            true => info::command(if checks_incarnation { "server" } else { "replication" }),
-            false => cmd("TIME"),
-        };
-        let mut replies = match timeout(
-            self.node_timeout,
-            self.connection.requests(vec![read, self.write.clone()]),
-        )
-        .await
-        {
+    /// Sends a heartbeat, which reads the server's clock and finds out whether the server accepts
+    /// writes. It also checks a lone server; see [`needs_check`](Self::needs_check).
+    pub(super) async fn heartbeat(&self) {
+        let (sent, mut cmds) = (self.clock.now(), vec![cmd("TIME"), self.write.clone()]);
+        let section = if self.found.replication.is_some() { "replication" } else { "server" };
+        cmds.extend(self.is_checked().then(|| info::command(section)));
+        let mut replies = match timeout(self.node_timeout, self.connection.requests(cmds)).await {
             Ok(Ok(replies)) => replies.into_iter(),
             // A user-supplied connection may time out sooner, and then no call can wait for longer.
             Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
+                self.liveness.doubts.notify_one();
                 return self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
             }
             Ok(Err(_)) => return,
@@ -240,21 +233,18 @@ impl Session {
         };
         let now = self.clock.now();
         self.liveness.heard(now);
-        let read = replies.next().and_then(Result::ok).unwrap_or(Value::Nil);
-        if let Some(millis) = codec::time(&read) {
+        if let Some(millis) = replies.next().and_then(|time| codec::time(&time.ok()?)) {
             self.learn_clock(millis, sent, now);
-        }
-        if checks_incarnation && read != Value::Nil {
-            let _ = self.expect_same_incarnation(&read);
-        }
-        match info::replication(&read) {
-            Some(it) if self.is_replicated(&it) => self.liveness.lose(SessionEnd::Replicated),
-            Some(_) => *lock(&self.checked) = sent,
-            None => {}
         }
         let refusal = replies.next().and_then(handshake::refusal);
         refusal.iter().for_each(|refusal| self.judge(refusal));
         *lock(&self.refusal) = refusal;
+        let Some(Ok(info)) = replies.next() else { return };
+        if info::replication(&info).is_some_and(|it| self.is_replicated(&it)) {
+            self.liveness.lose(SessionEnd::Replicated);
+        } else if self.found.replication.is_some() || self.expect_same_incarnation(&info).is_ok() {
+            *lock(&self.checked) = sent;
+        }
     }
 
     /// Why the server refused the last heartbeat's write, or why its replies do not count.
@@ -273,6 +263,7 @@ impl Session {
     }
 
     fn judge(&self, failure: &NodeError) {
+        self.liveness.doubts.notify_one();
         SessionEnd::after(failure).inspect(|end| self.liveness.lose(*end));
     }
 
@@ -285,6 +276,7 @@ impl Session {
         // A timeout that fires late means that this process was busy, so the connection's task may
         // not have run either.
         let waited = self.clock.now().since(started);
+        self.liveness.doubts.notify_one();
         if waited <= self.node_timeout + TIMER_SLACK {
             self.liveness.unanswered(started, waited, self.node_timeout);
         }

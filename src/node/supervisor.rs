@@ -25,8 +25,8 @@ use super::{
     session::Session,
     term::Member,
     timing::{
-        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, LONGEST_BACKOFF, LOOK_UP_AGE,
-        OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
+        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LONGEST_BACKOFF,
+        LOOK_UP_AGE, OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
     },
     transport::Endpoint,
     url::Target,
@@ -111,9 +111,12 @@ impl Node {
         self.state.borrow().status()
     }
 
-    /// Why a connected node does not accept writes, as its last heartbeat found.
+    /// Why a connected node does not accept writes, as its last heartbeat found. Also asks for
+    /// another heartbeat, so that the next answer is fresh.
     pub(crate) fn refusal(&self) -> Option<NodeError> {
-        self.state.borrow().live().ok()?.refusal()
+        let session = self.state.borrow().live().ok()?.clone();
+        session.liveness.doubts.notify_one();
+        session.refusal()
     }
 
     /// What has become of the last failover of a connected node.
@@ -177,7 +180,7 @@ impl Supervisor {
         let (clock, mut log) = (self.context.clock, NodeLog::new(self.name.clone()));
         // How many attempts in a row have failed, and how many sessions in a row were short-lived.
         let (mut failures, mut short_lived) = (0_u32, 0_u32);
-        let mut member = None;
+        let (mut member, mut down_since) = (None, clock.now());
         loop {
             match self.connect(&mut member).await {
                 Ok(session) => {
@@ -192,6 +195,7 @@ impl Supervisor {
                     short_lived = if is_steady { 0 } else { short_lived.saturating_add(1) };
                     log.lost(end, short_lived, clock.now());
                     drop(connected);
+                    down_since = clock.now();
                     // A single disconnect is usually a restart, so reconnect at once. Do the same
                     // after a short but useful session, because leases may depend on the next one
                     // (L6).
@@ -211,7 +215,8 @@ impl Supervisor {
                     let (failures, longest) = if error.is_lasting() {
                         (u32::MAX, LONGEST_BACKOFF)
                     } else {
-                        (failures, OUTAGE_BACKOFF)
+                        let [least, most] = OUTAGE_BACKOFF;
+                        (failures, (clock.now().since(down_since) / 10).clamp(least, most))
                     };
                     self.publish(Err(error));
                     backoff(failures, longest).await;
@@ -329,16 +334,21 @@ impl Supervisor {
     /// Never returns. A heartbeat that finds trouble ends the session.
     async fn send_heartbeats(&self, session: &Session) -> SessionEnd {
         let clock = self.context.clock;
-        let (mut next, mut checks_server) = (clock.now().plus(HEARTBEAT), false);
+        let mut sent = session.liveness.last();
         loop {
-            clock.sleep_until(next).await;
-            let sent = clock.now();
-            checks_server = session.liveness.lease.get().is_none() && !checks_server;
-            session.heartbeat(checks_server).await;
+            let is_silent = session.liveness.last() < sent;
+            clock.sleep_until(sent.plus(if is_silent { FAST_HEARTBEAT } else { HEARTBEAT })).await;
+            if session.refusal().is_none() {
+                tokio::select! {
+                    biased;
+                    () = session.liveness.doubts.notified() => {}
+                    () = clock.sleep_until(sent.plus(IDLE_HEARTBEAT)) => {}
+                }
+            }
+            sent = clock.now();
+            session.heartbeat().await;
             // The heartbeat may have read the server's clock.
             self.report();
-            next =
-                sent.plus(if session.liveness.last() >= sent { HEARTBEAT } else { FAST_HEARTBEAT });
         }
     }
 

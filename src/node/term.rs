@@ -25,8 +25,8 @@ use super::{
     info::{self, Replication},
     liveness::{PrimaryLease, SessionEnd},
     timing::{
-        ACKNOWLEDGEMENT, HEARTBEAT, LEAST_WINDOW, LONE_CHECK_AGE, PRIMARY_LEASE, RECHECK, REFRESH,
-        SHARED_LOOK_UP_AGE, timeout_at,
+        ACKNOWLEDGEMENT, IDLE_REFRESH, LEAST_WINDOW, LONE_CHECK_AGE, PRIMARY_LEASE, RECHECK,
+        REFRESH, SHARED_LOOK_UP_AGE, timeout_at,
     },
 };
 use crate::{
@@ -178,7 +178,10 @@ impl Member {
                     Ok(_) => report(self),
                     Err(error) if error.is_deposed() => return SessionEnd::Deposed,
                     // A failover may be under way, and must not wait for an idle client.
-                    Err(_) => lease.need(),
+                    Err(_) => {
+                        lease.need();
+                        primary.session.liveness.doubts.notify_one();
+                    }
                 }
                 if self.reading.age() > SHARED_LOOK_UP_AGE + Rng.up_to(REFRESH) && !lease.is_idle()
                 {
@@ -215,7 +218,7 @@ impl Member {
         } else if self.takeover.is_some_and(|it| sent < it.opens.min(it.renews_from)) {
             RECHECK
         } else {
-            return (REFRESH, HEARTBEAT);
+            return (REFRESH, IDLE_REFRESH);
         };
         (interval, interval)
     }

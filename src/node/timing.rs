@@ -22,9 +22,10 @@ pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff between connection attempts doubles from this.
 const LEAST_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The longest backoff while the server cannot be reached. It is short, because leases may be
-/// waiting to be renewed.
-pub(super) const OUTAGE_BACKOFF: Duration = Duration::from_millis(250);
+/// The longest backoff while the server cannot be reached: a tenth of the outage so far, within
+/// these bounds. It is short at first, because leases may be waiting to be renewed.
+pub(super) const OUTAGE_BACKOFF: [Duration; 2] =
+    [Duration::from_millis(250), Duration::from_secs(1)];
 
 /// The longest backoff while the server is unsuitable, or keeps closing connections.
 pub(super) const LONGEST_BACKOFF: Duration = Duration::from_secs(2);
@@ -40,7 +41,10 @@ pub(super) const UPTIME_ERROR: Duration = Duration::from_secs(3);
 
 // ---- Sessions
 
-/// The interval between heartbeats, and the shorter interval while the server is silent.
+/// The interval between heartbeats while nothing is in doubt. Some services bill each command.
+pub(super) const IDLE_HEARTBEAT: Duration = Duration::from_secs(20);
+
+/// The least interval between heartbeats, and the shorter one while the server is silent.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(2);
 pub(super) const FAST_HEARTBEAT: Duration = Duration::from_secs(1);
 
@@ -82,10 +86,11 @@ pub(super) const SHARED_LOOK_UP_AGE: Duration = Duration::from_secs(1);
 /// says.
 pub(super) const LOOK_UP_AGE: Duration = Duration::from_secs(2);
 
-/// After this long without a call, a client is idle. It then refreshes the term record only with
-/// each heartbeat, and looks the primary up less often. Its next call may have to wait for a
+/// After this long without a call, a client is idle. It then refreshes the term record and
+/// looks the primary up less often. Its next call may have to wait for a
 /// look-up.
 pub(super) const IDLE: Duration = Duration::from_secs(30);
+pub(super) const IDLE_REFRESH: Duration = Duration::from_secs(2);
 pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);
 
 /// How often a client refreshes the term record while a new term may be about to open.

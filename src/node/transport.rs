@@ -329,9 +329,8 @@ fn client(
             login = login.set_username(user);
         }
     }
-    let login = login
-        .set_protocol(protocol)
-        .set_lib_name(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
+    // `CLIENT SETINFO` would double the commands of a look-up. The handshake names the connection.
+    let login = login.set_protocol(protocol).set_skip_set_lib_name();
     let info = address.info().clone().set_redis_settings(login).set_tcp_settings(tcp_settings());
     #[cfg(feature = "tls")]
     if address.is_encrypted() {

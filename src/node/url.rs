@@ -149,7 +149,7 @@ impl Address {
                 Some("insecure") => {
                     return Err(
                         "#insecure is not supported: without verification anyone could pose as the server; \
-                                validity its certificate authority with tls_ca_pem instead",
+                                trust its certificate authority with tls_ca_pem instead",
                     );
                 }
                 Some(_) => return Err("it has a fragment"),

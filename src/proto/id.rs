@@ -11,6 +11,8 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use uuid::Uuid;
 
+use super::timing::as_millis;
+
 /// The prefix of every channel, so that an ACL can allow just these.
 const CHANNEL_PREFIX: &str = "redlock-fifo:";
 
@@ -91,10 +93,27 @@ impl HolderId {
             Kind::Permit { weight, limit } => format!(":{weight}/{limit}"),
         };
         let (tab, label) = label.map_or(("", ""), |label| ("\t", label));
-        let text = format!(
-            "{uuid}:{digits}:{}:{name}{tab}{label}:{unix_millis}{suffix}",
-            period.as_millis()
-        );
+        // `format!` would take three times as long.
+        let (mut uuid_text, mut numbers) = (Uuid::encode_buffer(), [itoa::Buffer::new(); 2]);
+        let [period_text, time_text] = &mut numbers;
+        let (period_text, time_text) =
+            (period_text.format(as_millis(period)), time_text.format(unix_millis));
+        let uuid_text: &str = uuid.hyphenated().encode_lower(&mut uuid_text);
+        let text = [
+            uuid_text,
+            ":",
+            digits,
+            ":",
+            period_text,
+            ":",
+            name,
+            tab,
+            label,
+            ":",
+            time_text,
+            &suffix,
+        ]
+        .concat();
         Self { uuid, kind, period, text: text.into() }
     }
 

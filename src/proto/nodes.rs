@@ -173,7 +173,7 @@ impl Nodes {
 
     /// Whether the latest readings of the clocks change which nodes are ahead.
     pub(crate) fn have_clocks_changed(&self, timing: &Timing) -> bool {
-        self.find_clocks_ahead(timing) != self.clocks_ahead
+        self.status.len() > 1 && self.find_clocks_ahead(timing) != self.clocks_ahead
     }
 
     pub(crate) fn clocks_ahead(&self) -> &[NodeIndex] {
@@ -274,8 +274,11 @@ impl Nodes {
     }
 
     /// The hint for commands that are sent now: a little above the most advanced clock, in
-    /// microseconds (R8).
+    /// microseconds (R8). A single node has no others to agree with, and needs none.
     pub(crate) fn hint(&self, now: Time, timing: &Timing) -> u64 {
+        if self.status.len() == 1 {
+            return 0;
+        }
         let ahead = now.plus(HINT_LEAD);
         let clocks = self.links().map(|link| link.clock.at(ahead, timing.clock_drift_factor));
         clocks.max().unwrap_or(0)

@@ -32,7 +32,11 @@ impl Quorum {
     }
 
     /// The largest value that at least a quorum of `values` reaches.
-    pub(crate) fn reached<T: Ord + Copy>(self, values: impl Iterator<Item = T>) -> Option<T> {
+    pub(crate) fn reached<T: Ord + Copy>(self, mut values: impl Iterator<Item = T>) -> Option<T> {
+        // Every step of a request comes through here, and most clients have one node.
+        if self.nodes == 1 {
+            return values.next();
+        }
         let mut values: PerNode<T> = values.collect();
         let index = values.len().checked_sub(self.size())?;
         values.sort_unstable();

@@ -3,6 +3,8 @@
 //! All keys of a resource must be in one hash slot, and no name may collide with a derived key of
 //! another resource. The constructor refuses names that break this.
 
+use std::hash::{Hash, Hasher};
+
 use crate::error::ErrorKind;
 
 /// The longest name of a resource, in bytes, prefix included: 16 KiB.
@@ -21,7 +23,7 @@ pub(crate) const TERM: &str = ":redlock-fifo:term";
 
 /// A valid name and its four keys. The keys share one allocation, because every request builds its
 /// own set.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Resource {
     /// The keys, one after the other.
     keys: Box<str>,
@@ -101,6 +103,18 @@ impl Resource {
     pub(crate) fn is_semaphore(&self) -> bool {
         self.name.1 < self.ends[0]
     }
+}
+
+/// The first key determines the others, so it is enough to hash that.
+impl Hash for Resource {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write(&self.keys.as_bytes()[..self.ends[0]]);
+    }
+}
+
+/// The key of the counter that all names share on a single node.
+pub(crate) fn shared_counter(prefix: &str) -> String {
+    format!("{prefix}{}", SUFFIXES[2])
 }
 
 /// The keys of a replicated server's term record; see `term.lua`.

@@ -1,16 +1,11 @@
--- What the scripts share: the clock, the counter, and the queue. This file only reads the clock and
--- defines functions.
+-- What the scripts share: a name's keys, and its queue. This file only defines functions.
 --
--- The script for requests is common.lua, locks.lua, permits.lua, enqueue.lua, confirm.lua,
--- release.lua and batch.lua, in this order. The operators' scripts, inspect.lua and revoke.lua,
--- each follow the first three.
---
--- A lock or a semaphore has four keys. Numbers are decimal, and times are ms on this node's clock.
+-- A lock or a semaphore has these keys. Numbers are decimal, and times are ms on this node's clock.
 --   key      a lock's plain Redlock key (locks.lua), or a semaphore's totals (permits.lua)
 --   queue    sorted set: id -> ticket
 --   waiters  sorted set: id -> its expiry, the time at which its place ends. A shared vote has a
 --            negative score instead: minus the time at which the vote ends.
---   counter  the source of tickets and fencing tokens
+--   counter  its own counter, if it has one (counter.lua)
 --
 -- An id is <uuid>:<client>:<lease period>:<client name>:<unix ms>, followed by ':shared' for a
 -- reader and by ':<weight>/<limit>' for a permit. The client's channel is 'redlock-fifo:<client>'.
@@ -23,23 +18,19 @@
 -- alive therefore begins with a write that needs no memory, so that it still works on a full
 -- server (L6, F2).
 
-local time = redis.call('TIME')
-local micros = time[1] * 1000000 + time[2]
-local now = math.floor(micros / 1000)
-
 local MINUTE = 60000
+
+-- A whole number as text. Lua's own conversion keeps only 14 digits.
+local function digits(number) return string.format('%.0f', number) end
 
 -- In `waiters`, this prefix and an id identify a lease that an operator has revoked.
 local REVOKED = 'revoked:'
 
--- A whole number as text. Lua's own conversion keeps only 14 digits, and a counter has 16.
-local function digits(number) return string.format('%.0f', number) end
-
--- Reads the state of the four keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages
--- their votes.
-local function open(first, kind)
-  local key, queue, waiters, counter = unpack(KEYS, first, first + 3)
-  local lock = { key = key, queue = queue, waiters = waiters, counter_key = counter, kind = kind, pushes = {} }
+-- Reads the state of the keys from KEYS[first] on. `kind` is `locks` or `permits`: it manages their
+-- votes.
+local function open(first, kind, has_counter)
+  local key, queue, waiters, counter = unpack(KEYS, first, first + (has_counter and 3 or 2))
+  local lock = { key = key, queue = queue, waiters = waiters, counter = counter, kind = kind, pushes = {} }
   kind.load(lock)
   return lock
 end
@@ -56,25 +47,12 @@ end
 
 ---- The counter (R8)
 
-local function read_counter(lock)
-  lock.counter = lock.counter or tonumber(redis.call('GET', lock.counter_key) or 0) or 0
-  if lock.counter >= 2 ^ 53 - 1 then error('WRONGTYPE this counter is beyond the exact numbers', 0) end
-  return lock.counter
-end
-
--- Raises the counter to `least` if it is lower, and returns it. The key lasts until the clock is a
--- minute past its value, so a counter that has expired starts again above that value (S2).
-local function raise_counter(lock, least)
-  if least > read_counter(lock) then
-    lock.counter = least
-    redis.call('SET', lock.counter_key, digits(least), 'PXAT', digits(math.max(least, micros) / 1000 + MINUTE))
-  end
-  return lock.counter
-end
+-- Raises the counter to `least` if it is lower, and returns it.
+local function raise(lock, least) return raise_counter(lock.key, lock.counter, 0, least) end
 
 -- Advances the counter for a ticket or a vote. The hint is a little ahead of every node's clock, so
 -- all nodes reach the same value.
-local function count(lock, hint) return raise_counter(lock, math.max(read_counter(lock) + 1, micros + 1, hint)) end
+local function count(lock, hint) return raise_counter(lock.key, lock.counter, 1, math.max(micros + 1, hint)) end
 
 ---- Shared votes, which readers and permits have
 

@@ -8,7 +8,7 @@
 -- Puts the holder first in the queue, and prompts the requests that have votes. They learn that
 -- they are outranked, and give the votes back (R2).
 local function ask_back(lock, command)
-  raise_counter(lock, command.floor)
+  raise(lock, command.floor)
   keep_place(lock, command.id, 0, command.expiry)
   local owners = lock.owner == SHARED and shared_votes(lock, queue_budget()) or { lock.owner }
   budget = budget - #owners

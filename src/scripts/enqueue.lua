@@ -43,7 +43,8 @@ end
 -- The counter is raised to the clock, which after a grace is above every token that the node has
 -- forgotten (R8).
 local function voted(lock, command, is_outranked, owners)
-  return { 'voted', raise_counter(lock, math.max(command.floor, micros)), is_outranked and 1 or 0, owners or 0 }
+  local counter = raise(lock, math.max(command.floor, micros))
+  return (is_outranked or owners) and { 'voted', counter, is_outranked and 1 or 0, owners or 0 } or counter
 end
 
 -- The reply to a request that already had the vote.
@@ -99,7 +100,7 @@ local function enqueue(lock, command)
     end
   end
 
-  raise_counter(lock, command.floor)
+  raise(lock, command.floor)
   keep_place(lock, id, ticket, command.expiry)
   if hand_off(lock, command.hint, id) then return voted(lock, command) end
   return waiting(lock, command, ticket)

@@ -10,7 +10,7 @@
 
 local calls = {
   { 'GET', KEYS[1] }, { 'SET', KEYS[1], '', 'XX', 'PX', 1 }, { 'PTTL', KEYS[1] }, { 'PEXPIRE', KEYS[1], 1 },
-  { 'DEL', KEYS[1] }, { 'ZADD', KEYS[2], 'XX', 0, '' }, { 'ZREM', KEYS[2], '' },
+  { 'DEL', KEYS[1] }, { 'EXISTS', KEYS[1] }, { 'ZADD', KEYS[2], 'XX', 0, '' }, { 'ZREM', KEYS[2], '' },
   { 'ZCARD', KEYS[2] }, { 'ZRANGE', KEYS[2], 0, 0 }, { 'ZRANK', KEYS[2], '' },
   { 'ZRANGEBYSCORE', KEYS[2], 0, 0 }, { 'ZSCORE', KEYS[2], '' }, { 'ZREMRANGEBYSCORE', KEYS[2], 0, 0 }, { 'TIME' },
   { 'PUBLISH', ARGV[1], '' },

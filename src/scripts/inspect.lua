@@ -1,6 +1,6 @@
 -- Reports the votes and the queue of a lock or a semaphore. Changes nothing.
 --
--- KEYS    its four keys; see common.lua
+-- KEYS    its first three keys; see common.lua
 -- ARGV    most          how many shared votes, and how many waiters, to list at most
 --         is_semaphore  1 or 0
 -- reply   {clock, {'report', the writer's id or '', its ms left, waiters in all, shared, queued}}

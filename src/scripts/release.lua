@@ -8,5 +8,5 @@ local function release(lock, command)
   local had_place = not had_vote and remove_place(lock, command.id)
   if not had_vote and not had_place then redis.call('ZREM', lock.waiters, REVOKED .. command.id) end
   hand_off(lock, command.hint)
-  return { 'released', (had_vote or had_place) and 1 or 0 }
+  return (had_vote or had_place) and 1 or 0
 end

@@ -4,11 +4,11 @@
 -- taken until the holder must have noticed (S1). An entry in `waiters` reports the revocation to
 -- the holder, and keeps it from repairing the vote.
 --
--- KEYS    the four keys of the lock or semaphore; see common.lua
+-- KEYS    the first three keys of the lock or semaphore; see common.lua
 -- ARGV    id            the holder's id, or SHARED for all readers
 --         at_once       1 to delete the vote
 --         is_semaphore  1 or 0
--- reply   {clock, {'released', 1 if the holder had this node's vote or else 0}}
+-- reply   {clock, 1 if the holder had this node's vote or else 0}
 
 local PLACEHOLDER = 'taken away'
 
@@ -35,4 +35,4 @@ if left > 0 then
   end
 end
 close(lock)
-return { now, { 'released', left > 0 and 1 or 0 } }
+return { now, left > 0 and 1 or 0 }

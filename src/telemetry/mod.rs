@@ -416,7 +416,7 @@ pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objectio
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
     let help = "the node grants no locks until all clients have checked in with the new primary, or until the old \
                 primary's leases have expired";
-    warn!(target: TARGET, node, resumes_in_ms = millis(left), %recovery, objection, help, "failover");
+    warn!(target: TARGET, node, resumes_in_ms = millis(left), %recovery, objection = objection.unwrap_or("none"), help, "failover");
 }
 
 /// The pause after a failover has ended, `paused` after this client reached the new primary.

@@ -229,7 +229,7 @@ impl MemoryNode {
     }
 
     /// Restarts the node with no data, like a server without persistence. The node need not be
-    /// stopped first. Clients reconnect within 250 ms.
+    /// stopped first. Clients reconnect within 250 ms, or a second after a long outage.
     pub fn restart(&self) {
         self.stop();
         let setup = self.cluster.setup();

@@ -61,6 +61,13 @@ impl Store {
                 self.delete(key);
                 Value::Int(existed.into())
             }
+            ["EXISTS", ref keys @ ..] => {
+                count(keys.iter().filter_map(|it| self.entry(now, it)).count())
+            }
+            ["GETRANGE", key, "0", last] => {
+                let text = self.get(now, key)?.unwrap_or_default().as_bytes();
+                Value::BulkString(text.iter().take(integer(last)? as usize + 1).copied().collect())
+            }
             ["FLUSHALL"] => {
                 self.keys.clear();
                 Value::Okay
@@ -72,10 +79,8 @@ impl Store {
                 Value::Int(entry.map(|entry| entry.expires = Some(expires)).is_some().into())
             }
             // One page covers all keys.
-            ["SCAN", _, "MATCH", pattern, "COUNT", _] => {
-                let suffix = pattern.strip_prefix('*').ok_or(UNSUPPORTED)?;
-                let keys = self.keys(now).filter(|key| key.ends_with(suffix));
-                Value::Array(vec![bulk("0"), Value::Array(keys.map(bulk).collect())])
+            ["SCAN", _, "COUNT", _] => {
+                Value::Array(vec![bulk("0"), Value::Array(self.keys(now).map(bulk).collect())])
             }
             ["ZCARD", key] => count(self.members(now, key)?.len()),
             ["ZSCORE", key, member] => {

@@ -9,7 +9,7 @@ mod simulation;
 use redis::Value;
 
 use crate::{
-    node::codec::{self, Invocation},
+    node::codec::{self, Invocation, Script},
     testing::{
         lua::{self, Message},
         store::Store,
@@ -26,10 +26,24 @@ fn invoke(
     micros: u64,
     subscribers: impl Fn(&str) -> usize,
 ) -> (Value, Vec<Message>) {
+    run(invocation.script, &words(invocation), store, micros, subscribers)
+}
+
+/// The words that follow the hash in `EVALSHA`.
+fn words(invocation: &Invocation) -> Vec<String> {
     let call = invocation.encode("", None);
-    let words = codec::words(&call).into_iter().skip(2).map(str::from_utf8);
-    let words: Vec<&str> = words.collect::<Result<_, _>>().expect("text");
+    codec::words(&call).into_iter().skip(2).map(|it| String::from_utf8_lossy(it).into()).collect()
+}
+
+fn run(
+    script: Script,
+    words: &[String],
+    store: &mut Store,
+    micros: u64,
+    subscribers: impl Fn(&str) -> usize,
+) -> (Value, Vec<Message>) {
+    let words = Vec::from_iter(words.iter().map(String::as_str));
     let access = |words: &[&str]| store.command((micros / 1000) as i64, words);
-    let (reply, messages) = lua::run(invocation.script, &words, micros, subscribers, access);
+    let (reply, messages) = lua::run(script, &words, micros, subscribers, access);
     (reply.expect("no script fails"), messages)
 }

@@ -5,8 +5,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::rig::{GRACE, TTL, client, secs};
 
-/// An idle client has checked on its nodes within this time.
+/// A client that is in doubt, and an idle one, have checked on their nodes within these times.
 const HEARTBEAT: std::time::Duration = secs(3);
+const IDLE_HEARTBEAT: std::time::Duration = secs(21);
 
 /// Asserts that the report and an attempt to lock agree.
 async fn assert_ready(redlock: &FifoRedlock, expected: bool) {
@@ -20,6 +21,7 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     let cluster = MemoryCluster::new(3);
     let redlock = client(&cluster).await;
     assert_ready(&redlock, true).await;
+    // The last look has prompted a heartbeat.
     cluster.nodes().for_each(|node| node.pause());
     sleep(secs(5)).await;
     assert_ready(&redlock, false).await;
@@ -28,7 +30,7 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     cluster.node(0).stop();
     assert_ready(&redlock, true).await;
     cluster.node(1).refuse_writes(true);
-    sleep(HEARTBEAT).await;
+    sleep(IDLE_HEARTBEAT).await;
     assert_ready(&redlock, false).await;
     cluster.node(0).restart();
     sleep(secs(10)).await;

@@ -5,13 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::try_join_all;
 use redlock_fifo::{FifoRedlock, LockGuard, Ticket};
 use test_support::{
-    Server, TIMEOUT, all_vote, builder, client, connect, now, residue, servers, until,
-    until_in_queue,
+    Server, TIMEOUT, all_vote, builder, client, connect, now, servers, until, until_in_queue,
 };
 use tokio::time::sleep;
 
 /// The commands that scripts call. Servers count them too, but they are not round trips.
-const WITHIN_SCRIPTS: &str = "get set del pttl pexpire zadd zrem zrange zrank zrangebyscore zremrangebyscore \
+const WITHIN_SCRIPTS: &str = "get set del exists pttl pexpire zadd zrem zrange zrank zrangebyscore zremrangebyscore \
                               zscore time publish pubsub pubsub|numsub";
 
 /// Resets the servers' command counts.
@@ -21,26 +20,16 @@ fn reset(servers: &[Server]) {
     }
 }
 
-/// Returns the script calls, the heartbeats and the other commands that the server has received
-/// since the last reset.
-fn sent(server: &Server) -> (u64, u64, Vec<String>) {
+/// Returns the number of script calls, and the other commands, that the server has received since
+/// the last reset.
+fn sent(server: &Server) -> (u64, Vec<String>) {
     let mut calls: BTreeMap<String, u64> = server.commandstats();
     let scripts = calls.remove("evalsha").unwrap_or_default();
-    let beats = match scripts {
-        0 => {
-            let [time, write] = ["time", "set"].map(|name| calls.remove(name).unwrap_or_default());
-            time.max(write)
-        }
-        // The scripts call this command as well.
-        _ => 0,
-    };
-    // Redis 6 does not name subcommands. The driver sends `CLIENT SETINFO` on connecting.
-    let own = ["keys", "config|resetstat", "config", "info", "client|setinfo", "client"];
-    let others = calls.into_keys();
-    let others = others
-        .filter(|name| !own.contains(&name.as_str()))
-        .filter(|name| scripts == 0 || !WITHIN_SCRIPTS.split(' ').any(|known| known == name));
-    (scripts, beats, others.collect())
+    // Redis 6 does not name subcommands.
+    let own = ["keys", "config|resetstat", "config", "info"];
+    let is_known =
+        |name: &str| own.into_iter().chain(WITHIN_SCRIPTS.split(' ')).any(|it| it == name);
+    (scripts, calls.into_keys().filter(|name| !is_known(name)).collect())
 }
 
 async fn cycle(redlock: &FifoRedlock) {
@@ -65,31 +54,9 @@ async fn an_uncontended_cycle_takes_two_calls_per_node() {
             calls_until(&servers, 1).await;
             guard.release().await.expect("held");
             counted.push(calls_until(&servers, 0).await);
-            assert_eq!(sent(&servers[0]).2, [""; 0], "of {count} nodes");
+            assert_eq!(sent(&servers[0]).1, [""; 0], "of {count} nodes");
         }
         assert_eq!(typical(counted), vec![2; count]);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_client_sends_nothing_but_heartbeats() {
-    let servers = servers(3);
-    let redlock = client(&servers).await;
-    cycle(&redlock).await;
-    // The slowest node may not have processed the release yet.
-    until("released on all", || residue(&servers, "r").is_empty()).await;
-    reset(&servers);
-    sleep(Duration::from_secs(6)).await;
-    for server in &servers {
-        // A heartbeat is one write and one read, of either the clock or the replicas.
-        let calls = server.commandstats();
-        let [time, info, write] =
-            ["time", "info", "set"].map(|name| *calls.get(name).unwrap_or(&0));
-        // The reset and this reading may each fall between the write and the read.
-        assert!(write > 0 && time + info <= write + 1, "{calls:?}");
-        let (scripts, beats, others) = sent(server);
-        assert_eq!((scripts, others), (0, Vec::new()));
-        assert!(beats <= 7, "{beats}");
     }
 }
 
@@ -106,7 +73,7 @@ async fn a_lease_is_renewed_three_times_per_ttl() {
     sleep(5 * ttl).await;
     assert!(guard.is_held());
     for server in &servers {
-        let (scripts, _, others) = sent(server);
+        let (scripts, others) = sent(server);
         println!("{scripts} renewals in 5 ttls");
         // This is 16, unless a busy machine has made the test take longer.
         let most = (now() - since).div_duration_f64(ttl / 3) as u64 + 1;
@@ -131,7 +98,7 @@ async fn many_leases_and_waiters_of_one_client_share_their_calls() {
     sleep(ttl).await;
     assert!(guards.iter().all(LockGuard::is_held));
     for server in &servers {
-        let (scripts, _, others) = sent(server);
+        let (scripts, others) = sent(server);
         println!("{scripts} calls in one ttl");
         // Unbatched, there would be 1800: a renewal each second, and a poll of each head every 200
         // ms.

@@ -55,7 +55,7 @@ async fn s1_a_damaged_key_makes_no_second_holder_and_errors_name_its_resource() 
 async fn l6_a_counter_at_the_very_end_of_its_range_costs_no_connection() {
     let servers = servers(1);
     let redlock = client(&servers).await;
-    servers[0].command(&["SET", "{r}:redlock-fifo:seq", "9223372036854775400"]);
+    servers[0].command(&["SET", ":redlock-fifo:seq", "9223372036854775400"]);
     let error = redlock.lock("r", TTL).await.expect_err("damaged");
     assert!(error.to_string().contains("`r`"), "{error}");
 }

@@ -35,13 +35,7 @@ async fn the_documented_rights_suffice_for_a_failover() {
     primary.until_attached(&replicas[0]).await;
     address.point_to(&[&replicas[0]]);
     drop(soon("a lock", client.lock("r", TTL)).await.unwrap());
-    // The driver offers its name and version, and ignores a refusal.
-    let harmless = if primary.is_redis_6() { "client" } else { "client|setinfo" };
-    let refusals: Vec<std::collections::HashMap<String, Value>> =
-        redis::from_redis_value(replicas[0].command(&["ACL", "LOG"])).unwrap();
-    for refusal in refusals {
-        assert_eq!(refusal["object"], Value::BulkString(harmless.into()));
-    }
+    assert_eq!(replicas[0].command(&["ACL", "LOG"]), Value::Array(Vec::new()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

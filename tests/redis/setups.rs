@@ -181,9 +181,7 @@ async fn a_user_with_exactly_the_documented_rights() {
     let rules = documented();
     assert!(rules.len() > 20, "{rules:?}");
     all_works(&login(&server, &rules)).await;
-    // The driver's `CLIENT SETINFO` is refused, which is harmless.
-    let mut denied = denied(&server);
-    denied.retain(|what| what != "client" && what != "client|setinfo");
+    let denied = denied(&server);
     assert_eq!(denied, [""; 0]);
     // Selecting a database needs one more right.
     let with_select = [rules, vec!["+select"]].concat();
@@ -196,7 +194,7 @@ async fn every_documented_right_is_needed() {
     let server = Server::start_tcp(&[]);
     let rules = documented();
     let rights = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
-    let spared = ["pubsub|numsub", "subscribe", "client|setname"];
+    let spared = ["pubsub|numsub", "subscribe", "client|setname", "wait"];
     for right in rights.filter(|right| !spared.contains(right)) {
         let rule = format!("+{right}");
         let others: Vec<&str> = rules.iter().copied().filter(|other| *other != rule).collect();

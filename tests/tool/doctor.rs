@@ -277,12 +277,14 @@ async fn a_cluster_is_checked_in_all_partitions() {
     finds(&url, options, &["note replication: too few shards"]);
 
     let keys = server.keys();
-    let stems = keys.iter().filter_map(|key| key.strip_suffix(":seq"));
-    let wrong = stems.map(|stem| {
+    let locks =
+        keys.iter().filter_map(|key| key.split_once('}').filter(|it| it.1.contains("invoice")));
+    let wrong = locks.map(|(tag, name)| {
+        let stem = format!("{tag}}}{{{name}}}:redlock-fifo");
         run(&server, &format!("SET {stem}:queue text"));
         format!("error keys: {stem}:queue is a string")
     });
-    let [a, b, c] = wrong.collect::<Vec<_>>().try_into().expect("three counters");
+    let [a, b, c] = wrong.collect::<Vec<_>>().try_into().expect("three locks");
     finds(&url, options, &[&a, &b, &c]);
     // The URL of a single member leads into the cluster too.
     finds(&server.url(), options, &[&a, &b, &c, "warning clients: list of nodes is different"]);

@@ -105,7 +105,7 @@ pub(crate) enum Action {
     ///
     /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters.
     /// If the output is not a terminal, the columns are separated by tabs. Locks of other Redlock
-    /// clients are not listed, and those of dead holders may be missing after a minute. The exit
+    /// clients are not listed. The exit
     /// code is 1 if no locks are found.
     List {
         /// Print a JSON array

@@ -234,7 +234,8 @@ impl Request {
                 _ if *counter < self.floor(cx.now) => Verdict::Open,
                 _ => Verdict::Agrees,
             },
-            (None, _) => Verdict::Open,
+            (None, _) if self.is_try => Verdict::Open,
+            (None, _) => cx.nodes.grace(node, cx.now).map_or(Verdict::Open, Verdict::Fails),
         })
     }
 

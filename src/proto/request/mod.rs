@@ -334,6 +334,7 @@ impl Request {
         };
         vote.is_restored(epoch, limit.unwrap_or(Time::NEVER), now)
             || !needs_place && vote.is_void(now)
+            || self.is_newcomer(node, now) && !vote.is_open()
     }
 
     /// Whether at most a bare quorum is known to have the lease, so that one more fault could end

@@ -138,7 +138,18 @@ impl Request {
             last.at.plus(cx.timing.retry(self.place(node, cx)).max(backoff))
         });
         let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
-        Some(due.max(free_from))
+        let opens =
+            if self.is_newcomer(node, cx.now) { cx.nodes.renews_from(node) } else { AT_ONCE };
+        Some(due.max(free_from).max(opens))
+    }
+
+    /// Whether the request waits for a ticket, and has no vote to keep on a node. A new primary's
+    /// clock may be behind, so it must not give out tickets before the old ones are back (F1, R14).
+    pub(super) fn is_newcomer(&self, node: NodeIndex, now: Time) -> bool {
+        matches!(self.phase, Phase::Waiting { .. })
+            && self.ticket.is_none()
+            && !self.is_try
+            && !self.counts(node, now)
     }
 
     fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Time {

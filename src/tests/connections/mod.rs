@@ -6,6 +6,7 @@
 
 mod addresses;
 mod hostile;
+mod idle;
 mod links;
 mod reconnects;
 

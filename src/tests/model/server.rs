@@ -165,7 +165,7 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
     let listens = |client: &usize| listeners >> client & 1 == 1;
     let subscribers =
         |channel: &str| (0..8).filter(listens).filter(|it| channel_of(*it) == channel).count();
-    let batch = Invocation::batch(slice::from_ref(&command), deadline);
+    let batch = Invocation::batch(slice::from_ref(&command), deadline, 3, "");
     let (reply, messages) = invoke(&batch, store, micros, subscribers);
 
     let (_, answers) = codec::envelope(reply).expect("a clock and answers");

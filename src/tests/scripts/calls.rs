@@ -19,7 +19,7 @@ fn s4_a_call_does_nothing_after_its_deadline() {
     let steps = ["release a", "give back a #1", "enqueue b", "repair c", "confirm a ttl=60"];
     let commands = steps.map(|step| subject.command(step));
     let past = subject.micros() / 1000 - 1;
-    assert_eq!(subject.call(&Invocation::batch(&commands, past)).1, []);
+    assert_eq!(subject.call(&Invocation::batch(&commands, past, 3, "")).1, []);
     subject.play("state => a:10 |");
 }
 
@@ -59,10 +59,10 @@ fn l2_a_queue_is_served_although_another_has_used_the_budget_of_the_call() {
 fn the_usual_steps_run_few_commands() {
     let mut subject = Subject::new();
     for (step, most) in [
-        ("enqueue a", 6),
-        ("enqueue b", 15),
+        ("enqueue a", 5),
+        ("enqueue b", 16),
         ("enqueue b #1", 14),
-        ("release a", 13),
+        ("release a", 15),
         ("confirm b", 7),
         ("release b", 4),
     ] {

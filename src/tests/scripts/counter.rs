@@ -1,7 +1,10 @@
 //! The counter (R8).
 
 use super::subject::{MINUTE, Subject};
-use crate::proto::message::{Command, Reply};
+use crate::{
+    node::codec::{self, Invocation},
+    proto::message::{Command, Reply},
+};
 
 const KEY: &str = "{r}:redlock-fifo:seq";
 
@@ -80,4 +83,20 @@ fn s2_a_counter_lasts_until_the_clock_is_a_minute_past_it() {
     counter_after(&mut subject, "enqueue a", 0, hint);
     let left = subject.server.number(&["PTTL", KEY]) as u64;
     assert!(subject.micros() / 1000 + left + 1 >= hint / 1000 + MINUTE && left <= 61 * MINUTE + 1);
+}
+
+/// During a rollout, clients with two nodes run beside clients with one, and later with three.
+#[test]
+fn s2_tokens_rise_between_clients_whose_lists_differ_by_one_node() {
+    let mut subject = Subject::new();
+    let (mut last, hint) = (0, subject.micros() + HOUR);
+    for nodes in [1, 2, 1, 2, 3, 2, 1] {
+        let hint = if nodes == 1 { 0 } else { hint };
+        let commands =
+            ["enqueue a", "release a"].map(|step| Command { hint, ..subject.command(step) });
+        let replies =
+            codec::replies(&subject.call(&Invocation::batch(&commands, 1 << 50, nodes, "")).1);
+        let Ok(Reply::Voted { counter, .. }) = replies[0] else { panic!("{replies:?}") };
+        assert!(counter > std::mem::replace(&mut last, counter), "{nodes} nodes");
+    }
 }

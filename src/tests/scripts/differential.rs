@@ -11,20 +11,22 @@ use redis::Value;
 
 use super::subject::{MINUTE, Subject, age, all_keys, client_of, id, resource_of};
 use crate::{
-    node::codec::{self, Invocation},
+    node::codec::{self, Invocation, Script},
     proto::message::Command,
     testing::store::Store,
     tests::invoke,
 };
 
 /// The commands as the scripts use them. A word with `|` stands for one of its alternatives.
-const COMMANDS: [&str; 16] = [
+const COMMANDS: [&str; 18] = [
     "GET KEY",
     "SET KEY VALUE PX PERIOD",
     "SET KEY VALUE NX|XX PX PERIOD",
     "SET KEY VALUE XX KEEPTTL",
     "SET KEY VALUE PXAT 1",
     "DEL KEY",
+    "EXISTS KEY KEY",
+    "GETRANGE KEY 0 1|79",
     "PTTL KEY",
     "PEXPIRE KEY PERIOD",
     "ZADD KEY SCORE MEMBER",
@@ -216,12 +218,54 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                     let command = pair.real.command(&words.join(" "));
                     let (ttl, expiry) =
                         (Duration::from_millis(minutes()), command.expiry + minutes());
-                    let floor = hint + rng.below(100);
+                    let floor = command.ticket.map_or(0, |_| hint + rng.below(100));
                     let command = Command { ttl, expiry, floor, hint, ..command };
-                    pair.script(&Invocation::batch(&[command], 1 << 50));
+                    pair.script(&Invocation::batch(
+                        &[command],
+                        1 << 50,
+                        1 + seed as usize / 3 % 3,
+                        "",
+                    ));
                 }
             }
             keys.iter().for_each(|key| pair.compare(key));
+        }
+    }
+}
+
+/// The same call with the names that `free.lua` leaves to the general path.
+fn without_fast_path(call: &[String]) -> Vec<String> {
+    let general = |word: &String| match &**word {
+        "lock" => "enqueue".to_owned(),
+        "try lock" => "try".to_owned(),
+        "unlock" => "release".to_owned(),
+        _ => word.clone(),
+    };
+    call.iter().map(general).collect()
+}
+
+#[test]
+fn the_fast_path_gives_the_same_replies_pushes_and_keys_as_the_general_one() {
+    let mut subject = Subject::new();
+    for seed in seeds() {
+        let (mut rng, mut stores) = (SeededRng(seed), [Store::default(), Store::default()]);
+        let (mut micros, nodes) = (subject.micros(), 1 + seed as usize % 3);
+        for _ in 0..100 {
+            let command = |_| {
+                let steps = ["enqueue|try ID", "release ID", "release ID", "enqueue|confirm ID #1"];
+                let step = rng.words(&steps, "a|b|C|d:shared").join(" ");
+                let command =
+                    subject.command(&format!("{step} name={}", rng.pick(&["r", "s", "t"])));
+                Command { hint: (micros + 500_000) * rng.below(2), ..command }
+            };
+            let commands = Vec::from_iter((0..1 + seed % 5).map(command));
+            let fast = crate::tests::words(&Invocation::batch(&commands, 1 << 50, nodes, ""));
+            let [fast, general] =
+                [(0, fast.clone()), (1, without_fast_path(&fast))].map(|(store, call)| {
+                    crate::tests::run(Script::Batch, &call, &mut stores[store], micros, |_| 1)
+                });
+            assert_eq!((fast, &stores[0]), (general, &stores[1]), "seed {seed}: {commands:#?}");
+            micros += rng.below(3) * rng.below(2 * MINUTE * 1000);
         }
     }
 }

@@ -149,7 +149,7 @@ async fn a_replica_is_down_and_waits_for_its_term_once_promoted() {
     assert_eq!(rig.greeted().await, Err(replica.clone()));
     assert_eq!(rig.lock("r").await, Err(replica));
     server.command(&["REPLICAOF", "NO", "ONE"]);
-    until(|| matches!(rig.link(), Err(NodeError::Failover { .. }))).await;
+    until(|| rig.link().is_ok_and(|link| link.takeover.is_some())).await;
 }
 
 #[tokio::test]

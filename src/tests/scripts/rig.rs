@@ -104,7 +104,7 @@ impl Rig {
         let (ticket, since) = (None, None);
         let command =
             Command { op, resource, id, ticket, floor: 0, hint: 0, ttl, expiry, since, timeout };
-        let batch = Invocation::batch(&[command], millis + as_millis(timeout));
+        let batch = Invocation::batch(&[command], millis + as_millis(timeout), 3, "");
         self.node.call(link.map_or(0, |link| link.epoch), batch, now.plus(timeout))
     }
 

@@ -87,7 +87,7 @@ impl Subject {
     }
 
     pub(super) fn batch(&mut self, commands: &[Command]) -> Vec<Value> {
-        self.call(&Invocation::batch(commands, 1 << 50)).1
+        self.call(&Invocation::batch(commands, 1 << 50, 3, "")).1
     }
 
     pub(super) fn run(&mut self, command: Command) -> Reply {
@@ -307,7 +307,12 @@ fn show_answer(answer: &Value) -> String {
         Int(position @ 1..) => format!(" as in answer {position}"),
         _ => String::new(),
     };
-    let Array(answer) = answer else { panic!("{answer:?}") };
+    let answer = match answer {
+        Int(0) => return "nothing".to_owned(),
+        Int(1) => return "released".to_owned(),
+        Int(_) => return "voted".to_owned(),
+        answer => answer.as_sequence().expect("a list"),
+    };
     match (&*text(&answer[0]), &answer[1..]) {
         ("voted", [_, Int(0), votes]) => format!("voted{}", list(votes)),
         ("voted", [_, Int(1), votes]) => format!("outranked{}", list(votes)),
@@ -317,7 +322,6 @@ fn show_answer(answer: &Value) -> String {
         ("refused", [_, Int(left), votes]) => {
             format!("refused for {}{}", minutes(*left), list(votes))
         }
-        ("released", [Int(0)]) => "nothing".to_owned(),
         ("error", [message]) => {
             let message = text(message);
             let code = ["OOM", "WRONGTYPE"].into_iter().find(|code| message.contains(code));

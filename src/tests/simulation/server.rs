@@ -34,7 +34,7 @@ struct Asked<'a> {
     key: &'a str,
     name: &'a str,
     id: &'a str,
-    /// Whether the request has no ticket yet.
+    /// Whether this is a first round.
     is_first: bool,
 }
 
@@ -42,14 +42,20 @@ struct Asked<'a> {
 fn commands(words: &[String]) -> Option<Vec<Asked<'_>>> {
     let [command, _, keys, rest @ ..] = words else { return None };
     let (keys, args) = rest.split_at_checked(keys.parse().ok()?)?;
-    let each = keys.chunks(4).zip(args.get(1..)?.chunks(8));
-    let asked = each.map(|(keys, args)| Asked {
+    let [_, counters, args @ ..] = args else { return None };
+    let stride = match &**counters {
+        "shared" => 3,
+        "own" | "both" => 4,
+        _ => return None,
+    };
+    let asked = keys.chunks(stride).zip(args.chunks(3)).map(|(keys, args)| Asked {
         key: &keys[0],
         name: &args[0],
         id: &args[1],
-        is_first: args[2].is_empty(),
+        is_first: !["release", "unlock"].contains(&&*args[0])
+            && args[2].split_whitespace().count() < 5,
     });
-    (command == "EVALSHA" && args.len() == 2 * keys.len() + 1).then(|| asked.collect())
+    (command == "EVALSHA").then(|| asked.collect())
 }
 
 pub(super) struct Server {
@@ -281,7 +287,7 @@ impl World {
                     format!("a command ran on node {node} after a later one (R1)"),
                 );
             }
-            callers.entry(resource).or_default().insert(call, is_first && name != "release");
+            callers.entry(resource).or_default().insert(call, is_first);
         }
         for (resource, callers) in callers {
             self.watch(node, resource, &callers);

@@ -28,6 +28,8 @@ pub(super) struct Checker<'a> {
     pub(super) server: &'a ProbedServer,
     pub(super) nodes: &'a NodeArgs,
     pub(super) report: &'a mut Report,
+    /// Whether the clients use one counter for all names.
+    pub(super) shares_counter: bool,
 }
 
 impl Checker<'_> {
@@ -58,6 +60,7 @@ impl Checker<'_> {
         let script: String =
             cmd("SCRIPT").arg(&["LOAD", "return 0"]).query_async(&mut self.connection).await?;
         let record = self.server.terms.iter().flat_map(|(keys, _)| keys.clone());
+        let record = record.chain(self.shares_counter.then(|| self.server.shared_counter.clone()));
         for key in names.iter().chain(&example).flat_map(|name| of(self.nodes, name)).chain(record)
         {
             let key = format!("{}{key}", self.server.tag);

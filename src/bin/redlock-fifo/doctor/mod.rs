@@ -37,7 +37,8 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
         report.warning("nodes", problem, "Use an odd number of independent servers.");
     }
     let mut servers = Vec::new();
-    let examined = join_all(probes.into_iter().map(|probe| examine(probe, nodes, &args))).await;
+    let examined =
+        join_all(probes.into_iter().map(|probe| examine(probe, nodes, &args, count))).await;
     for (node, found, server) in examined {
         report.merge(&node, found);
         servers.extend(server);
@@ -61,6 +62,7 @@ async fn examine(
     probe: Probe,
     nodes: &NodeArgs,
     args: &Doctor,
+    count: usize,
 ) -> (String, Report, Option<Examined>) {
     let (Probe { node, server, sentinels }, mut report) = (probe, Report::default());
     for error in sentinels {
@@ -68,7 +70,9 @@ async fn examine(
         report.warning("sentinel", error, advice);
     }
     let examined = match server {
-        Ok(server) => server::examine(&node, server, nodes, &args.names, &mut report).await,
+        Ok(server) => {
+            server::examine(&node, server, nodes, &args.names, count < 3, &mut report).await
+        }
         Err(error) => Err(error),
     };
     let examined = examined.inspect_err(|error| unusable(error, &mut report)).ok();

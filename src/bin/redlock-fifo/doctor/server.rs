@@ -44,6 +44,7 @@ pub(super) async fn examine(
     server: ProbedServer,
     nodes: &NodeArgs,
     names: &[String],
+    shares_counter: bool,
     report: &mut Report,
 ) -> Result<Examined, NodeError> {
     let mut connection = with_timeout(server.connection.clone());
@@ -75,7 +76,7 @@ pub(super) async fn examine(
         report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
         Vec::new()
     });
-    let mut keys = keys::Checker { connection, server: &server, nodes, report };
+    let mut keys = keys::Checker { connection, server: &server, nodes, report, shares_counter };
     if let Err(error) = keys.check(names).await {
         let problem = format!("not all keys were checked: {}", cause(error));
         report.note("keys", problem, "Run doctor as a user who may run SCAN and TYPE.");

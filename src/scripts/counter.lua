@@ -1,0 +1,40 @@
+-- The clock and the counters (R8). This file only reads the clock and defines functions.
+--
+-- The script for requests is counter.lua, free.lua, common.lua, locks.lua, permits.lua,
+-- enqueue.lua, confirm.lua, release.lua and batch.lua, in this order. The operators' scripts,
+-- inspect.lua and revoke.lua, each follow counter.lua, common.lua, locks.lua and permits.lua.
+--
+-- A name's counter is the source of its tickets and fencing tokens. It is stored in a key of the
+-- name's own, in a key that all names share, or in both; the client decides.
+
+local time = redis.call('TIME')
+local micros = time[1] * 1000000 + time[2]
+local now = math.floor(micros / 1000)
+
+-- The counters that this call has used, by the name's first key. Each begins at the shared counter,
+-- so the names of one call get equal tokens, and the shared key is written only once.
+local counters
+local shared_key, shared_before, shared_now
+
+-- Advances the counter of the name `key` by at least `step`, and to at least `least`. Returns it.
+-- `own_key` may be false.
+local function raise_counter(key, own_key, step, least)
+  if not counters then
+    shared_before = shared_key and tonumber(redis.call('GET', shared_key) or 0) or 0
+    counters, shared_now = {}, shared_before
+  end
+  local old = counters[key] or shared_before
+  if own_key and not counters[key] then old = math.max(tonumber(redis.call('GET', own_key) or 0) or 0, old) end
+  if old >= 2 ^ 53 - 1 then error('WRONGTYPE this counter is beyond the exact numbers', 0) end
+  local new = old + step < least and least or old + step
+  local writes_own, writes_shared = own_key and new > old, shared_key and new > shared_now
+  if writes_own or writes_shared then
+    -- A key lasts until the clock is a minute past its value, so a counter that has expired starts
+    -- again above that value (S2).
+    local value, ends = string.format('%.0f', new), string.format('%.0f', math.max(new, micros) / 1000 + 60000)
+    if writes_own then redis.call('SET', own_key, value, 'PXAT', ends) end
+    if writes_shared then redis.call('SET', shared_key, value, 'PXAT', ends) end
+  end
+  counters[key], shared_now = new, writes_shared and new or shared_now
+  return new
+end
