@@ -99,14 +99,16 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoQuorum`] if too few nodes replied. [`ErrorKind::Stopped`] and
-    /// [`ErrorKind::InvalidArgument`].
+    /// [`ErrorKind::NoQuorum`] if too few nodes replied, or while locks are paused after a restart
+    /// or a failover: a key may then name a request that does not hold the lock yet.
+    /// [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
     pub async fn inspect(&self, name: &str) -> Result<Inspection, Error> {
         let (table, prefix) =
             (&self.client.partition_of(name).table, &self.client.table.settings.key_prefix);
         let both = async {
-            inspect(table, &[Resource::lock(prefix, name)?, Resource::semaphore(prefix, name)?])
-                .await
+            let resources = [Resource::lock(prefix, name)?, Resource::semaphore(prefix, name)?];
+            let inspection = inspect(table, &resources).await?;
+            table.expect_votes().map(|()| inspection)
         };
         both.await.map_err(|kind| kind.for_name(name))
     }

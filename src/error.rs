@@ -46,19 +46,17 @@ impl Error {
     /// Whether the same call may succeed later, without a change to the program or the servers'
     /// setup.
     ///
-    /// This is true if the lock was busy or nodes were unreachable. It is false for a wrong
-    /// password or argument, and after a shutdown. It is also false for a lost lease: that lease
-    /// does not come back, and its work may be half done.
+    /// This is true if the lock was busy or Redis was unreachable. It is also true after a
+    /// [shutdown](ErrorKind::ShutDown), but then only another replica can serve the call, so a
+    /// retry loop must stop at that kind. It is false for a wrong password or argument, and for a
+    /// lost lease, whose work may be half done.
     pub fn is_retryable(&self) -> bool {
         match &self.kind {
-            ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,
+            ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } | ErrorKind::ShutDown => true,
             ErrorKind::NoQuorum { nodes, needed, failures, .. } => {
                 needed + failures.iter().filter(|(_, error)| error.is_lasting()).count() <= *nodes
             }
-            ErrorKind::Lost(_)
-            | ErrorKind::ShutDown
-            | ErrorKind::Stopped
-            | ErrorKind::InvalidArgument(_) => false,
+            ErrorKind::Lost(_) | ErrorKind::Stopped | ErrorKind::InvalidArgument(_) => false,
         }
     }
 
@@ -91,7 +89,7 @@ pub enum ErrorKind {
     /// happens after 12 s without moving forward; see
     /// [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
-    #[error("timed out after {waited:.1?} {}; see wait_timeout and wait_forever", waiting(*position, *holder_ttl))]
+    #[error("timed out after {waited:.1?} {}", waiting(*position, *holder_ttl, *is_foreign))]
     #[non_exhaustive]
     TimedOut {
         /// How many waiters were still ahead, as last reported by the nodes.
@@ -102,6 +100,9 @@ pub enum ErrorKind {
         holder_ttl: Option<Duration>,
         /// How long ago the request was made.
         waited: Duration,
+        /// Whether the lock's key has a value that this crate did not write, such as a cache entry
+        /// or another Redlock client's lock. See [`key_prefix`](crate::Builder::key_prefix).
+        is_foreign: bool,
     },
     /// [`enqueue`](crate::LockRequest::enqueue) found `fifo_queue_length` waiters ahead, and left
     /// the queue.
@@ -111,9 +112,10 @@ pub enum ErrorKind {
         /// How many waiters were ahead.
         waiting: u64,
     },
-    /// Too few nodes replied to decide the outcome. A lease keeps the time that it has left, and a
+    /// Redis could not decide the outcome: the server, or a majority of several, is unreachable or
+    /// paused. A lease keeps the time that it has left, and a
     /// release goes on in the background.
-    #[error("no quorum: {answered} of {nodes} nodes agreed, {needed} needed{}", causes(failures))]
+    #[error("{}", no_quorum(*nodes, *needed, *answered, failures))]
     #[non_exhaustive]
     NoQuorum {
         /// How many nodes the client has.
@@ -161,9 +163,9 @@ pub enum LeaseLost {
     /// The lease ran out before it was extended.
     #[error("it ran out before it was extended")]
     Expired,
-    /// Fewer than a quorum of the nodes still have the lease: keys were deleted, or servers lost
-    /// their data.
-    #[error("a quorum of the nodes no longer has it")]
+    /// Fewer than a quorum of the nodes still have the lease: its key was deleted or overwritten, or
+    /// servers lost their data.
+    #[error("its key was deleted or overwritten, or Redis lost its data")]
     QuorumLost,
     /// An operator called [`revoke`](crate::admin::Admin::revoke).
     #[error("an operator revoked it")]
@@ -219,7 +221,7 @@ pub enum BuildError {
     },
     /// Fewer than a quorum of the nodes could be reached within `connect_timeout`.
     #[error(
-        "no quorum of the nodes could be reached in {waited:.1?}{}; see connect_timeout and connect_lazy",
+        "could not reach Redis in {waited:.1?}{}; see connect_timeout and connect_lazy",
         causes(failures)
     )]
     #[non_exhaustive]
@@ -276,7 +278,7 @@ pub enum NodeError {
     #[error("the request arrived too late")]
     Late,
     /// The node restarted less than `restart_grace` ago, so its vote does not count yet.
-    #[error("started recently, can vote in {left:.1?}")]
+    #[error("the server started recently, so locks resume in {left:.1?} (see restart_grace)")]
     #[non_exhaustive]
     RestartGrace {
         /// The time until the node's vote counts again.
@@ -356,16 +358,38 @@ fn about(name: Option<&str>) -> String {
 }
 
 /// Describes a request's position and the time left on the lease in its way.
-fn waiting(position: u64, holder_ttl: Option<Duration>) -> String {
+fn waiting(position: u64, holder_ttl: Option<Duration>, is_foreign: bool) -> String {
     let place = match position {
         0 => "while next in the queue".to_owned(),
         1 => "with 1 waiter ahead".to_owned(),
         _ => format!("with {position} waiters ahead"),
     };
-    match holder_ttl {
+    let cause = match holder_ttl {
+        Some(left) if is_foreign => {
+            return format!(
+                "{place}: the name is a Redis key that another program has set, for {left:.1?} more; keep locks apart with key_prefix"
+            );
+        }
         Some(left) => format!("{place} (the lease in the way had {left:.1?} left, unless renewed)"),
-        None if position == 0 => "before any node reported a holder".to_owned(),
+        None if position == 0 => "before Redis reported a holder".to_owned(),
         None => place,
+    };
+    cause + "; see wait_timeout and wait_forever"
+}
+
+fn no_quorum(
+    nodes: usize,
+    needed: usize,
+    agreed: usize,
+    failures: &[(String, NodeError)],
+) -> String {
+    match failures {
+        [(node, cause)] if nodes == 1 => format!("{cause} [{node}]"),
+        [] if nodes == 1 => "Redis did not confirm the lock in time".to_owned(),
+        _ => format!(
+            "no quorum: {agreed} of {nodes} nodes agreed, {needed} needed{}",
+            causes(failures)
+        ),
     }
 }
 

@@ -47,6 +47,7 @@ impl fmt::Display for Health {
         match &self.closed {
             Some(why) => write!(f, "not ready: {why}")?,
             None if self.is_ready() => f.write_str("ready")?,
+            None if self.nodes_per_partition == 1 => f.write_str("not ready")?,
             None => f.write_str("not ready: too few nodes can vote")?,
         }
         self.nodes.iter().try_for_each(|node| write!(f, "; {node}"))

@@ -9,7 +9,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let redlock = FifoRedlock::in_memory(3);
 //! # if false {
-//! let redlock = FifoRedlock::connect(["redis://my-redis"]).await?;
+//! let redlock = FifoRedlock::connect("redis://my-redis").await?;
 //! # }
 //! let invoice = redlock.lock("invoice:42", Duration::from_secs(10));
 //! // Waits in the queue, and stops the work if the lock is lost.
@@ -25,6 +25,7 @@
 //! | a guard to drop when done | [`lock(name, ttl).await`](FifoRedlock::lock) |
 //! | a place in the queue and its position | [`lock(name, ttl).enqueue()`](LockRequest::enqueue), then [`Ticket::acquire`] |
 //! | the lock only if it is free | [`try_lock`](FifoRedlock::try_lock) |
+//! | a scheduled job once per tick | [`min_hold`](LockRequest::min_hold) and [`wait_for_servers`](LockRequest::wait_for_servers) |
 //! | several locks, all or none | [`lock_all`](FifoRedlock::lock_all) |
 //! | many readers, one writer | [`lock(name, ttl).shared()`](LockRequest::shared) for the readers |
 //! | at most *n* at a time | [`semaphore`](FifoRedlock::semaphore), then [`acquire`](Semaphore::acquire) or [`acquire_many`](Semaphore::acquire_many) |
@@ -60,6 +61,12 @@
 //! Each promise has a number and tests; see the [guarantees](docs::guarantees).
 //!
 //! # Limits
+//!
+//! Set `maxmemory-policy noeviction`, or a full server can drop a lock. A lock's name is its Redis
+//! key, so set [`key_prefix`](Builder::key_prefix) if your data could have the same names.
+//!
+//! After a failover, new locks pause for about a second. After a restart, or if a client is missing
+//! in a failover, they [pause](docs::which_redis) for 30 to 38 s.
 //!
 //! A process that is paused between a check and a write can write after its lease has ended, so let
 //! the store compare fencing tokens. If a majority of the nodes restarts at once, it forgets who
@@ -105,7 +112,7 @@ pub mod testing;
 mod tests;
 
 pub use client::FifoRedlock;
-pub use client::builder::Builder;
+pub use client::builder::{Builder, IntoUrls};
 #[cfg(feature = "serde")]
 pub use client::config::Config;
 pub use client::semaphore::Semaphore;

@@ -60,7 +60,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Adds a node for each URL. One string may hold several URLs, separated by commas.
+    /// Adds a node for each URL. Pass one string or a list; a string may hold several URLs, separated by commas.
     ///
     /// | node | URL |
     /// |---|---|
@@ -76,9 +76,9 @@ impl Builder {
     /// the node is polled, as it cannot push.
     ///
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
-    pub fn nodes(mut self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        for urls in urls {
-            for url in url::split(urls.as_ref()) {
+    pub fn nodes<Shape>(mut self, urls: impl IntoUrls<Shape>) -> Self {
+        for urls in urls.into_urls() {
+            for url in url::split(&urls) {
                 match url::parse(url) {
                     Ok(source) => self.sources.push(source),
                     Err(reason) => {
@@ -287,7 +287,8 @@ impl Builder {
 
     /// Sets a callback that returns the current user name and password, for passwords that rotate.
     /// An empty name selects the user in the URL. The callback runs for each new connection and
-    /// must not block or panic: keep the password in memory, and refresh it elsewhere.
+    /// must not block or panic: keep the password in memory, and refresh it elsewhere. If a
+    /// password that has worked is refused, requests wait for a new one as they do in an outage.
     ///
     /// Defaults to the credentials in each node's URL. See [`settings`](crate::docs::settings) for
     /// how to change a password without losing a lease.
@@ -490,6 +491,27 @@ impl fmt::Debug for Builder {
             .field("nodes", &self.sources.len())
             .field("settings", &self.settings)
             .finish_non_exhaustive()
+    }
+}
+
+/// One URL or a list of them: a `&str`, a `String`, or anything that iterates over strings.
+///
+/// The compiler infers `Shape`, which only keeps the two implementations apart.
+#[diagnostic::on_unimplemented(message = "expected a URL or a list of URLs, found `{Self}`")]
+pub trait IntoUrls<Shape> {
+    /// The strings, each of which may hold several URLs.
+    fn into_urls(self) -> Vec<String>;
+}
+
+impl<T: AsRef<str>> IntoUrls<String> for T {
+    fn into_urls(self) -> Vec<String> {
+        vec![self.as_ref().to_owned()]
+    }
+}
+
+impl<T: IntoIterator<Item: AsRef<str>>> IntoUrls<Vec<String>> for T {
+    fn into_urls(self) -> Vec<String> {
+        self.into_iter().map(|url| url.as_ref().to_owned()).collect()
     }
 }
 

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use serde::{
     Deserialize, Deserializer,
-    de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
+    de::{Error, IgnoredAny, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
 use crate::client::builder::Builder;
@@ -14,7 +14,7 @@ use crate::client::builder::Builder;
 ///
 /// The keys are named after the builder's methods, and have the same defaults. Only `nodes` is
 /// required. An unknown key is an error, so that a typo does not go unnoticed. The values are
-/// validated when the builder connects.
+/// validated when the builder connects, and an error then names the setting.
 ///
 /// | key | value |
 /// |---|---|
@@ -83,21 +83,21 @@ struct Keys {
     password: Option<Password>,
     client_name: Option<String>,
     key_prefix: Option<String>,
-    connect_timeout: Option<DurationText>,
-    wait_timeout: Option<DurationText>,
-    max_hold: Option<DurationText>,
-    node_timeout: Option<DurationText>,
-    restart_grace: Option<DurationText>,
-    address_lag: Option<DurationText>,
+    connect_timeout: Option<Written>,
+    wait_timeout: Option<Written>,
+    max_hold: Option<Written>,
+    node_timeout: Option<Written>,
+    restart_grace: Option<Written>,
+    address_lag: Option<Written>,
     partitions: Option<usize>,
     cold_start_grace: Option<bool>,
     clock_drift_factor: Option<f64>,
     retry_count: Option<u32>,
-    retry_delay: Option<DurationText>,
-    fifo_retry_count: Option<Count>,
-    fifo_retry_delay: Option<DurationText>,
-    fifo_queue_length: Option<Count>,
-    fifo_ephemeral_ttl: Option<DurationText>,
+    retry_delay: Option<Written>,
+    fifo_retry_count: Option<Written>,
+    fifo_retry_delay: Option<Written>,
+    fifo_queue_length: Option<Written>,
+    fifo_ephemeral_ttl: Option<Written>,
 }
 
 impl From<Config> for Builder {
@@ -117,21 +117,21 @@ impl From<Config> for Builder {
         builder
             .with(config.client_name, Self::client_name)
             .with(config.key_prefix, Self::key_prefix)
-            .with(config.connect_timeout.map(|duration| duration.0), Self::connect_timeout)
-            .with(config.wait_timeout.map(|duration| duration.0), Self::wait_timeout)
-            .with(config.max_hold.map(|duration| duration.0), Self::max_hold)
-            .with(config.node_timeout.map(|duration| duration.0), Self::node_timeout)
-            .with(config.restart_grace.map(|duration| duration.0), Self::restart_grace)
-            .with(config.address_lag.map(|duration| duration.0), Self::address_lag)
+            .duration("connect_timeout", config.connect_timeout, Self::connect_timeout)
+            .duration("wait_timeout", config.wait_timeout, Self::wait_timeout)
+            .duration("max_hold", config.max_hold, Self::max_hold)
+            .duration("node_timeout", config.node_timeout, Self::node_timeout)
+            .duration("restart_grace", config.restart_grace, Self::restart_grace)
+            .duration("address_lag", config.address_lag, Self::address_lag)
             .with(config.partitions, Self::partitions)
             .with(config.cold_start_grace, Self::cold_start_grace)
             .with(config.clock_drift_factor, Self::clock_drift_factor)
             .with(config.retry_count, Self::retry_count)
-            .with(config.retry_delay.map(|duration| duration.0), Self::retry_delay)
-            .with(config.fifo_retry_count.map(|count| count.0), Self::fifo_retry_count)
-            .with(config.fifo_retry_delay.map(|duration| duration.0), Self::fifo_retry_delay)
-            .with(config.fifo_queue_length.map(|count| count.0), Self::fifo_queue_length)
-            .with(config.fifo_ephemeral_ttl.map(|duration| duration.0), Self::fifo_ephemeral_ttl)
+            .duration("retry_delay", config.retry_delay, Self::retry_delay)
+            .count("fifo_retry_count", config.fifo_retry_count, Self::fifo_retry_count)
+            .duration("fifo_retry_delay", config.fifo_retry_delay, Self::fifo_retry_delay)
+            .count("fifo_queue_length", config.fifo_queue_length, Self::fifo_queue_length)
+            .duration("fifo_ephemeral_ttl", config.fifo_ephemeral_ttl, Self::fifo_ephemeral_ttl)
     }
 }
 
@@ -143,20 +143,56 @@ impl Builder {
             None => self,
         }
     }
+
+    /// Applies a duration with its unit. A bare number is refused, because it could be seconds or
+    /// milliseconds.
+    fn duration(
+        self,
+        setting: &'static str,
+        value: Option<Written>,
+        set: fn(Self, Duration) -> Self,
+    ) -> Self {
+        match value.map(|value| humantime::parse_duration(&value.text())) {
+            Some(Err(_)) => {
+                self.refuse(setting, "must be a duration with its unit, such as \"30s\"")
+            }
+            parsed => self.with(parsed.and_then(Result::ok), set),
+        }
+    }
+
+    fn count(
+        self,
+        setting: &'static str,
+        value: Option<Written>,
+        set: fn(Self, Option<u32>) -> Self,
+    ) -> Self {
+        match value.map(Written::text) {
+            Some(text) if text == "unlimited" => set(self, None),
+            Some(text) => match text.parse() {
+                Ok(count) => set(self, Some(count)),
+                Err(_) => self.refuse(setting, "must be a number or \"unlimited\""),
+            },
+            None => self,
+        }
+    }
 }
 
-/// A duration with its unit.
-#[derive(Clone, Copy, Debug)]
-struct DurationText(Duration);
+/// A value as it is written. It is parsed later, so that an error can name its setting.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(untagged)]
+enum Written {
+    Number(u32),
+    Text(String),
+    Other(IgnoredAny),
+}
 
-impl<'de> Deserialize<'de> for DurationText {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let duration = String::deserialize(deserializer)
-            .ok()
-            .and_then(|text| humantime::parse_duration(&text).ok());
-        duration
-            .map(Self)
-            .ok_or_else(|| D::Error::custom("expected a duration with its unit, such as \"30s\""))
+impl Written {
+    fn text(self) -> String {
+        match self {
+            Self::Number(number) => number.to_string(),
+            Self::Text(text) => text,
+            Self::Other(_) => String::new(),
+        }
     }
 }
 
@@ -184,29 +220,5 @@ impl fmt::Debug for Urls {
 impl fmt::Debug for Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("<hidden>")
-    }
-}
-
-/// A number, or `None` for `"unlimited"`.
-#[derive(Clone, Copy, Debug)]
-struct Count(Option<u32>);
-
-impl<'de> Deserialize<'de> for Count {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        /// In the environment, a number is text, too.
-        #[derive(Deserialize)]
-        #[serde(untagged)]
-        enum Written {
-            Number(u32),
-            Text(String),
-        }
-        let count = match Written::deserialize(deserializer) {
-            Ok(Written::Number(count)) => Some(count),
-            Ok(Written::Text(text)) if text == "unlimited" => return Ok(Self(None)),
-            Ok(Written::Text(text)) => text.parse().ok(),
-            Err(_) => None,
-        };
-        let count = count.ok_or_else(|| D::Error::custom("expected a number or \"unlimited\""))?;
-        Ok(Self(Some(count)))
     }
 }

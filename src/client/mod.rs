@@ -11,7 +11,10 @@ use std::{fmt, sync::Arc, time::Duration};
 use crate::testing::MemoryCluster;
 use crate::{
     admin::Admin,
-    client::{builder::Builder, semaphore::Semaphore},
+    client::{
+        builder::{Builder, IntoUrls},
+        semaphore::Semaphore,
+    },
     driver::partitions::Client,
     error::{BuildError, Error, StillHeld},
     health::Health,
@@ -75,9 +78,7 @@ impl FifoRedlock {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn connect(
-        urls: impl IntoIterator<Item = impl AsRef<str>>,
-    ) -> Result<Self, BuildError> {
+    pub async fn connect<Shape>(urls: impl IntoUrls<Shape>) -> Result<Self, BuildError> {
         Self::builder().nodes(urls).connect().await
     }
 
@@ -310,6 +311,23 @@ impl FifoRedlock {
     pub fn in_memory(nodes: usize) -> Self {
         assert!(nodes > 0, "a lock needs at least one node");
         Self::builder().memory(&MemoryCluster::new(nodes)).start()
+    }
+
+    /// Ends this client's leases on `name` at once, as if Redis had lost them. For tests; see the
+    /// [manual](crate::docs::testing#when-the-lease-is-lost).
+    ///
+    /// Their guards report [`LeaseLost::QuorumLost`](crate::LeaseLost::QuorumLost), and the lock
+    /// passes to the next waiter.
+    #[cfg(feature = "test-util")]
+    pub fn lose_lease(&self, name: &str) {
+        self.client.partition_of(name).table.lose_leases(name);
+    }
+
+    /// For `redlock-fifo doctor`: closes the connections that serve `name`.
+    #[cfg(feature = "cli")]
+    #[doc(hidden)]
+    pub fn disconnect(&self, name: &str) {
+        self.client.partition_of(name).table.nodes.iter().for_each(|node| node.disconnect());
     }
 }
 

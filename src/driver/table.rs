@@ -393,6 +393,34 @@ impl Table {
         })
     }
 
+    /// Fails while locks are paused. A vote on the nodes may then be one that does not count yet.
+    pub(crate) fn expect_votes(&self) -> Result<(), ErrorKind> {
+        let (known, now) = (self.known(), self.clock.now());
+        if known.quorum_grace_end() <= Some(now) {
+            return Ok(());
+        }
+        let cause =
+            |node| Some((node, known.link(node).err().cloned().or(known.grace(node, now))?));
+        let failures = Vec::from_iter(known.indices().filter_map(cause));
+        Err(self.no_quorum(Tally {
+            agreed: self.nodes.len() - failures.len(),
+            failures,
+            open: Vec::new(),
+        }))
+    }
+
+    /// Ends the leases on `name` as if the nodes had lost them.
+    #[cfg(feature = "test-util")]
+    pub(crate) fn lose_leases(&self, name: &str) {
+        self.with_state(|state| {
+            state.update_all(|request, cx| {
+                if request.resource().name() == name && request.validity(cx.now).is_some() {
+                    request.end(End::Lost(LeaseLost::QuorumLost), cx);
+                }
+            });
+        });
+    }
+
     pub(crate) fn health(&self) -> Vec<NodeHealth> {
         self.with_state(|state| {
             state.apply_reports(&self.inbox);
@@ -715,10 +743,11 @@ impl State {
             let link = |node| Some((nodes.link(node).ok()?.epoch, nodes.grace_end(node)));
             nodes.indices().map(link).collect()
         };
-        let lasting = |nodes: &Nodes| {
-            nodes.indices().filter(|i| nodes.link(*i).is_err_and(NodeError::is_lasting)).count()
+        let outages = |nodes: &Nodes| -> PerNode<_> {
+            let is_lasting = |node| nodes.link(node).is_err_and(NodeError::is_lasting);
+            nodes.indices().map(|node| (is_lasting(node), nodes.is_connecting(node))).collect()
         };
-        let (before, refusing) = (state(&self.known), lasting(&self.known));
+        let (before, outages_before) = (state(&self.known), outages(&self.known));
         let were_ahead = self.known.clocks_ahead().to_vec();
         let latest =
             |node| reports.remove(&node).unwrap_or_else(|| self.known.status(node).clone());
@@ -729,7 +758,7 @@ impl State {
         self.effects.wakes_client = true;
         let after = state(&self.known);
         if before == after
-            && refusing == lasting(&self.known)
+            && outages_before == outages(&self.known)
             && were_ahead == self.known.clocks_ahead()
         {
             return;

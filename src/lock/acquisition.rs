@@ -13,7 +13,7 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -31,7 +31,7 @@ use crate::{
         resource::Resource,
         time::Time,
     },
-    runtime::{Clock, Owned, spawn},
+    runtime::{Clock, Owned, lock, spawn},
 };
 
 /// The places and leases of a call that has no guard yet.
@@ -260,7 +260,9 @@ impl Acquisition {
         let waited = self.clock().now().since(self.limit.since);
         self.options.error(match self.limit.is_attempt {
             true => ErrorKind::Lost(LeaseLost::Expired),
-            false => ErrorKind::TimedOut { position: 0, holder_ttl: None, waited },
+            false => {
+                ErrorKind::TimedOut { position: 0, holder_ttl: None, waited, is_foreign: false }
+            }
         })
     }
 
@@ -308,7 +310,7 @@ impl Watchdog {
 
 impl Attendance {
     fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.progress)
     }
 
     /// Awaits `work`, and records the time of each poll.

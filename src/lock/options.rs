@@ -9,7 +9,7 @@ use crate::{
         id::{HolderId, Kind, is_printable},
         request::{Cx, Hold, Limit, Polled, Request, Wait},
         resource::Resource,
-        timing::{PAUSE, valid_ttl},
+        timing::{MAX_TTL, PAUSE, valid_ttl},
     },
     runtime::Rng,
     telemetry,
@@ -32,6 +32,8 @@ pub(crate) struct Options {
     pub(crate) ttl: Duration,
     /// `None`: as the client's settings say.
     pub(crate) wait: Option<Wait>,
+    /// How long a single attempt is repeated while the servers cannot decide it.
+    pub(crate) server_wait: Duration,
     pub(crate) hold: Hold,
     pub(crate) label: Option<String>,
     /// Whether the request was first polled by work under another lease.
@@ -40,8 +42,22 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn new(client: Arc<Client>, names: Vec<String>, kind: Kind, ttl: Duration) -> Self {
-        let hold = Hold { auto_extend: true, max_hold: client.table.settings.max_hold };
-        Self { client, names, kind, ttl, wait: None, hold, label: None, is_nested: false }
+        let hold = Hold {
+            auto_extend: true,
+            min_hold: Duration::ZERO,
+            max_hold: client.table.settings.max_hold,
+        };
+        Self {
+            client,
+            names,
+            kind,
+            ttl,
+            wait: None,
+            server_wait: Duration::ZERO,
+            hold,
+            label: None,
+            is_nested: false,
+        }
     }
 
     fn wait(&self) -> Wait {
@@ -80,13 +96,16 @@ impl Options {
         if self.hold.max_hold == Some(Duration::ZERO) {
             return refuse("max_hold must not be zero");
         }
+        if self.hold.min_hold > MAX_TTL {
+            return refuse("min_hold must be at most 69 years");
+        }
         if self.label.as_ref().is_some_and(|label| !is_printable(label, MAX_LABEL)) {
             return refuse("a label must have 1 to 256 bytes, and no control characters");
         }
         Ok(())
     }
 
-    /// Sends a request for `resource`.
+    /// Adds a request for `resource` to the driver's table.
     pub(crate) fn ask(&self, resource: &Arc<Resource>, is_try: bool) -> Result<Entry, Error> {
         let (partition, ttl) = (self.client.partition_of(resource.name()), valid_ttl(self.ttl)?);
         let (period, now) =
@@ -109,25 +128,33 @@ impl Options {
     }
 
     /// Polls a request until it is ready. A call that does not wait makes up to `retry_count`
-    /// attempts, as long as too few nodes reply. All attempts use the same request, because a new
-    /// one would mistake the previous attempt's votes for a rival's.
+    /// attempts, or more within `server_wait`, as long as too few nodes reply. All attempts use the
+    /// same request, because a new one would mistake the previous attempt's votes for a rival's.
     pub(crate) async fn attempts<T>(
         &self,
         entry: &Entry,
         poll: impl Fn(&mut Request, Cx<'_>) -> Polled<T>,
     ) -> Result<T, Error> {
         let (table, settings) = (entry.table(), &entry.table().settings);
-        let attempts = if self.wait() == Wait::ONE_ATTEMPT { settings.retry_count } else { 1 };
-        for _ in 1..attempts {
-            match entry.wait(&poll).await {
-                Err(error) if matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
-                    table.pause(settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
-                    entry.update(|request, _| request.ask_all());
+        let is_attempt = self.wait() == Wait::ONE_ATTEMPT;
+        let (mut made, mut first_failure) = (0_u32, None);
+        loop {
+            let error = match entry.wait(&poll).await {
+                Err(error) if is_attempt && matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
+                    error
                 }
                 outcome => return outcome,
+            };
+            let now = table.clock.now();
+            let is_patient = now < first_failure.get_or_insert(now).plus(self.server_wait)
+                && error.is_retryable();
+            made = made.saturating_add(1);
+            if made >= settings.retry_count && !is_patient {
+                return Err(error);
             }
+            table.pause(settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
+            entry.update(|request, _| request.ask_all());
         }
-        entry.wait(&poll).await
     }
 
     /// The `tracing` span of a public call with these options.

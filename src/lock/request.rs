@@ -116,6 +116,43 @@ impl LockRequest {
         self.set(|options| options.hold.max_hold = max_hold.into())
     }
 
+    /// Keeps the lock taken for at least `min_hold` after it was acquired, even if the guard is
+    /// dropped sooner or the process ends. This is ShedLock's `lockAtLeastFor`.
+    ///
+    /// Defaults to zero. Use it for a job that every replica tries at each tick, so that a replica
+    /// with a late clock does not run it again. Choose more than the clocks differ, and less than
+    /// the interval. Only the key remains: neither a release nor a shutdown waits for it. A server
+    /// that loses its data forgets the key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// # let redlock = redlock_fifo::FifoRedlock::in_memory(1);
+    /// let (ttl, minute) = (Duration::from_secs(10), Duration::from_secs(60));
+    /// let first = redlock.lock("hourly", ttl).min_hold(minute).try_acquire().await?;
+    /// drop(first);
+    /// assert!(redlock.try_lock("hourly", ttl).await?.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "lockAtLeastFor")]
+    pub fn min_hold(self, min_hold: Duration) -> Self {
+        self.set(|options| options.hold.min_hold = min_hold)
+    }
+
+    /// Lets [`try_acquire`](Self::try_acquire) wait up to `limit` while Redis is unreachable, or
+    /// locks are paused after a restart or a failover. It still does not wait for a holder.
+    ///
+    /// Defaults to zero, because a caller that cannot wait for a holder usually cannot wait at all.
+    /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. The
+    /// other ways to acquire a lock wait for the servers anyway.
+    pub fn wait_for_servers(self, limit: Duration) -> Self {
+        self.set(|options| options.server_wait = limit)
+    }
+
     /// Text that other clients see with this request in [`inspect`](crate::admin::Admin::inspect)
     /// and [`watch`](crate::admin::Admin::watch), such as a job id or the leader's address. It may
     /// have 1 to 256 bytes, and no control characters. It also appears in the log, so it must not

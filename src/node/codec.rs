@@ -279,7 +279,7 @@ fn name_of(command: &Command) -> &'static str {
     match command.op {
         Op::Enqueue if is_first => "lock",
         Op::Try if is_first => "try lock",
-        Op::Release if is_writer => "unlock",
+        Op::Release if is_writer && command.ttl.is_zero() => "unlock",
         Op::Enqueue => "enqueue",
         Op::Try => "try",
         Op::GiveBack => "give back",
@@ -293,7 +293,7 @@ fn name_of(command: &Command) -> &'static str {
 fn write_numbers(command: &Command, text: &mut String) {
     let &Command { ttl, hint, expiry, floor, ticket, since, .. } = command;
     let numbers = match command.op {
-        Op::Release => [None, Some(hint).filter(|it| *it > 0), None, None, None, None],
+        Op::Release => [as_millis(ttl), hint, 0, 0, 0, 0].map(|it| (it > 0).then_some(it)),
         _ => [
             Some(as_millis(ttl)),
             Some(hint),
@@ -355,16 +355,21 @@ fn only<T>(answers: &[Value], parse: fn(&str, &[Value]) -> Option<T>) -> Result<
 pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, NodeError>> {
     let mut replies = Vec::with_capacity(answers.len());
     for answer in answers {
-        replies.push(match number(answer) {
-            Some(found @ (0 | 1)) => Ok(Reply::Released { found: found == 1 }),
-            Some(counter) => Ok(Reply::Voted { counter, outranked: false, owners: None }),
-            None => read(answer, |word, values| reply(word, values, &replies)),
-        });
+        replies.push(reply(answer, &replies));
     }
     replies
 }
 
-fn reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> Option<Reply> {
+fn reply(answer: &Value, earlier: &[Result<Reply, NodeError>]) -> Result<Reply, NodeError> {
+    match (number(answer), split(answer)) {
+        (Some(found @ (0 | 1)), _) => Ok(Reply::Released { found: found == 1 }),
+        (Some(counter), _) => Ok(Reply::Voted { counter, outranked: false, owners: None }),
+        (_, Some(("foreign", [actual]))) => Ok(Reply::Foreign(Box::new(reply(actual, earlier)?))),
+        _ => read(answer, |word, values| long_reply(word, values, earlier)),
+    }
+}
+
+fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> Option<Reply> {
     // A list of owners is absent, given in full, or shared with an earlier reply.
     let owners = |value: &Value| match value {
         Value::Int(0) => Some(None),
@@ -545,24 +550,32 @@ pub(super) fn host_and_port(reply: &Value) -> Option<(&str, u16)> {
 
 /// A number in a sentinel's reply to `SENTINEL MASTER`.
 pub(super) fn sentinel_field(reply: &Value, name: &str) -> Option<u64> {
-    let field = array(reply)?.chunks_exact(2).find(|field| text(&field[0]) == Some(name))?;
-    digits(text(&field[1])?)
+    digits(field(reply, name)?)
 }
 
-/// The members of a cluster, each as its host and port, and the primary that serves a certain hash
+/// A text in a list of names and values.
+fn field<'a>(list: &'a Value, name: &str) -> Option<&'a str> {
+    text(&array(list)?.chunks_exact(2).find(|field| text(&field[0]) == Some(name))?[1])
+}
+
+/// A member of a cluster: its host, its port, and the host name that it announces besides.
+pub(super) type ClusterMember<'a> = (&'a str, u16, Option<&'a str>);
+
+/// The members of a cluster, and the primary that serves a certain hash
 /// slot.
 #[derive(Default)]
 pub(super) struct Shards<'a> {
-    pub(super) primaries: BTreeSet<(&'a str, u16)>,
-    pub(super) replicas: BTreeSet<(&'a str, u16)>,
-    pub(super) owner: Option<(&'a str, u16)>,
+    pub(super) primaries: BTreeSet<ClusterMember<'a>>,
+    pub(super) replicas: BTreeSet<ClusterMember<'a>>,
+    pub(super) owner: Option<ClusterMember<'a>>,
 }
 
 /// The reply of `CLUSTER SLOTS`. A host is empty if it is the host of the server that replied.
 pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
-    fn member(value: &Value) -> Option<(&str, u16)> {
-        let [host, port, ..] = array(value)? else { return None };
-        Some((text(host).unwrap_or_default(), number(port)?.try_into().ok()?))
+    fn member(value: &Value) -> Option<ClusterMember<'_>> {
+        let [host, port, rest @ ..] = array(value)? else { return None };
+        let name = rest.get(1).and_then(|details| field(details, "hostname"));
+        Some((text(host).unwrap_or_default(), number(port)?.try_into().ok()?, name))
     }
     let mut shards = Shards::default();
     for range in array(reply)? {
@@ -819,8 +832,15 @@ mod tests {
             range(20, 29, answer("a 1 id []")),
         ]);
         let of = |slot| shards(&reply, slot).expect("shards");
-        assert_eq!(of(0).primaries, BTreeSet::from([("", 2), ("a", 1)]));
-        let (a, own) = (Some(("a", 1)), Some(("", 2)));
+        assert_eq!(of(0).primaries, BTreeSet::from([("", 2, None), ("a", 1, None)]));
+        let (a, own) = (Some(("a", 1, None)), Some(("", 2, None)));
+        let named =
+            Value::Array(vec![bulk("1.2.3.4"), Value::Int(1), bulk("id"), answer("hostname a")]);
+        let reply_with_name = Value::Array(vec![range(0, 9, named)]);
+        assert_eq!(
+            shards(&reply_with_name, 0).expect("shards").owner,
+            Some(("1.2.3.4", 1, Some("a")))
+        );
         assert_eq!([0, 9, 10, 11, 29, 30].map(|slot| of(slot).owner), [a, a, own, None, a, None]);
         let garbled = [range(0, 9, answer("a 65536")), range(-1, 9, answer("a 1")), answer("0 9")];
         for range in garbled {

@@ -19,7 +19,7 @@ use redis::{Cmd, Value, cmd};
 use tokio::time::timeout;
 
 use super::{
-    codec::{self, Shards},
+    codec::{self, ClusterMember, Shards},
     context::Context,
     error,
     transport::{Connection, Endpoint},
@@ -129,10 +129,7 @@ impl Discovery {
                 }
                 return primary.map(|view| Endpoint::new(view.primary, None, view.epoch));
             }
-            (Target::Address(seed), Some(slot)) => {
-                self.owner(std::slice::from_ref(seed), slot).await?
-            }
-            (Target::Cluster(seeds), Some(slot)) => self.owner(seeds, slot).await?,
+            (target, Some(slot)) => self.owner(target.seeds(), slot).await?,
             (Target::Address(address), None) => (**address).clone(),
             (Target::Cluster(_), None) => return Err(error::no_cluster()),
         };
@@ -235,7 +232,11 @@ impl Discovery {
             codec::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
         let owner = owner
             .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
-        let address = |(host, port): (&str, u16)| member.at(host, port);
+        // A cluster may announce IP addresses, although its certificate has only host names.
+        let own_name = self.target.seeds().iter().find_map(|seed| Some(seed.host_name()?.0));
+        let address = |(host, port, name): ClusterMember<'_>| {
+            Some(member.at(host, port)?.certified_as(name.or(own_name)))
+        };
         *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
         *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
         let primary = address(owner).ok_or(NodeError::Garbled)?;

@@ -14,6 +14,9 @@ const MAX_CODE: usize = 32;
 
 /// Classifies a failed call.
 pub(super) fn failure(error: &RedisError) -> NodeError {
+    if is_full(error) {
+        return NodeError::Down("the server has too many clients (raise maxclients)".to_owned());
+    }
     if let Some(code) = error.code() {
         return refusal(code, error.detail().unwrap_or_default());
     }
@@ -43,7 +46,7 @@ pub(super) fn no_connection(error: &RedisError) -> NodeError {
         return NodeError::ConnectionRefused;
     }
     // This is the operating system's text about an address. It does not contain the login.
-    if error.is_io_error() {
+    if error.is_io_error() && !is_closed(error) {
         return NodeError::Down(error.to_string());
     }
     in_handshake(error)
@@ -54,7 +57,7 @@ pub(super) fn no_connection(error: &RedisError) -> NodeError {
 pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
     match error.code() {
         Some("NOPERM") => lacking(command),
-        Some("ERR") => unknown(command),
+        Some("ERR") if !is_full(error) => unknown(command),
         _ => in_handshake(error),
     }
 }
@@ -68,6 +71,10 @@ pub(super) fn required(reply: RedisResult<Value>, command: &str) -> Result<Value
 pub(super) fn in_handshake(error: &RedisError) -> NodeError {
     match failure(error) {
         NodeError::Garbled => not_redis(),
+        NodeError::Broken => NodeError::Down(
+            "the server closed the new connection: it may be at maxclients, expect TLS, or be a proxy \
+             without INFO, such as twemproxy".to_owned(),
+        ),
         other => other,
     }
 }
@@ -97,7 +104,7 @@ pub(super) fn refuses_pushes(error: &RedisError) -> bool {
     // redis-rs reports any refused `SELECT` as `ERR`, but without the server's reply as its source.
     let code = error.source().and(error.code());
     // A proxy may reply to `HELLO` with `NOAUTH` even if the password is right.
-    matches!(code, Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH"))
+    matches!(code, Some("ERR" | "NOPERM" | "NOPROTO" | "NOAUTH")) && !is_full(error)
         || error.kind() == ErrorKind::RESP3NotSupported
 }
 
@@ -149,6 +156,16 @@ fn refusal(code: &str, detail: &str) -> NodeError {
         "WRONGTYPE" => NodeError::NotALock,
         _ => NodeError::Refused(clean(code).to_owned()),
     }
+}
+
+fn is_full(error: &RedisError) -> bool {
+    error.to_string().contains("max number of clients")
+}
+
+/// Whether the server accepted the connection, and then closed it.
+fn is_closed(error: &RedisError) -> bool {
+    let text = error.to_string().to_ascii_lowercase();
+    ["broken pipe", "reset by peer", "unexpected end"].iter().any(|cause| text.contains(cause))
 }
 
 fn forbids_command(detail: &str) -> bool {

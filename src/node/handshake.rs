@@ -139,10 +139,11 @@ pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, No
 }
 
 /// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts
-/// see no subscriber on the client's channel.
+/// cannot publish to the client.
 async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
-    let stem = format!("{}{{redlock-fifo:probe:{}}}", context.settings.key_prefix, Rng.uuid());
-    let keys = [format!("{stem}:a"), format!("{stem}:b")];
+    // One call may carry any names, so these keys have different hash tags.
+    let (prefix, uuid) = (&context.settings.key_prefix, Rng.uuid());
+    let keys = ["a", "b"].map(|tag| format!("{prefix}{{redlock-fifo:probe:{tag}}}:{uuid}"));
     let script = Invocation::handshake(keys.each_ref().map(String::as_str), &context.channel);
     let reply = match connection.invoke(&script).await {
         Ok(reply) => reply,
@@ -150,6 +151,12 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeE
         // keys.
         Err(error) if error.code() == Some("NOPERM") && !error::is_forbidden(&error) => {
             return Ok(true);
+        }
+        Err(error) if error.to_string().to_ascii_uppercase().contains("CROSSSLOT") => {
+            return Err(error::unsupported(
+                "the service spreads keys over shards, and a script cannot span them (give all clients a \
+                 key_prefix with a hash tag, such as \"{locks}\")",
+            ));
         }
         Err(error) => return Err(error::missing(&error, "evalsha")),
     };
@@ -159,7 +166,12 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeE
         Some(("unheard", "")) => Ok(false),
         Some((command, why)) if is_word(command) => {
             let command = command.to_ascii_lowercase();
-            Err(if why == "unknown" { error::unknown(&command) } else { error::lacking(&command) })
+            Err(match why {
+                "unknown" => error::unsupported(format!(
+                    "the server does not let scripts call `{command}`, which locks need (use another service or plan)"
+                )),
+                _ => error::lacking(&command),
+            })
         }
         _ => Err(error::not_redis()),
     }

@@ -24,7 +24,7 @@ use super::{
     transport::{Connection, Endpoint, OnPush},
 };
 use crate::{
-    error::NodeError,
+    error::{NodeError, WrongServer},
     proto::{
         nodes::{NodeClock, SessionInfo, Takeover},
         time::Time,
@@ -259,7 +259,13 @@ impl Session {
         }
         let failure = error::failure(error);
         self.judge(&failure);
-        failure
+        match failure {
+            // The login has worked before. The next handshake shows whether it has gone for good.
+            NodeError::WrongServer(WrongServer::NeedsAuthentication) => {
+                NodeError::Down(failure.to_string())
+            }
+            failure => failure,
+        }
     }
 
     fn judge(&self, failure: &NodeError) {

@@ -25,8 +25,9 @@ use super::{
     session::Session,
     term::Member,
     timing::{
-        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LONGEST_BACKOFF,
-        LOOK_UP_AGE, OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
+        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD,
+        LONGEST_BACKOFF, LOOK_UP_AGE, OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER,
+        backoff,
     },
     transport::Endpoint,
     url::Target,
@@ -82,9 +83,8 @@ impl Node {
             String::new()
         };
         let name: Arc<str> = (target.name(context.index) + &partition).into();
-        let session = Err(NodeError::Down("connecting".to_owned()));
         let (sender, state) =
-            watch::channel(NodeState { session, attempt: None, resumes: None, failover: None });
+            watch::channel(NodeState::connecting(NodeError::Down("connecting".to_owned())));
         let (leaves, (membership, is_member)) = (Arc::<Notify>::default(), watch::channel(false));
         let discovery = Discovery::new(target, context.clone());
         let supervisor = Supervisor {
@@ -124,6 +124,12 @@ impl Node {
         self.state.borrow().failover.clone().map(|(_, recovery)| recovery)
     }
 
+    /// Closes the connection, as a network could.
+    #[cfg(feature = "cli")]
+    pub(crate) fn disconnect(&self) {
+        self.state.borrow().session.iter().for_each(|it| it.liveness.lose(SessionEnd::Broken));
+    }
+
     /// Leaves the primary's term for good, so that a failover does not wait for this client. The
     /// client must never count this node's votes again. Does nothing on a lone server.
     pub(crate) async fn leave(&self) {
@@ -145,6 +151,10 @@ impl Node {
 }
 
 impl NodeState {
+    fn connecting(cause: NodeError) -> Self {
+        Self { session: Err(cause), attempt: None, resumes: None, failover: None }
+    }
+
     /// The session, unless it has just ended.
     fn live(&self) -> Result<&Arc<Session>, NodeError> {
         let session = self.session.as_ref().map_err(Clone::clone)?;
@@ -207,6 +217,11 @@ impl Supervisor {
                     if self.discovery.enter_cluster() => {}
                 Err(error) => {
                     let error = match error {
+                        NodeError::WrongServer(WrongServer::NeedsAuthentication)
+                            if self.may_get_password(down_since) =>
+                        {
+                            NodeError::Down(error.to_string())
+                        }
                         NodeError::WrongServer(_) | NodeError::Down(_) => error,
                         other => NodeError::Down(other.to_string()),
                     };
@@ -224,6 +239,13 @@ impl Supervisor {
             }
             self.attempt = clock.now();
         }
+    }
+
+    /// Whether a refused password may be about to be replaced. A callback's token may be refreshed
+    /// a little late, but one that has never worked is probably wrong.
+    fn may_get_password(&self, down_since: Time) -> bool {
+        let is_new = self.context.clock.now().since(down_since) < LATE_PASSWORD;
+        self.context.settings.credentials.is_some() && (self.epoch > 0 || is_new)
     }
 
     /// Finds the server, opens a session, and joins the server's term if it has one.
@@ -326,7 +348,13 @@ impl Supervisor {
         }
         self.is_member.send_replace(false);
         session.liveness.lose(end);
-        self.publish(Err(end.into()));
+        if end == SessionEnd::Broken {
+            // This says nothing about the next connection, so a try waits for it.
+            self.state.send_replace(NodeState::connecting(end.into()));
+            self.report();
+        } else {
+            self.publish(Err(end.into()));
+        }
         self.roster.remember_server(index, &session, clock.now());
         (end, session.liveness.last())
     }

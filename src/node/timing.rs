@@ -36,6 +36,9 @@ pub(super) const STEADY_AFTER: Duration = Duration::from_secs(5);
 /// A session that delivered replies for longer than this is reopened without backoff.
 pub(super) const USEFUL_AFTER: Duration = Duration::from_millis(100);
 
+/// How long a new client waits for a `credentials` callback to return a password that works.
+pub(super) const LATE_PASSWORD: Duration = Duration::from_secs(2);
+
 /// The uncertainty of a start time derived from an uptime.
 pub(super) const UPTIME_ERROR: Duration = Duration::from_secs(3);
 

@@ -98,7 +98,10 @@ impl Endpoint {
         if let Self::Own { address, resolved, .. } = self
             && let Some(host) = address.host_name()
         {
-            let found = resolve(host, context).await;
+            let found = match address.ip() {
+                Some(ip) => Ok(vec![(ip, host.1).into()]),
+                None => resolve(host, context).await,
+            };
             *resolved =
                 Some(Resolved(found.map_err(|error| NodeError::Down(format!("DNS: {error}")))?));
         }

@@ -38,6 +38,15 @@ impl Target {
         }
     }
 
+    /// The addresses that may lead into a cluster.
+    pub(super) fn seeds(&self) -> &[Address] {
+        match self {
+            Self::Address(seed) => std::slice::from_ref(seed),
+            Self::Cluster(seeds) => seeds,
+            Self::Sentinel { .. } | Self::Supplied(_) => &[],
+        }
+    }
+
     /// Whether the crate connects by TLS.
     #[cfg(feature = "tls")]
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -128,6 +137,8 @@ pub(crate) struct Address {
     info: ConnectionInfo,
     name: String,
     server: String,
+    /// The IP address to dial, if the host name in `info` is only for verifying a certificate.
+    ip: Option<IpAddr>,
     /// Whether this is a sentinel, whose login is not that of the servers with the data.
     is_sentinel: bool,
 }
@@ -193,7 +204,7 @@ impl Address {
             }
             _ => format!("redis://{server}/{}", info.redis_settings().db()),
         };
-        Self { info, name, server, is_sentinel: false }
+        Self { info, name, server, ip: None, is_sentinel: false }
     }
 
     /// Another server of the same group, with the same login. An empty `host` stands for this
@@ -212,11 +223,31 @@ impl Address {
         if !host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte)) {
             return None;
         }
-        if !host.is_empty() {
-            host.clone_into(own_host);
+        match (host, self.ip) {
+            ("", None) => {}
+            ("", Some(ip)) => *own_host = ip.to_string(),
+            _ => host.clone_into(own_host),
         }
         *own_port = port;
         Some(Self::new(self.info.clone().set_addr(addr)))
+    }
+
+    /// Expects the certificate of a server that is known by its IP address to be for `name`.
+    pub(super) fn certified_as(self, name: Option<&str>) -> Self {
+        match (self.info.addr(), name) {
+            (ConnectionAddr::TcpTls { host, port, .. }, Some(name))
+                if host.parse::<IpAddr>().is_ok() =>
+            {
+                let info = self.at(name, *port).map_or_else(|| self.info.clone(), |it| it.info);
+                Self { ip: host.parse().ok(), info, ..self }
+            }
+            _ => self,
+        }
+    }
+
+    /// The address to dial instead of looking the host name up.
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        self.ip
     }
 
     /// The sentinel at this host, with the port and the sentinel's login from `url`. `None` if a

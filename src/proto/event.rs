@@ -41,6 +41,8 @@ pub(crate) enum EventKind {
     LostUnnoticed { token: u64 },
     /// A renewal reached a quorum with `margin` left on the lease.
     Renewed { token: u64, margin: Duration, ttl: Duration },
+    /// The lock's key has a value that this crate did not write.
+    Foreign,
     /// The request gave its votes back so that the earliest waiter can collect them.
     Split,
     /// The grant was passed on because the caller's future was not polled.

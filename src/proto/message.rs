@@ -20,7 +20,7 @@ pub(crate) enum Op {
     Confirm,
     /// Restores a holder's vote (R7).
     Repair,
-    /// Removes the vote or the place.
+    /// Removes the vote or the place, or lets the vote run out.
     Release,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Command {
     pub(crate) floor: u64,
     /// The minimum value of the counter after a ticket or a vote (R8).
     pub(crate) hint: u64,
-    /// The requested duration of the vote.
+    /// The requested duration of the vote. For a release, how long the vote stays: usually zero.
     pub(crate) ttl: Duration,
     /// The place's expiry, in milliseconds of the node's clock (R3).
     pub(crate) expiry: u64,
@@ -70,6 +70,8 @@ pub(crate) enum Reply {
     },
     /// The node does not have the holder's vote.
     Gone,
+    /// The lock's key has a value that this crate did not write. The actual reply follows.
+    Foreign(Box<Self>),
     /// An operator has revoked the holder's vote.
     Revoked,
     /// The node keeps nothing for the request now. `found` says whether the request had a vote or a

@@ -86,7 +86,7 @@ pub(crate) struct Status {
     /// The connection, or why there is none.
     pub(crate) link: Result<SessionInfo, NodeError>,
     /// The start of the connection attempt that produced `link`. `None` if no attempt has ended
-    /// yet.
+    /// since the client started, or since the last connection broke.
     pub(crate) attempt: Option<Time>,
     /// If the node is down on purpose, when it will be back and past its grace.
     pub(crate) resumes: Option<Time>,
@@ -215,6 +215,11 @@ impl Nodes {
     /// The connection to a node, or why there is none.
     pub(crate) fn link(&self, index: NodeIndex) -> Result<&SessionInfo, &NodeError> {
         self.status[index].link.as_ref()
+    }
+
+    /// Whether a node is down, but no attempt to connect has failed yet.
+    pub(crate) fn is_connecting(&self, index: NodeIndex) -> bool {
+        self.status[index].attempt.is_none()
     }
 
     /// When a connected node's grace ends.

@@ -261,7 +261,7 @@ impl Vote {
                 let (blocked_until, in_front) = (now.plus(blocked_for), in_front.clone());
                 Standing::Waiting { ticket, ahead, blocked_until, in_front }
             }
-            Reply::Gone | Reply::Revoked => Standing::Gone,
+            Reply::Gone | Reply::Revoked | Reply::Foreign(_) => Standing::Gone,
             Reply::Released { found } => {
                 self.expires = Time::ORIGIN;
                 let must_find = self.standing == Standing::Releasing { must_find: true };

@@ -23,6 +23,7 @@
 --           {'refused', proposed ticket, ms blocked, list}
 --           {'gone'} or {'revoked'}
 --           for a release, 1 if the request had a vote or a place or else 0
+--           {'foreign', another reply} if the key has a value that this crate did not write
 --           {'error', message}; the other commands still run
 --         `ms blocked` is the time until whatever blocks the request expires.
 --         `list` names the owners of the votes. 0 means no list, and n means the nth reply's list.
@@ -44,7 +45,7 @@ local function run(index)
     hint = tonumber(hint) or 0, ttl = tonumber(ttl), expiry = tonumber(expiry), since = tonumber(since),
   })
   close(lock)
-  return reply
+  return is_foreign(lock.owner) and { 'foreign', reply } or reply
 end
 
 for index = 1, commands do

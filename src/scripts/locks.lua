@@ -5,16 +5,25 @@
 -- In that case the key expires with the longest of their votes, so that a writer or a plain
 -- `SET NX` finds it taken.
 
-local SHARED = 'redlock-fifo:shared'
+local SHARED, UNKNOWN_READERS = 'redlock-fifo:shared', 'unknown readers'
+
+-- Stands in for the rest of a vote that was revoked.
+local PLACEHOLDER = 'taken away'
 
 local locks = {}
 
 local function is_reader(id) return string.sub(id, -7) == ':shared' end
 
+-- Whether another program has written this value of a lock's key.
+local function is_foreign(owner)
+  local is_ours = not owner or string.find(owner, '^[%x-]+:%x+:%d+:')
+  return not (is_ours or owner == SHARED or owner == UNKNOWN_READERS or owner == PLACEHOLDER)
+end
+
 function locks.load(lock)
   lock.owner = redis.call('GET', lock.key)
   -- Readers whose list was deleted may still be working, so nothing may remove the key early.
-  if lock.owner == SHARED and last_shared_end(lock) <= now then lock.owner = 'unknown readers' end
+  if lock.owner == SHARED and last_shared_end(lock) <= now then lock.owner = UNKNOWN_READERS end
 end
 
 function locks.has_room(lock, id) return not lock.owner or lock.owner == SHARED and is_reader(id) end

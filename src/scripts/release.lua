@@ -1,10 +1,11 @@
--- The command `release`: removes a request's vote or place, and passes the lock on. batch.lua lists
--- its arguments and replies.
+-- The command `release`: removes a request's vote or place, and passes the lock on. With a ttl,
+-- the vote stays for that long instead. batch.lua lists the arguments and replies.
 --
 -- Upholds S4, C1, C3.
 
 local function release(lock, command)
   local had_vote = lock.kind.remove(lock, command.id)
+  if had_vote and command.ttl then lock.kind.give(lock, command.id, command.ttl) end
   local had_place = not had_vote and remove_place(lock, command.id)
   if not had_vote and not had_place then redis.call('ZREM', lock.waiters, REVOKED .. command.id) end
   hand_off(lock, command.hint)

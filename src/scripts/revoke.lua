@@ -2,15 +2,13 @@
 --
 -- Either deletes the vote, or gives the rest of it to a placeholder. The placeholder keeps the lock
 -- taken until the holder must have noticed (S1). An entry in `waiters` reports the revocation to
--- the holder, and keeps it from repairing the vote.
+-- the holder, and keeps it from repairing the vote. A push prompts the holder to look.
 --
 -- KEYS    the first three keys of the lock or semaphore; see common.lua
 -- ARGV    id            the holder's id, or SHARED for all readers
 --         at_once       1 to delete the vote
 --         is_semaphore  1 or 0
 -- reply   {clock, 1 if the holder had this node's vote or else 0}
-
-local PLACEHOLDER = 'taken away'
 
 local id, at_once, is_semaphore = ARGV[1], ARGV[2] == '1', ARGV[3] == '1'
 local lock = open(1, is_semaphore and permits or locks)
@@ -32,6 +30,7 @@ if left > 0 then
   if string.find(id, '^[%x-]+:%x+:%d+:') then
     redis.call('ZADD', lock.waiters, now + left + MINUTE, REVOKED .. id)
     keep_until(lock.waiters, now + left + MINUTE)
+    push(lock, id, 0, 0)
   end
 end
 close(lock)

@@ -34,7 +34,12 @@ use crate::{
 const TARGET: &str = "redlock_fifo";
 
 /// The `help` of warnings about an unreachable node.
-const AWAY: &str = "locking continues while a majority of the nodes is up; otherwise no lock is granted and leases expire";
+const AWAY: &str = "check this server; the client keeps reconnecting. Meanwhile no lock is granted and leases expire, unless a \
+ majority of several nodes is still up";
+
+/// The `help` of warnings about a lease that the servers no longer had.
+const DELETED: &str = "another holder may have entered. If the work writes a key with the lock's name, set key_prefix; \
+                       otherwise check the server's log and maxmemory-policy";
 
 /// Rate limits for warnings that many requests may trigger at once.
 #[derive(Debug, Default)]
@@ -42,9 +47,11 @@ pub(crate) struct Limits {
     unpolled: RateLimit,
     cut_off: RateLimit,
     refused: RateLimit,
-    /// Set once the warning about the restart grace has been logged, until the next lock is
+    foreign: RateLimit,
+    /// Whether the restart grace, and a failed request, have been logged since the last lock was
     /// acquired.
     grace: AtomicBool,
+    has_failed: AtomicBool,
     unanswered: RateLimit,
 }
 
@@ -150,8 +157,9 @@ impl CallSpan {
         let (lock, error) = (error.name(), error.kind());
         let unanswered = matches!(error, ErrorKind::NoQuorum { .. });
         if unanswered && let Some(suppressed) = self.limits.unanswered.pass(self.clock.now()) {
-            let help = "no lock is granted until a majority of the nodes replies and may vote; `error` has the cause for each node";
-            warn!(target: TARGET, lock, %error, suppressed, help, "no quorum");
+            let help = "`error` gives the cause, and health() the present state; a scheduled job can use wait_for_servers";
+            self.limits.has_failed.store(true, Ordering::Relaxed);
+            warn!(target: TARGET, lock, %error, suppressed, help, "locks are unavailable");
         } else {
             debug!(target: TARGET, lock, %error, "no lock");
         }
@@ -188,7 +196,10 @@ pub(crate) fn emit<'a>(
             log!(debug, subject, position, "in the queue");
         }
         EventKind::Acquired { token, wait } => {
-            limits.grace.store(false, Ordering::Relaxed);
+            let flags = [&limits.grace, &limits.has_failed];
+            if flags.map(|flag| flag.swap(false, Ordering::Relaxed)).contains(&true) {
+                info!(target: TARGET, "locks are available again");
+            }
             mode.observe(meter::WAIT, wait.as_secs_f64(), Some(("end", "acquired")));
             mode.change(meter::HOLDERS, 1);
             if subject.ticket.is_some() {
@@ -214,8 +225,7 @@ pub(crate) fn emit<'a>(
         }
         EventKind::LostUnnoticed { token } => {
             loss(mode, LeaseLost::QuorumLost);
-            let help = "another holder may have been working at the same time: keys were deleted or evicted, or \
-                        servers lost their data";
+            let help = DELETED;
             let fencing_token = token;
             log!(warn, subject, fencing_token, help, "lease was lost before its release");
         }
@@ -224,6 +234,13 @@ pub(crate) fn emit<'a>(
             mode.observe(meter::MARGIN, margin.as_secs_f64() / ttl.as_secs_f64(), None);
             let margin_ms = millis(margin);
             log!(debug, subject, fencing_token = token, margin_ms, "lease renewed");
+        }
+        EventKind::Foreign => {
+            if let Some(suppressed) = limits.foreign.pass(now) {
+                let help = "a lock's name is its Redis key: set key_prefix to keep locks apart from your data, unless \
+                            this is the lock of another Redlock client";
+                log!(warn, subject, suppressed, help, "another program has set the lock's key");
+            }
         }
         EventKind::Split => {
             mode.count(meter::SPLIT_VOTES, 1, None);
@@ -238,18 +255,18 @@ pub(crate) fn emit<'a>(
             if limits.grace.swap(true, Ordering::Relaxed) {
                 return;
             }
-            let help = "no lock is granted until the restart grace ends: restart nodes one at a time, restart_grace \
-                        apart, and start new ones together";
+            let help = "the server may have forgotten locks, so new ones wait until those have expired. In development, \
+                        set restart_grace to zero. With several nodes, restart one at a time";
             for (node, left) in nodes {
                 let (node, left_ms) = (name(node), millis(left));
-                warn!(target: TARGET, node, left_ms, help, "node started recently, its vote does not count yet");
+                warn!(target: TARGET, node, left_ms, help, "server started recently, locks are paused");
             }
         }
         EventKind::CutOff { timeout, place } => {
             let Some(suppressed) = limits.cut_off.pass(now) else {
                 return;
             };
-            let help = "the waiter lets others go first until a majority answers in time: check the nodes, or use a \
+            let help = "the waiter lets others go first until Redis replies in time: check the servers, or use a \
                         ttl and a node_timeout of several round trips";
             let (timeout_ms, waiter_ttl_ms) = (millis(timeout), millis(place));
             log!(warn, subject, timeout_ms, waiter_ttl_ms, suppressed, help, "waiter stands aside");
@@ -276,9 +293,7 @@ fn lost(
             "the work is stuck, or the shutdown's time limit is too short for it"
         }
         LeaseLost::Revoked => "ask the operator who revoked the lease",
-        LeaseLost::QuorumLost => {
-            "keys were deleted or evicted, or servers lost their data: check their logs and maxmemory-policy"
-        }
+        LeaseLost::QuorumLost => DELETED,
         _ => {
             "check the nodes in `faults`; if there are none, either auto_extend is off or this process stalled: look for \
              blocking calls and pauses, or raise the ttl"
@@ -357,7 +372,7 @@ fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     let Some(suppressed) = limits.refused.pass(now) else {
         return;
     };
-    let help = "the node is connected but cannot vote: free some memory (OOM), make the disk writable (MISCONF), \
+    let help = "the server is connected but grants no locks: free some memory (OOM), make the disk writable (MISCONF), \
                 restore its replicas (NOREPLICAS), end the running script (BUSY), or grant access to the keys \
                 (NOPERM)";
     warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
@@ -414,8 +429,8 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
 /// client does not check in.
 pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objection: Option<&str>) {
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
-    let help = "the node grants no locks until all clients have checked in with the new primary, or until the old \
-                primary's leases have expired";
+    let help = "nothing to do: locks resume when all clients have checked in with the new primary, usually within \
+                a second, and at the latest after resumes_in_ms";
     warn!(target: TARGET, node, resumes_in_ms = millis(left), %recovery, objection = objection.unwrap_or("none"), help, "failover");
 }
 
@@ -439,7 +454,7 @@ pub(crate) fn polled(node: &str, is_supplied: bool) {
     let help = if is_supplied {
         "a supplied connection cannot receive notifications, so handoffs are slower: pass the node's URL instead"
     } else {
-        "the node refuses HELLO or SUBSCRIBE, so handoffs are slower: grant the user both commands and the channels \
+        "the server refuses HELLO, SUBSCRIBE or PUBLISH, so handoffs are slower: allow these and the channels \
          redlock-fifo:*, or add ?protocol=resp2 to the URL to accept polling"
     };
     warn!(target: TARGET, node, help, "node is polled");
@@ -447,7 +462,7 @@ pub(crate) fn polled(node: &str, is_supplied: bool) {
 
 /// The server at a node's address cannot be used as a node.
 pub(crate) fn not_a_node(node: &str, problem: &WrongServer) {
-    let help = "this node cannot vote until its configuration is fixed";
+    let help = "this server grants no locks until the setup is fixed as `problem` says";
     warn!(target: TARGET, node, %problem, help, "not a node");
 }
 

@@ -5,7 +5,10 @@ use super::{
     network::NetworkState,
     server::{PORT, SERVICE, ServerId, ServerMode, Shard, host_name},
 };
-use crate::node::HASH_SLOTS;
+use crate::node::{
+    HASH_SLOTS,
+    codec::{self, Invocation, Script},
+};
 
 /// The name that leads to the primary of [`Topology::Address`].
 pub(crate) const ENDPOINT: &str = "memory-primary";
@@ -69,6 +72,27 @@ impl Deployment {
         let deployment = Self { url, shards, members };
         deployment.announce(state);
         deployment
+    }
+
+    /// Begins the first term as if clients with `prefix` had long been using the address. A failover
+    /// would otherwise cost the full pause for the first 40 s, because the server might have been a
+    /// lone one until now.
+    pub(super) fn age(&self, state: &mut NetworkState, prefix: &str) {
+        let primary = self.shards[0].primary;
+        let server = &state.fleet.servers[primary];
+        if self.url.contains(ENDPOINT) && self.shards[0].epoch == 0 {
+            let join = Invocation::term(prefix, "join").with("term", "first").with("member", "");
+            let join = join
+                .with("run", format!("{:040x}", server.run_id))
+                .with("replid", format!("{:040x}", server.replication.id));
+            let join =
+                ["grace", "uptime", "unlisted"].into_iter().fold(join, |it, name| it.with(name, 0));
+            for command in [Script::Term.load(), join.encode(Script::Term.hash(), None)] {
+                let words =
+                    Vec::from_iter(codec::words(&command).into_iter().flat_map(str::from_utf8));
+                let _ = state.fleet.execute(primary, &words, |_| 0);
+            }
+        }
     }
 
     /// Promotes a replica. The other servers and DNS learn of it in `announce`.

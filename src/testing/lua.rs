@@ -44,17 +44,21 @@ pub(crate) struct Message {
 }
 
 /// Runs a script on a server whose clock reads `micros`. `call` is what follows the hash in
-/// `EVALSHA`. `subscribers` returns how many clients listen on a channel, and `access` runs a
-/// command on the keys.
+/// `EVALSHA`, and `denied` is a command that scripts may not call. `subscribers` returns how many
+/// clients listen on a channel, and `access` runs a command on the keys.
 pub(crate) fn run(
     script: Script,
     call: &[&str],
     micros: u64,
+    denied: Option<&str>,
     subscribers: impl Fn(&str) -> usize,
     mut access: impl FnMut(&[&str]) -> Outcome,
 ) -> (Response, Vec<Message>) {
     let mut messages = Vec::new();
     let mut command = |words: &[&str]| match *words {
+        [name, ..] if Some(name) == denied => {
+            Err("ERR This Redis command is not allowed from script")
+        }
         ["TIME"] => Ok(time(micros)),
         ["PUBSUB", "NUMSUB", channel] => {
             Ok(Value::Array(vec![bulk(channel), count(subscribers(channel))]))

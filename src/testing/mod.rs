@@ -22,13 +22,14 @@ use std::{
 pub use self::deployment::Topology;
 use self::{
     deployment::Deployment,
-    network::{Link, Network, NetworkState},
+    network::{Link, Network, NetworkState, Socket},
     server::{Condition, Server, ServerId, ServerMode, host_name},
     store::Store,
 };
 use crate::{
     node::{Transport, codec},
     proto::resource::{self, Resource, SEMAPHORE, TERM},
+    runtime::spawn,
 };
 
 /// A set of servers in this process, which several clients can share.
@@ -89,7 +90,7 @@ impl MemoryCluster {
     ///
     /// # Examples
     ///
-    /// A lease survives a planned failover:
+    /// A lease survives a failover:
     ///
     /// ```
     /// # use std::time::Duration;
@@ -97,10 +98,10 @@ impl MemoryCluster {
     ///
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let cluster = MemoryCluster::replicated(Topology::Sentinel);
+    /// let cluster = MemoryCluster::replicated(Topology::Address);
     /// let redlock = FifoRedlock::builder().memory(&cluster).connect().await?;
     /// let guard = redlock.lock("report", Duration::from_secs(10)).await?;
-    /// cluster.switch_over();
+    /// cluster.fail_over();
     /// tokio::time::sleep(Duration::from_secs(60)).await;
     /// assert!(guard.is_held());
     /// # Ok(())
@@ -133,6 +134,21 @@ impl MemoryCluster {
     /// If the cluster is not [replicated](Self::replicated), or a replica is stopped or paused.
     pub fn switch_over(&self) {
         self.replace_primaries(|state, _, replica| state.fleet.catch_up(replica));
+    }
+
+    /// Makes all servers unreachable for `duration`. They keep their data.
+    ///
+    /// # Panics
+    ///
+    /// If called outside a Tokio runtime.
+    pub fn outage(&self, duration: Duration) {
+        self.nodes().for_each(|node| node.turn(Condition::Running, Condition::Unreachable));
+        self.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
+        let cluster = self.clone();
+        spawn(async move {
+            tokio::time::sleep(duration).await;
+            cluster.nodes().for_each(|node| node.turn(Condition::Unreachable, Condition::Running));
+        });
     }
 
     fn replace_primaries(&self, prepare: impl Fn(&mut NetworkState, ServerId, ServerId)) {
@@ -187,7 +203,10 @@ impl MemoryCluster {
 
     /// The network for a client whose keys begin with `prefix`.
     pub(crate) fn transport(&self, prefix: &str) -> Arc<dyn Transport> {
-        self.setup().prefixes.insert(prefix.to_owned());
+        let mut setup = self.setup();
+        if setup.prefixes.insert(prefix.to_owned()) {
+            setup.deployment.iter().for_each(|it| it.age(&mut self.network.state(), prefix));
+        }
         self.network.transport(0)
     }
 

@@ -340,7 +340,8 @@ impl Transport for Interface {
             return pending().boxed();
         }
         let hears_refusal = !link.blocks_commands && !link.blocks_replies;
-        let is_open = state.fleet.servers[server].condition != Condition::Stopped;
+        let is_open =
+            matches!(state.fleet.servers[server].condition, Condition::Running | Condition::Paused);
         if !is_open && hears_refusal {
             return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
         }

@@ -24,7 +24,7 @@ pub(crate) struct ReplicationState {
     pub(crate) replicas: BTreeMap<ServerId, u64>,
     /// How often a replica has attached.
     pub(super) syncs: u64,
-    id: u128,
+    pub(super) id: u128,
     offset: u64,
     /// The id of the previous stream, and the offset at which it ended.
     former: Option<(u128, u64)>,

@@ -58,7 +58,9 @@ pub(crate) struct Server {
     pub(crate) refuses_writes: bool,
     /// How many scripts the server has run for locks and for operators.
     pub(crate) calls: u64,
-    run_id: u128,
+    /// A command that scripts may not call, as on some managed services.
+    pub(crate) denied_to_scripts: Option<&'static str>,
+    pub(super) run_id: u128,
     scripts: BTreeMap<String, Script>,
 }
 
@@ -73,6 +75,8 @@ pub(crate) enum ServerMode {
 pub(crate) enum Condition {
     Running,
     Paused,
+    /// The server refuses connections, but keeps its data.
+    Unreachable,
     Stopped,
 }
 
@@ -121,6 +125,7 @@ impl Fleet {
             busy_until: Duration::ZERO,
             refuses_writes: false,
             calls: 0,
+            denied_to_scripts: None,
             run_id: 0,
             scripts: BTreeMap::new(),
         });
@@ -174,9 +179,10 @@ impl Fleet {
             }
             (_, ["EVALSHA", hash, call @ ..]) => match self.script(index, hash, call) {
                 Ok(script) => {
-                    let micros = self.servers[index].micros(now);
+                    let (micros, denied) =
+                        (self.servers[index].micros(now), self.servers[index].denied_to_scripts);
                     let command = |words: &[&str]| self.access(index, now, words);
-                    return lua::run(script, call, micros, subscribers, command);
+                    return lua::run(script, call, micros, denied, subscribers, command);
                 }
                 Err(error) => Err(error),
             },

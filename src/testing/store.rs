@@ -102,6 +102,9 @@ impl Store {
                 let new = score(new)?;
                 count(self.change_sorted(now, key, |set| set.insert(new, member).into())?)
             }
+            ["ZADD", key, "XX", _, member] if self.sorted(now, key)?.rank(member).is_none() => {
+                count(0)
+            }
             ["ZREM", key, ref members @ ..] => count(self.change_sorted(now, key, |set| {
                 members.iter().filter(|member| set.remove(member)).count()
             })?),

@@ -44,6 +44,6 @@ fn run(
 ) -> (Value, Vec<Message>) {
     let words = Vec::from_iter(words.iter().map(String::as_str));
     let access = |words: &[&str]| store.command((micros / 1000) as i64, words);
-    let (reply, messages) = lua::run(script, &words, micros, subscribers, access);
+    let (reply, messages) = lua::run(script, &words, micros, None, subscribers, access);
     (reply.expect("no script fails"), messages)
 }

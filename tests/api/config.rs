@@ -70,14 +70,15 @@ fn missing_keys_keep_their_defaults_and_nodes_may_be_one_string() {
 
 #[test]
 fn mistakes_are_refused() {
+    let with = |line: &str| read(&format!("nodes = 'redis://a'\n{line}"));
+    assert!(with("wait_timout = '1s'").unwrap_err().contains("unknown field `wait_timout`"));
     for (line, says) in [
-        ("wait_timout = '1s'", "unknown field `wait_timout`"),
-        ("wait_timeout = 10", "a duration"),
-        ("wait_timeout = '10'", "a duration"),
-        ("fifo_retry_count = -1", "unlimited"),
-        ("fifo_queue_length = 'many'", "unlimited"),
+        ("wait_timeout = 10", "`wait_timeout` must be a duration"),
+        ("max_hold = '10'", "`max_hold` must be a duration"),
+        ("fifo_retry_count = -1", "`fifo_retry_count` must be a number"),
+        ("fifo_queue_length = 'many'", "`fifo_queue_length` must be a number"),
     ] {
-        let error = read(&format!("nodes = 'redis://a'\n{line}")).unwrap_err();
+        let error = Builder::from(with(line).unwrap()).connect_lazy().unwrap_err().to_string();
         assert!(error.contains(says), "{line}: {error}");
     }
     assert!(read("").unwrap_err().contains("missing field `nodes`"));

@@ -128,6 +128,7 @@ fn few_files_spawn() {
         "node/transport.rs",
         "node/supervisor.rs",
         "node/discovery.rs",
+        "testing/mod.rs",
     ];
     for (file, text) in sources() {
         let allowed = file == "runtime.rs" || file == "testing/network.rs";

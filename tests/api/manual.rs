@@ -122,6 +122,13 @@ fn each_recipe_shows_the_start_of_its_program() {
 }
 
 #[test]
+fn the_readme_shows_the_handler_of_its_program() {
+    let readme = read("README.md");
+    let (handler, _) = readme.split_once("```rs\n").unwrap().1.split_once("```").unwrap();
+    assert!(read("examples/recipes/readme.rs").contains(handler));
+}
+
+#[test]
 fn the_readme_and_the_manual_stay_short() {
     let words = |text: String| text.split_whitespace().count();
     let manual: usize = files("src/docs", ".md").into_iter().map(|(_, text)| words(text)).sum();

@@ -179,7 +179,7 @@ async fn a_lease_whose_keys_were_deleted_reports_that_cause() {
         lost.get("faults"),
         "redis://memory-0:6379/0: no longer has the lease; redis://memory-1:6379/0: no longer has the lease"
     );
-    assert!(lost.get("help").contains("evicted"), "{lost:?}");
+    assert!(lost.get("help").contains("maxmemory-policy"), "{lost:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,7 +227,7 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     for _ in 0..3 {
         refused().await;
     }
-    let warned = listener.only("no quorum");
+    let warned = listener.only("locks are unavailable");
     assert_eq!((&*warned.level, warned.get("lock")), ("WARN", "a"));
     assert!(warned.get("error").contains("redis://memory-2:6379/0"), "{warned:?}");
     sleep(Duration::from_secs(60)).await;
@@ -235,7 +235,7 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
     let told = listener.told();
     let suppressed: Vec<_> = told
         .iter()
-        .filter(|told| told.name() == "no quorum")
+        .filter(|told| told.name() == "locks are unavailable")
         .map(|told| told.number("suppressed"))
         .collect();
     assert_eq!(suppressed, [0, 2]);

@@ -32,11 +32,6 @@ fn sent(server: &Server) -> (u64, Vec<String>) {
     (scripts, calls.into_keys().filter(|name| !is_known(name)).collect())
 }
 
-async fn cycle(redlock: &FifoRedlock) {
-    let guard = lock(redlock, "r", Duration::from_secs(10)).await;
-    guard.release().await.expect("held");
-}
-
 async fn lock(redlock: &FifoRedlock, resource: &str, ttl: Duration) -> LockGuard {
     redlock.lock(resource, ttl).await.expect("free")
 }

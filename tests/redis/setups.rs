@@ -194,7 +194,7 @@ async fn every_documented_right_is_needed() {
     let server = Server::start_tcp(&[]);
     let rules = documented();
     let rights = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
-    let spared = ["pubsub|numsub", "subscribe", "client|setname", "wait"];
+    let spared = ["pubsub|numsub", "subscribe", "publish", "client|setname", "wait"];
     for right in rights.filter(|right| !spared.contains(right)) {
         let rule = format!("+{right}");
         let others: Vec<&str> = rules.iter().copied().filter(|other| *other != rule).collect();
@@ -212,8 +212,8 @@ async fn a_command_that_was_renamed_away_is_named() {
         let Err(BuildError::WrongServer { problem, .. }) = outcome else {
             panic!("{command}: {outcome:?}");
         };
-        let named = format!("does not support `{}`", command.to_lowercase());
-        assert!(problem.to_string().ends_with(&named), "{problem}");
+        let named = format!("does not let scripts call `{}`", command.to_lowercase());
+        assert!(problem.to_string().contains(&named), "{problem}");
     }
 }
 

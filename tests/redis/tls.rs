@@ -349,3 +349,26 @@ fn the_installed_crypto_provider_is_used_and_none_is_needed() {
     let installed = CryptoProvider::get_default().expect("installed");
     assert_eq!(installed.cipher_suites, provider.cipher_suites);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_announces_ip_addresses_is_verified_by_the_name_in_the_url() {
+    let authority = Authority::new("ours");
+    let encrypted = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
+    let file = |name| encrypted.server.command(&["CONFIG", "GET", name]);
+    let mut args =
+        vec!["--cluster-enabled", "yes", "--tls-cluster", "yes", "--tls-auth-clients", "no"];
+    args.extend(["--cluster-announce-ip", "127.0.0.1"]);
+    let files = ["tls-cert-file", "tls-key-file", "tls-ca-cert-file"].map(|name| {
+        let (_, path): (String, String) = redis::from_redis_value(file(name)).expect("a setting");
+        [format!("--{name}"), path]
+    });
+    args.extend(files.as_flattened().iter().map(String::as_str));
+    let member = Server::start_at("--tls-port", &args);
+    let slots = Vec::from_iter((0..16_384).map(|slot| slot.to_string()));
+    member.run(&format!("CLUSTER ADDSLOTS {}", slots.join(" ")));
+    until("the cluster is up", || member.text(&["CLUSTER", "INFO"]).contains("state:ok")).await;
+
+    let builder = patient().nodes(format!("rediss://localhost:{}", member.port()));
+    let client = connect(builder.tls_ca_pem(authority.pem).restart_grace(Duration::ZERO)).await;
+    drop(client.lock("r", TTL).await.expect("free"));
+}

@@ -290,3 +290,15 @@ async fn a_cluster_is_checked_in_all_partitions() {
     finds(&server.url(), options, &[&a, &b, &c, "warning clients: list of nodes is different"]);
     drop(held);
 }
+
+#[test]
+fn an_exercise_takes_real_locks_and_reports_the_step_that_fails() {
+    let server = Server::start_tcp(&[]);
+    let report = finds(&server.url(), "--exercise", &[]);
+    assert_eq!(report["exercised"].as_array().expect("a list").last(), Some(&json!("a reconnect")));
+    assert_eq!(test_support::left(std::slice::from_ref(&server)), [""; 0]);
+
+    run(&server, "DEL :redlock-fifo:seq");
+    run(&server, "SADD :redlock-fifo:seq wrong");
+    finds(&server.url(), "--exercise", &["error exercise: a free lock failed"]);
+}

@@ -49,7 +49,10 @@ async fn finds_the_locks(url: &str) {
     let _held = redlock.lock_all(NAMES, Duration::from_secs(60)).await.expect("free");
 
     let ask = |url: &str, password: &str, args: &[&str]| {
-        let mut tool = command(&[], &[args, &["--partitions", "3", "--user", "ann"]].concat());
+        let mut tool = command(
+            &[],
+            &[args, &["--partitions", "3", "--restart-grace", "0", "--user", "ann"]].concat(),
+        );
         outcome(tool.env("REDIS_URLS", url).env("REDISCLI_AUTH", password).spawn().expect("runs"))
     };
     let (told, complaints, code) = ask(url, "sec,ret", &["list", "--json"]);

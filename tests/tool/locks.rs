@@ -135,10 +135,7 @@ async fn one_lock_is_shown_with_its_queue() {
     servers[1].kill();
     let (told, complaint, code) = outcome(start(&servers, &["show", "nightly"]));
     assert_eq!((told.as_str(), code), ("", Some(69)));
-    assert!(
-        complaint.starts_with("redlock-fifo: too few nodes can be reached; unix:"),
-        "{complaint}"
-    );
+    assert!(complaint.starts_with("redlock-fifo: cannot reach Redis; unix:"), "{complaint}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -146,7 +146,7 @@ pub(crate) enum Action {
 /// End the lease of a holder
 ///
 /// No one else gets the lock until the holder's remaining ttl has expired, so there are never two
-/// holders. The holder learns of the loss at its next renewal, within a third of its ttl.
+/// holders. The holder is notified, or learns of the loss at its next renewal.
 ///
 /// A lease that begins in the meantime is not affected. The exit code is 0 if a majority of the
 /// nodes has ended the lease, 1 if that holder had no lease, and 69 if too few nodes replied to
@@ -157,8 +157,8 @@ pub(crate) struct Revoke {
     pub(crate) name: String,
     /// Delete the key immediately; use only if you know that the holder is dead
     ///
-    /// The first waiter gets the lock at its next poll. If the old holder is still alive, it keeps
-    /// working alongside the new one until its next renewal fails, for up to a third of its ttl.
+    /// The first waiter gets the lock at its next poll. If the old holder is still alive, it can keep
+    /// working alongside the new one until it learns of the loss, for up to a third of its ttl.
     /// Only a store that checks fencing tokens will reject its writes.
     #[arg(long)]
     pub(crate) now: bool,
@@ -176,7 +176,7 @@ pub(crate) struct Revoke {
 /// Checks that the nodes can be reached, and how quickly. Checks their versions, permissions,
 /// eviction, clocks and replication, and tells what a failover would cost. Finds a server that is
 /// listed under two names, connected clients whose nodes or settings disagree, and keys of the
-/// wrong type. It changes no key.
+/// wrong type. It changes no key, except with --exercise.
 ///
 /// Pass the nodes, the user and the settings that the clients use. The checks of clients and keys
 /// also need permission for CLIENT LIST, SCAN and TYPE; a note says so if that is missing.
@@ -187,6 +187,12 @@ pub(crate) struct Doctor {
     /// Names of locks or semaphores whose keys should be checked even if they are not in use
     #[arg(value_name = "NAME")]
     pub(crate) names: Vec<String>,
+    /// Also take real locks under a scratch name, to see whether the crate works on this service
+    ///
+    /// Tries many names at once, contention, renewal and a reconnect. This takes a few seconds, or
+    /// up to a minute on a server that has just started.
+    #[arg(long)]
+    pub(crate) exercise: bool,
     /// Print a JSON object
     #[arg(long)]
     pub(crate) json: bool,
@@ -245,16 +251,21 @@ pub(crate) struct RunArgs {
     /// Give up after waiting this long for the servers and the lock (default: wait forever)
     #[arg(long, short = 'w', alias = "wait", value_name = "DURATION", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
-    /// Give up at once if the lock is busy
+    /// Give up at once if the lock is busy; see also --server-timeout
     #[arg(long, short, aliases = ["nonblock", "nb"], conflicts_with = "timeout")]
     pub(crate) no_wait: bool,
+    /// With --no-wait: how long to wait while Redis is unreachable, or locks are paused after a
+    /// restart or a failover
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "60s")]
+    pub(crate) server_timeout: Duration,
     /// The exit code if the lock was busy
     #[arg(long, short = 'E', value_name = "CODE", default_value = "1")]
     pub(crate) conflict_exit_code: u8,
     /// Print only errors; a busy lock is not one
     #[arg(long, short)]
     pub(crate) quiet: bool,
-    /// If the command ends sooner, stay and keep the lock until this long after its start
+    /// Keep the lock taken for this long after the command's start, even if it ends sooner. The tool
+    /// does not wait for that
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0", hide_default_value = true)]
     pub(crate) min_hold: Duration,
     /// End the command after this long: TERM, and KILL a quarter of the ttl later

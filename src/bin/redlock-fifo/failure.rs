@@ -38,10 +38,7 @@ impl From<BuildError> for Failure {
             // The library's message ends with advice for programmers.
             BuildError::Unreachable { failures, .. } => {
                 let causes = failures.iter().map(|(node, why)| format!("; {node}: {why}"));
-                Self::new(
-                    UNAVAILABLE,
-                    format!("too few nodes can be reached{}", String::from_iter(causes)),
-                )
+                Self::new(UNAVAILABLE, format!("cannot reach Redis{}", String::from_iter(causes)))
             }
             BuildError::WrongServer { .. } => Self::new(UNAVAILABLE, error.to_string()),
             _ => Self::usage(error.to_string()),

@@ -10,6 +10,7 @@ use crate::{
     error::{ErrorKind, NodeError},
     proto::{
         event::EventKind,
+        quorum::NodeIndex,
         time::Time,
         vote::{Standing, Vote},
     },
@@ -71,8 +72,10 @@ impl Request {
         }
         let (end, obstacles) = (self.gives_up_at(limit, cx), self.obstacles(cx));
         let is_over = end <= cx.now;
-        let is_fatal = |error: &NodeError| self.is_try || is_over || error.is_lasting();
-        let fatal = obstacles.failures.iter().filter(|(_, error)| is_fatal(error)).count();
+        let is_fatal = |(node, error): &&(_, NodeError)| {
+            self.is_try && !self.may_reconnect(*node, cx) || is_over || error.is_lasting()
+        };
+        let fatal = obstacles.failures.iter().filter(is_fatal).count();
         // A try reports that the lock is taken only if it has seen another request.
         let is_unknown = is_over && self.is_try && !self.has_seen_rival_since(Time::ORIGIN);
         Step::Ready(Err(match self.ended() {
@@ -218,6 +221,17 @@ impl Request {
         })
     }
 
+    /// Whether a node's connection has just closed, and nothing suggests that the next one will
+    /// fail. Servers close idle connections, and a frozen process notices that only with a call.
+    pub(super) fn may_reconnect(&self, node: NodeIndex, cx: Cx<'_>) -> bool {
+        match cx.nodes.link(node) {
+            Ok(_) => {
+                matches!(self.votes[node].failure, Some(NodeError::Broken | NodeError::Down(_)))
+            }
+            Err(_) => cx.nodes.is_connecting(node),
+        }
+    }
+
     /// Whether so many nodes are failing that no quorum is left.
     pub(super) fn is_cut_off(&self, cx: Cx<'_>) -> bool {
         !self.quorum().possible_without(self.failing(cx))
@@ -312,7 +326,13 @@ impl Request {
 
     fn timed_out(&self, limit: Limit, cx: Cx<'_>) -> CallFailure {
         let (position, holder_ttl) = (self.position(), self.blocked_for(cx.now));
-        ErrorKind::TimedOut { position, holder_ttl, waited: cx.now.since(limit.since) }.into()
+        ErrorKind::TimedOut {
+            position,
+            holder_ttl,
+            waited: cx.now.since(limit.since),
+            is_foreign: self.is_foreign,
+        }
+        .into()
     }
 
     /// The time left on whatever blocks the request, as the nodes last reported it.

@@ -77,6 +77,10 @@ impl Request {
     }
 
     fn on_reply(&mut self, node: NodeIndex, reply: Reply, cx: Cx<'_>) {
+        let was_foreign =
+            std::mem::replace(&mut self.is_foreign, matches!(reply, Reply::Foreign(_)));
+        self.events.extend((self.is_foreign && !was_foreign).then_some(EventKind::Foreign));
+        let reply = if let Reply::Foreign(actual) = reply { *actual } else { reply };
         let (valid_before, vote) = (self.valid_until(cx.now), &mut self.votes[node]);
         let was_valid = vote.validity(cx.now).is_some();
         vote.on_reply(&reply, cx.now, cx.timing);
@@ -171,8 +175,8 @@ impl Request {
                 NodeError::RestartGrace { left } => Some((node, left)),
                 _ => None,
             };
-            let nodes = cx.nodes.indices().filter_map(left).collect();
-            self.events.push(EventKind::InGrace { nodes });
+            let nodes = Vec::from_iter(cx.nodes.indices().filter_map(left));
+            self.events.extend((!nodes.is_empty()).then_some(EventKind::InGrace { nodes }));
         }
     }
 

@@ -33,7 +33,8 @@ impl Request {
     pub(crate) fn hold(&mut self, hold: Hold, now: Time) -> bool {
         let Phase::Held(lease) = &mut self.phase else { return false };
         (lease.has_guard, lease.renews) = (true, hold.auto_extend);
-        lease.keep_until = lease.keep_until.max(now.plus(lease.ttl));
+        self.taken_until = now.plus(hold.min_hold);
+        lease.keep_until = lease.keep_until.max(now.plus(lease.ttl)).max(self.taken_until);
         lease.max_hold_end = hold.max_hold.map(|duration| now.plus(duration));
         true
     }

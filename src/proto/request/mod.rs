@@ -102,6 +102,10 @@ pub(crate) struct Request {
     outage: Option<(Time, Time)>,
     /// How many waiters are ahead; `None` if the request has never had to wait.
     position: Option<u64>,
+    /// Until when the votes stay on the nodes even after a release; see `min_hold`.
+    taken_until: Time,
+    /// Whether the key in the way has a value that this crate did not write.
+    is_foreign: bool,
     /// Whether a caller watches the position.
     is_followed: bool,
     /// Whether no earlier request of this client is in the same queue.
@@ -150,6 +154,7 @@ pub(crate) enum End {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hold {
     pub(crate) auto_extend: bool,
+    pub(crate) min_hold: Duration,
     pub(crate) max_hold: Option<Duration>,
 }
 
@@ -214,9 +219,10 @@ enum Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outlook {
     stage: Stage,
-    /// How many nodes are failing, and how many of those permanently.
+    /// How many nodes are failing, and how many of those permanently or only for a moment.
     failing: usize,
     refusing: usize,
+    reconnecting: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -265,6 +271,8 @@ impl Request {
             checked: None,
             outage: None,
             position: None,
+            taken_until: Time::ORIGIN,
+            is_foreign: false,
             is_followed: false,
             is_foremost: false,
             events: Vec::new(),
@@ -367,7 +375,9 @@ impl Request {
         };
         let failures = cx.nodes.indices().filter_map(|node| self.failure(node, cx));
         let refusing = failures.filter(|error| error.is_lasting()).count();
-        Outlook { stage, failing: self.failing(cx), refusing }
+        let reconnecting =
+            cx.nodes.indices().filter(|it| self.is_try && self.may_reconnect(*it, cx)).count();
+        Outlook { stage, failing: self.failing(cx), refusing, reconnecting }
     }
 
     /// Takes the events that have happened since the last call.

@@ -9,6 +9,7 @@ use crate::proto::{
     time::Time,
     timing::{
         FRONT, HINT_LIFE, LEAST_INTERVAL, LONGEST_RETRY, PAUSE, PUSH_WAIT, coalesce, doubling,
+        whole_millis_up,
     },
     vote::{Sent, Standing, Vote},
 };
@@ -40,6 +41,7 @@ impl Request {
                     lease.keep_until = lease.keep_until.max(now.plus(ttl));
                 }
             }
+            Phase::Aside(_) | Phase::Ended(_) => ttl = whole_millis_up(self.taken_until.since(now)),
             // A node in its grace may have forgotten a holder, so its list would prove nothing.
             Phase::Waiting { scan: Some(scan), granted: None } if grace_end <= scan.began => {
                 since = Some(link.millis_at(scan.began, timing));

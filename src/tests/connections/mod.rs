@@ -9,6 +9,7 @@ mod hostile;
 mod idle;
 mod links;
 mod reconnects;
+mod services;
 
 use std::time::Duration;
 

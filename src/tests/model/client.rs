@@ -180,7 +180,7 @@ impl Client {
     }
 }
 
-const HOLD: Hold = Hold { auto_extend: true, max_hold: None };
+const HOLD: Hold = Hold { min_hold: std::time::Duration::ZERO, auto_extend: true, max_hold: None };
 
 /// A try has a time limit of its own, and other requests wait forever.
 fn limit(is_try: bool) -> Limit {

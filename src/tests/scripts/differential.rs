@@ -218,6 +218,8 @@ fn a_store_runs_the_scripts_as_a_server_does() {
                     let command = pair.real.command(&words.join(" "));
                     let (ttl, expiry) =
                         (Duration::from_millis(minutes()), command.expiry + minutes());
+                    let ttl =
+                        if words[0] == "release" && rng.below(4) > 0 { command.ttl } else { ttl };
                     let floor = command.ticket.map_or(0, |_| hint + rng.below(100));
                     let command = Command { ttl, expiry, floor, hint, ..command };
                     pair.script(&Invocation::batch(

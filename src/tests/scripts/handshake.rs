@@ -95,7 +95,6 @@ async fn a_missing_right_is_named() {
     assert_eq!(missing_right(&all("-time")).await, "time");
     assert_eq!(missing_right(&all("-get")).await, "get");
     assert_eq!(missing_right(&all("-zrangebyscore")).await, "zrangebyscore");
-    assert_eq!(missing_right(&all("-publish")).await, "publish");
 }
 
 #[tokio::test]
@@ -108,7 +107,8 @@ async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
     ];
     let (_one, no_channel) = with_user("~* resetchannels &x +@all");
     let (_two, no_subscribe) = with_user("~* &* +@all -subscribe");
-    for url in proxies.iter().map(Proxy::url).chain([no_channel, no_subscribe]) {
+    let (_three, no_publish) = with_user("~* &* +@all -publish");
+    for url in proxies.iter().map(Proxy::url).chain([no_channel, no_subscribe, no_publish]) {
         let rig = Rig::open(&url).up().await;
         assert!(!rig.link().expect("up").pushes, "{url}");
         rig.lock("r").await.expect("answered");

@@ -67,7 +67,7 @@ fn l6_f2_leases_and_places_go_on_when_the_server_is_full() {
             enqueue b% #      => 0 ahead for 20
             release a@        => released, push b
             give back b% #    => voted
-            revoke b%      => released
+            revoke b%         => released, prompt b
             confirm b%        => revoked"
                 .replace('@', kind)
                 .replace('%', other),
@@ -83,8 +83,8 @@ fn s1_a_revoked_vote_expires_under_a_placeholder() {
             &"
             enqueue a@   => voted
             enqueue b% place=60 => 0 ahead for 10
-            revoke a@ => released
-            revoke a@ => nothing
+            revoke a@    => released, prompt a
+            revoke a@    => nothing
             confirm a@   => revoked
             repair a@    => revoked
             release a@   => nothing
@@ -103,10 +103,10 @@ fn a_vote_that_is_revoked_at_once_is_not_repaired_while_its_mark_lasts() {
     for kind in ["", ":shared", ":1/1"] {
         play(
             &"
-            revoke a@ at_once => nothing
+            revoke a@ at_once    => nothing
             enqueue a@           => voted
-            revoke b@ at_once => nothing
-            revoke a@ at_once => released
+            revoke b@ at_once    => nothing
+            revoke a@ at_once    => released, prompt a
             state                => |
             later 10
             repair a@            => revoked
@@ -114,7 +114,7 @@ fn a_vote_that_is_revoked_at_once_is_not_repaired_while_its_mark_lasts() {
             confirm a@           => gone
             -- The holder's release removes the mark.
             enqueue a@           => voted
-            revoke a@ at_once => released
+            revoke a@ at_once    => released, prompt a
             release a@           => nothing
             keys                 => seq"
                 .replace('@', kind),

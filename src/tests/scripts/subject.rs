@@ -132,7 +132,9 @@ impl Subject {
             id,
             floor: 0,
             hint: 0,
-            ttl: Duration::from_millis(option("ttl=").map_or(TTL * MINUTE, millis)),
+            ttl: Duration::from_millis(
+                option("ttl=").map_or(if op == Op::Release { 0 } else { TTL * MINUTE }, millis),
+            ),
             expiry: (now + place).next_multiple_of(4)
                 + u64::from(!words.contains(&"polls"))
                 + 2 * u64::from(words.contains(&"far")),
@@ -322,6 +324,7 @@ fn show_answer(answer: &Value) -> String {
         ("refused", [_, Int(left), votes]) => {
             format!("refused for {}{}", minutes(*left), list(votes))
         }
+        ("foreign", [actual]) => show_answer(actual),
         ("error", [message]) => {
             let message = text(message);
             let code = ["OOM", "WRONGTYPE"].into_iter().find(|code| message.contains(code));

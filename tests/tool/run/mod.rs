@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use self::job::{Job, assert_busy, exists, is_stopped, send, successor, until, until_waiting};
+use self::job::{Job, assert_busy, is_stopped, send, successor, until, until_waiting};
 use test_support::{left, now, servers, waiting};
 
 /// A command that runs until it reads a line.
@@ -149,19 +149,27 @@ fn commands_run_together_while_there_are_permits() {
 }
 
 #[test]
-fn min_hold_keeps_the_lock_after_a_short_command_until_it_is_over_or_a_signal_comes() {
+fn min_hold_keeps_the_lock_taken_after_the_tool_has_exited() {
     let servers = servers(1);
-    let since = now();
-    Job::run(&servers, "r --min-hold 500ms", "exit 3").ends(3, &[]);
-    assert!(now() - since >= Duration::from_millis(500));
-
-    let first = Job::run(&servers, "r --min-hold 1h", "echo $$; exit 3");
-    let command = first.process();
-    until("the command has ended", || !exists(command));
+    Job::run(&servers, "r --min-hold 1h", "exit 3").ends(3, &[]);
     assert_busy(&servers, "r");
-    send(first.pid(), Signal::TERM);
-    first.ends(3, &[]);
-    assert_eq!(left(&servers), [""; 0]);
+    assert!(servers[0].number(&["PTTL", "r"]) > 3_000_000);
+}
+
+#[test]
+fn no_wait_waits_for_a_server_that_is_in_its_grace() {
+    let options = "r --no-wait --quiet --cold-start-grace --restart-grace 2s";
+    Job::run(&servers(1), options, "echo ran").ends(0, &["ran"]);
+}
+
+#[test]
+fn the_process_that_the_lock_names_stops_the_job() {
+    let servers = servers(1);
+    let job = Job::run(&servers, "r", "echo $$; exec sleep 600");
+    job.process();
+    assert_eq!(servers[0].text(&["GET", "r"]).rsplit(':').nth(1), Some(&*job.pid().to_string()));
+    send(job.pid(), Signal::TERM);
+    job.ends(143, &[]);
 }
 
 #[test]

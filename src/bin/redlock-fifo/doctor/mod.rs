@@ -1,9 +1,11 @@
 //! `doctor`: checks a deployment, and says what to do about each problem.
 //!
 //! The library finds and connects to each server as a client would. [`server`] then examines one
-//! server, [`keys`] its keys, and [`clients`] compares the clients of all servers.
+//! server, [`keys`] its keys, and [`clients`] compares the clients of all servers. [`exercise`] takes
+//! real locks.
 
 mod clients;
+mod exercise;
 mod keys;
 mod report;
 mod server;
@@ -52,6 +54,9 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
     clocks(&servers, &setup, &mut report);
     for server in &servers {
         server.describe(&setup, &mut report);
+    }
+    if args.exercise && !servers.is_empty() {
+        exercise::exercise(nodes.builder()?, &mut report).await;
     }
     // A closed pipe must not turn a problem into the exit code 0.
     let _ = print(&if args.json { json::text(&report) } else { report.to_string() });

@@ -10,6 +10,8 @@ use crate::text::{counted, plain};
 #[derive(Default)]
 pub(super) struct Report {
     pub(super) servers: Vec<Facts>,
+    /// The steps of `--exercise` that have passed.
+    pub(super) exercised: Vec<&'static str>,
     findings: Vec<Finding>,
 }
 
@@ -113,8 +115,9 @@ impl Report {
 
 impl Serialize for Report {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut report = serializer.serialize_struct("Report", 3)?;
+        let mut report = serializer.serialize_struct("Report", 4)?;
         report.serialize_field("ok", &self.is_ok())?;
+        report.serialize_field("exercised", &self.exercised)?;
         report.serialize_field("servers", &self.servers)?;
         report.serialize_field("findings", &self.findings)?;
         report.end()
@@ -147,6 +150,9 @@ impl Display for Report {
             if let Some(recovery) = last_failover {
                 writeln!(f, "  last failover: {}", plain(recovery))?;
             }
+        }
+        if !self.exercised.is_empty() {
+            writeln!(f, "\nreal locks work: {}", self.exercised.join(", "))?;
         }
         for Finding { level, node, problem, advice, .. } in &self.findings {
             let level = match level {

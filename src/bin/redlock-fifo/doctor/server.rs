@@ -58,6 +58,13 @@ pub(super) async fn examine(
         let advice = "Move the clients closer, or raise node_timeout to five round trips or more.";
         report.warning("round_trip", format!("a round trip takes {round_trip:.0?}"), advice);
     }
+    if about.get::<i64>("uptime_in_seconds").is_none() {
+        let problem =
+            "INFO has no uptime, so each new connection pauses new locks for restart_grace";
+        let advice =
+            "Keep clients connected. If the service never loses writes, set restart_grace to zero.";
+        report.warning("server", problem, advice);
+    }
     server.refusal.iter().for_each(|refusal| unusable(refusal, report));
     pushes(&server, &mut connection, report).await;
     eviction("the server", &mut connection, report).await;
@@ -93,7 +100,7 @@ async fn pushes(
 ) {
     let publish = cmd("PUBLISH").arg(&["redlock-fifo:doctor", ""]).exec_async(connection).await;
     if server.is_polled || publish.is_err() {
-        let advice = "Allow HELLO 3, SUBSCRIBE, and the channels &redlock-fifo:*.";
+        let advice = "Allow HELLO 3, SUBSCRIBE, PUBLISH, and the channels &redlock-fifo:*.";
         report.warning("rights", "waiters cannot be notified, so handoffs are slow", advice);
     } else if cmd("PUBSUB").arg("NUMSUB").exec_async(connection).await.is_err() {
         let problem = "the server cannot tell that a waiter has died, which delays the queue";

@@ -18,6 +18,7 @@ use redlock_fifo::{ErrorKind, FifoRedlock, LockGuard, LockRequest};
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpid, getppid, setsid},
+    system::uname,
 };
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +50,10 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
         process::abort();
     }));
     args.validate()?;
-    let (signals, redlock) = (prepare()?, nodes.builder()?.connect_lazy()?);
+    // `show` must name the process that the user started, because only that one passes signals on.
+    let host = uname().nodename().to_string_lossy().replace(char::is_control, "");
+    let builder = nodes.builder()?.client_name(format!("{host}:{wrapper}"));
+    let (signals, redlock) = (prepare()?, builder.connect_lazy()?);
     let period = match nodes.restart_grace {
         Duration::ZERO => args.ttl,
         grace => args.ttl.min(grace),
@@ -73,15 +77,10 @@ struct Holder<'a> {
 impl Holder<'_> {
     async fn run(&mut self) -> Result<u8, Failure> {
         let guard = self.acquire().await?;
-        let since = Instant::now();
         let family = Family::of(self.spawn(&guard)?);
         // This fails only for the leader of a process group, and a child never starts as one.
         let _ = setsid();
-        let (code, was_signalled) = self.supervise(family, &guard).await?;
-        if !was_signalled {
-            let rest = self.args.min_hold.saturating_sub(since.elapsed());
-            let _ = timeout(rest, guard.while_held(self.interruption())).await;
-        }
+        let code = self.supervise(family, &guard).await?;
         if let Err(error) = guard.release().await {
             complain(error.to_string());
         }
@@ -129,6 +128,12 @@ impl Holder<'_> {
             Some(limit) => request.wait_timeout(limit),
             None => request.wait_forever(),
         };
+        let request = request.min_hold(self.args.min_hold);
+        let request = if self.args.no_wait {
+            request.wait_for_servers(self.args.server_timeout)
+        } else {
+            request
+        };
         self.args.label.iter().fold(request, LockRequest::label)
     }
 
@@ -173,16 +178,11 @@ impl Holder<'_> {
         })
     }
 
-    /// Waits until all of the command's processes have ended. Returns the command's exit code, and
-    /// whether it was signalled to stop.
-    async fn supervise(
-        &mut self,
-        mut family: Family,
-        guard: &LockGuard,
-    ) -> Result<(u8, bool), Failure> {
+    /// Waits until all of the command's processes have ended. Returns the command's exit code.
+    async fn supervise(&mut self, mut family: Family, guard: &LockGuard) -> Result<u8, Failure> {
         let mut deadline = Deadline::new(guard, self.redlock.admin(), self.args, self.period);
-        let (mut was_signalled, mut interrupted, mut notice_at) =
-            (false, None::<Instant>, Some(Instant::now() + NOTICE_AFTER));
+        let (mut interrupted, mut notice_at) =
+            (None::<Instant>, Some(Instant::now() + NOTICE_AFTER));
         while family.reap(|_, _| {}) {
             deadline.enforce(&family, self.is_orphaned()).await;
             let now = Instant::now();
@@ -202,16 +202,13 @@ impl Holder<'_> {
 
             // The wrapper sends the other signals to the command itself.
             match self.next_signal().await {
-                None | Some(Signal::CHILD) => {}
                 Some(signal @ (Signal::USR1 | Signal::USR2)) => family.signal_child(signal),
-                Some(Signal::INT | Signal::QUIT) => {
-                    (was_signalled, interrupted) = (true, Some(Instant::now()))
-                }
-                Some(_) => was_signalled = true,
+                Some(Signal::INT | Signal::QUIT) => interrupted = Some(Instant::now()),
+                _ => {}
             }
         }
         deadline.verdict()?;
-        Ok((family.code().unwrap_or(LOST), was_signalled))
+        Ok(family.code().unwrap_or(LOST))
     }
 }
 

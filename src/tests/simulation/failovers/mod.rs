@@ -207,7 +207,7 @@ impl Stage {
     /// Waits until the term has lasted for longer than a member's entry, and no lone client can be left.
     async fn mature(&self) {
         let life = (self.setup.grace + 3000).max(self.setup.lag + 11_200);
-        sleep(Duration::from_millis(life + 4000)).await;
+        sleep(Duration::from_millis(life + 7000)).await;
     }
 
     fn network(&self) -> Network {

@@ -1,0 +1,148 @@
+//! Imitations of managed services, after what they document or their users report. On each, a
+//! client works, or says at once why it does not.
+
+use std::sync::{Arc, Mutex};
+
+use futures::future::try_join_all;
+use redis::Value;
+use test_support::events::Listener;
+use tokio::time::{Instant, sleep};
+
+use super::{GRACE, TTL, millis, secs, servers, tap};
+use crate::{
+    Builder, FifoRedlock,
+    node::hash_slot,
+    testing::{MemoryCluster, network::Socket, resp::bulk},
+};
+
+#[derive(Clone, Copy, Debug)]
+enum Service {
+    /// One address for several shards, which refuses a script whose keys are in several hash slots.
+    Sharded,
+    ScriptsMayNotCall(&'static str),
+    ScriptsNeedKeys,
+    AtMaxClients,
+    /// A proxy that closes the connection at a command that it does not know.
+    Twemproxy,
+    HidesUptime,
+}
+
+/// One server that behaves like `service`, and a builder for it.
+async fn imitate(service: Service) -> (MemoryCluster, Builder) {
+    let cluster = servers(1).await;
+    if let Service::ScriptsMayNotCall(command) = service {
+        cluster.network.state().fleet.servers[0].denied_to_scripts = Some(command);
+    }
+    tap(&cluster, move |state, exchange, reply| {
+        let words = &exchange.words;
+        let keys =
+            (words[0] == "EVALSHA").then(|| &words[3..3 + words[2].parse::<usize>().unwrap()]);
+        let refusal = match (service, keys) {
+            (Service::Sharded, Some(keys))
+                if keys.iter().any(|it| hash_slot(it) != hash_slot(&keys[0])) =>
+            {
+                "ERR CROSSSLOT Keys in request don't hash to the same slot"
+            }
+            (Service::ScriptsNeedKeys, Some([])) => {
+                "ERR Lua scripts without any input keys are not supported"
+            }
+            (Service::AtMaxClients, _) => "ERR max number of clients reached",
+            (Service::Twemproxy, None) => {
+                return state.connections.get_mut(&exchange.connection).unwrap().reset();
+            }
+            (Service::HidesUptime, None) => {
+                if let Ok(Value::BulkString(info)) = reply {
+                    *reply = Ok(bulk(String::from_utf8_lossy(info).replace("uptime_in", "hidden")));
+                }
+                return;
+            }
+            _ => return,
+        };
+        *reply = Err(refusal.to_owned());
+    });
+    let builder = FifoRedlock::builder().memory(&cluster);
+    (cluster, builder)
+}
+
+fn close_connections(cluster: &MemoryCluster) {
+    cluster.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
+}
+
+#[tokio::test(start_paused = true)]
+async fn connect_says_why_a_service_cannot_be_used_and_what_to_do() {
+    for (service, says) in [
+        (Service::Sharded, "key_prefix with a hash tag, such as \"{locks}\""),
+        (Service::ScriptsMayNotCall("TIME"), "does not let scripts call `time`"),
+        (Service::ScriptsMayNotCall("ZRANK"), "does not let scripts call `zrank`"),
+        (Service::AtMaxClients, "too many clients (raise maxclients)"),
+        (Service::Twemproxy, "such as twemproxy"),
+    ] {
+        let error = imitate(service).await.1.connect().await.unwrap_err().to_string();
+        assert!(error.contains(says), "{service:?}: {error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn l6_many_leases_are_renewed_and_listed_on_the_services_that_work() {
+    for service in [Service::Sharded, Service::ScriptsNeedKeys, Service::HidesUptime] {
+        let (_cluster, builder) = imitate(service).await;
+        let redlock = builder.key_prefix("{locks}").connect().await.unwrap();
+        let guards =
+            try_join_all((0..30).map(|name| redlock.lock(name.to_string(), TTL))).await.unwrap();
+        sleep(2 * GRACE).await;
+        assert!(guards.iter().all(|guard| guard.is_held()), "{service:?}");
+        assert_eq!(redlock.admin().list().await.unwrap().len(), 30, "{service:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_poll_if_scripts_may_not_publish_and_that_is_reported_once() {
+    let (listener, _listening) = Listener::listen();
+    let (cluster, builder) = imitate(Service::ScriptsMayNotCall("PUBLISH")).await;
+    let redlock = builder.connect().await.unwrap();
+    close_connections(&cluster);
+    let guard = redlock.lock("r", TTL).await.unwrap();
+    let (mut ticket, since) = (redlock.lock("r", TTL).enqueue().await.unwrap(), Instant::now());
+    drop(guard);
+    drop(ticket.acquire().await.unwrap());
+    assert!(since.elapsed() <= millis(20), "{:?}", since.elapsed());
+    listener.only("node is polled");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_for_a_password_that_is_refreshed_late() {
+    let (cluster, password) = (servers(1).await, Arc::new(Mutex::new("first")));
+    let (current, expected) = (password.clone(), Arc::new(Mutex::new("first")));
+    let valid = expected.clone();
+    tap(&cluster, move |_, exchange, reply| {
+        let is_login = exchange.words.iter().any(|word| word == "AUTH");
+        if is_login && exchange.words.last().unwrap() != *valid.lock().unwrap() {
+            *reply = Err("WRONGPASS invalid username-password pair".to_owned());
+        }
+    });
+    let login = move || ("user".to_owned(), current.lock().unwrap().to_string());
+    let redlock =
+        FifoRedlock::builder().memory(&cluster).credentials(login).connect().await.unwrap();
+    *expected.lock().unwrap() = "second";
+    close_connections(&cluster);
+    let refresh = async {
+        sleep(secs(5)).await;
+        assert!(redlock.health().to_string().contains("password"), "{}", redlock.health());
+        *password.lock().unwrap() = "second";
+    };
+    drop(tokio::join!(redlock.lock("r", TTL), refresh).0.unwrap());
+}
+
+/// A process that thaws has not yet noticed that its connection was closed.
+#[tokio::test(start_paused = true)]
+async fn a_try_reconnects_first_if_its_connection_has_just_closed() {
+    let cluster = servers(1).await;
+    let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
+    cluster.node(0).set_latency(millis(10));
+    for delay in 0..5 {
+        sleep(GRACE).await;
+        close_connections(&cluster);
+        sleep(millis(delay)).await;
+        redlock.try_lock("r", TTL).await.unwrap().unwrap().release().await.unwrap();
+    }
+}

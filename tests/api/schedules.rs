@@ -1,0 +1,78 @@
+//! Jobs that every replica tries at each tick: `min_hold` and `wait_for_servers`.
+
+use futures::future::join_all;
+use redlock_fifo::{
+    FifoRedlock, LockRequest,
+    testing::{MemoryCluster, Topology},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::rig::{TTL, assert_invalid, client, millis, secs};
+
+#[tokio::test(start_paused = true)]
+async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
+    for nodes in [1, 3] {
+        let cluster = MemoryCluster::new(nodes);
+        let replica = async |late: u64| {
+            let (redlock, mut runs) = (client(&cluster).await, 0);
+            sleep(millis(late)).await;
+            let mut ticks = tokio::time::interval(secs(1));
+            for _ in 0..25 {
+                ticks.tick().await;
+                let guard = redlock.lock("job", TTL).min_hold(millis(700)).try_acquire().await;
+                runs += usize::from(guard.unwrap().is_some());
+            }
+            runs
+        };
+        assert_eq!(join_all([0, 300, 600].map(replica)).await.iter().sum::<usize>(), 25);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn min_hold_delays_no_shutdown_and_keeps_every_kind_of_lock_taken() {
+    let kinds: [fn(&FifoRedlock) -> LockRequest; 4] = [
+        |it| it.lock("r", TTL),
+        |it| it.lock("r", TTL).shared(),
+        |it| it.lock_all(["q", "r"], TTL),
+        |it| it.semaphore("r", 1).acquire(TTL),
+    ];
+    for (index, kind) in kinds.into_iter().enumerate() {
+        let cluster = MemoryCluster::new(3);
+        let (first, next, since) = (client(&cluster).await, client(&cluster).await, Instant::now());
+        drop(kind(&first).min_hold(secs(60)).await.unwrap());
+        first.shutdown(TTL).await.unwrap();
+        assert!(since.elapsed() < secs(1));
+        drop(kinds[if index == 3 { 3 } else { 0 }](&next).await.unwrap());
+        assert_eq!(since.elapsed().as_secs(), 60, "kind {index}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer_work() {
+    let cluster = MemoryCluster::new(1);
+    let redlock = client(&cluster).await;
+    let guard = redlock.lock("r", TTL).min_hold(secs(60)).await.unwrap();
+    sleep(secs(1)).await;
+    let left = cluster.node(0).command(&["PTTL", "r"]).unwrap().unwrap();
+    assert_eq!(left, "59000");
+    sleep(secs(60)).await;
+    drop(guard);
+    assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
+    assert_invalid(redlock.lock("r", TTL).min_hold(secs(u64::MAX)).await, "min_hold");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
+    let cluster = MemoryCluster::replicated(Topology::Address);
+    cluster.fail_over();
+    let host = async |limit| {
+        let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
+        let lock = redlock.lock("job", TTL).min_hold(secs(60)).wait_for_servers(limit);
+        let ran = lock.try_acquire().await.map(|guard| guard.is_some());
+        redlock.shutdown(TTL).await.unwrap();
+        ran
+    };
+    assert!(host(secs(5)).await.unwrap_err().to_string().starts_with("lock `job`: failover"));
+    let ran = join_all([secs(60); 3].map(host)).await;
+    assert_eq!(ran.into_iter().map(Result::unwrap).filter(|ran| *ran).count(), 1);
+}
