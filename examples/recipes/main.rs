@@ -6,15 +6,19 @@
 //! Each file starts with the code that `src/docs/recipes.md` shows. The function `demo` after it
 //! runs that code.
 
+mod cache_fill;
 mod deploy_queue;
+mod environment;
 mod fencing;
 mod handler;
 mod health;
 mod http;
 mod leader;
 mod long_job;
-mod once_per_night;
+mod per_tick;
 mod permits;
+mod readme;
+mod serverless;
 mod sigterm;
 mod transfer;
 
@@ -28,11 +32,15 @@ type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 type Demo = fn(&FifoRedlock) -> LocalBoxFuture<'_, Outcome>;
 
 const RECIPES: &[(&str, Demo)] = &[
+    ("readme", |redlock| Box::pin(readme::check(redlock))),
     ("handler", |redlock| Box::pin(handler::demo(redlock))),
     ("health", |redlock| Box::pin(health::demo(redlock))),
     ("sigterm", |redlock| Box::pin(sigterm::demo(redlock))),
     ("leader", |redlock| Box::pin(leader::demo(redlock))),
-    ("once_per_night", |redlock| Box::pin(once_per_night::demo(redlock))),
+    ("per_tick", |redlock| Box::pin(per_tick::demo(redlock))),
+    ("cache_fill", |redlock| Box::pin(cache_fill::demo(redlock))),
+    ("environment", |redlock| Box::pin(environment::demo(redlock))),
+    ("serverless", |redlock| Box::pin(serverless::demo(redlock))),
     ("long_job", |redlock| Box::pin(long_job::demo(redlock))),
     ("deploy_queue", |redlock| Box::pin(deploy_queue::demo(redlock))),
     ("transfer", |redlock| Box::pin(transfer::demo(redlock))),
@@ -65,7 +73,7 @@ async fn main() -> Outcome {
 async fn connect() -> Result<FifoRedlock, BuildError> {
     static CLUSTER: LazyLock<MemoryCluster> = LazyLock::new(|| MemoryCluster::new(3));
     match env::var("REDIS_URLS") {
-        Ok(urls) => FifoRedlock::connect([urls]).await,
+        Ok(urls) => FifoRedlock::connect(urls).await,
         Err(_) => FifoRedlock::builder().memory(&CLUSTER).connect().await,
     }
 }
