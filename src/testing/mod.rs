@@ -121,19 +121,21 @@ impl MemoryCluster {
     ///
     /// If the cluster is not [replicated](Self::replicated), or a replica is stopped or paused.
     pub fn fail_over(&self) {
-        self.replace_primaries(|state, primary, _| {
-            state.stop(primary);
-            state.fleet.start(primary);
+        let Some(deployment) = &mut self.setup().deployment else {
+            panic!("only a replicated cluster can fail over");
+        };
+        self.network.change(|state| {
+            for (shard, members) in deployment.members.clone().into_iter().enumerate() {
+                let primary = deployment.shards[shard].primary;
+                let is_fit = |it: &ServerId| *it != primary && state.fleet.is_running(*it);
+                let replica = members.into_iter().find(is_fit).expect("no replica is running");
+                state.stop(primary);
+                state.fleet.start(primary);
+                deployment.promote(state, shard, replica);
+                state.fleet.follow(primary, replica);
+            }
+            deployment.announce(state);
         });
-    }
-
-    /// Lets each primary hand over to its replica without losing a write, as `FAILOVER` does.
-    ///
-    /// # Panics
-    ///
-    /// If the cluster is not [replicated](Self::replicated), or a replica is stopped or paused.
-    pub fn switch_over(&self) {
-        self.replace_primaries(|state, _, replica| state.fleet.catch_up(replica));
     }
 
     /// Makes all servers unreachable for `duration`. They keep their data.
@@ -148,23 +150,6 @@ impl MemoryCluster {
         spawn(async move {
             tokio::time::sleep(duration).await;
             cluster.nodes().for_each(|node| node.turn(Condition::Unreachable, Condition::Running));
-        });
-    }
-
-    fn replace_primaries(&self, prepare: impl Fn(&mut NetworkState, ServerId, ServerId)) {
-        let Some(deployment) = &mut self.setup().deployment else {
-            panic!("only a replicated cluster can fail over");
-        };
-        self.network.change(|state| {
-            for (shard, members) in deployment.members.clone().into_iter().enumerate() {
-                let primary = deployment.shards[shard].primary;
-                let is_fit = |it: &ServerId| *it != primary && state.fleet.is_running(*it);
-                let replica = members.into_iter().find(is_fit).expect("no replica is running");
-                prepare(state, primary, replica);
-                deployment.promote(state, shard, replica);
-                state.fleet.follow(primary, replica);
-            }
-            deployment.announce(state);
         });
     }
 
@@ -297,11 +282,6 @@ impl MemoryNode {
     /// Makes each round trip take `latency`, half of it on the way to the node. Defaults to none.
     pub fn set_latency(&self, latency: Duration) {
         self.change_link(|link| link.delay = latency / 2..=latency / 2);
-    }
-
-    /// Whether the node loses the messages that notify waiters of their turn. Defaults to false.
-    pub fn lose_pushes(&self, lose: bool) {
-        self.change_link(|link| link.push_loss = if lose { 100 } else { 0 });
     }
 
     /// Moves the node's clock by `seconds`, back if negative.

@@ -107,6 +107,7 @@ impl Fleet {
     }
 
     /// Delivers all writes to a replica now, as `FAILOVER` does before it promotes that replica.
+    #[cfg(test)]
     pub(crate) fn catch_up(&mut self, replica: ServerId) {
         let incoming = self.servers[replica].replication.incoming.iter_mut();
         incoming.for_each(|write| write.arrives = Duration::ZERO);
