@@ -113,8 +113,7 @@ pub enum ErrorKind {
         waiting: u64,
     },
     /// Redis could not decide the outcome: the server, or a majority of several, is unreachable or
-    /// paused. A lease keeps the time that it has left, and a
-    /// release goes on in the background.
+    /// paused. A lease keeps the time that it has left, and a release goes on in the background.
     #[error("{}", no_quorum(*nodes, *needed, *answered, failures))]
     #[non_exhaustive]
     NoQuorum {
@@ -163,8 +162,8 @@ pub enum LeaseLost {
     /// The lease ran out before it was extended.
     #[error("it ran out before it was extended")]
     Expired,
-    /// Fewer than a quorum of the nodes still have the lease: its key was deleted or overwritten, or
-    /// servers lost their data.
+    /// Fewer than a quorum of the nodes still have the lease: its key was deleted or overwritten,
+    /// or servers lost their data.
     #[error("its key was deleted or overwritten, or Redis lost its data")]
     QuorumLost,
     /// An operator called [`revoke`](crate::admin::Admin::revoke).
@@ -293,8 +292,8 @@ pub enum NodeError {
         /// The time until the node's vote counts again, at the most.
         left: Duration,
     },
-    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more. Waiters
-    /// avoid the node, because its clock would inflate their tokens. Holders still use it.
+    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more.
+    /// Waiters avoid the node, because its clock would inflate their tokens. Holders still use it.
     #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]
     ClockAhead,
     /// The server cannot be a node until somebody changes the setup.

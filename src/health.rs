@@ -114,8 +114,8 @@ impl fmt::Display for NodeHealth {
 pub enum Recovery {
     /// All clients have checked in, and the pause has ended early.
     Early,
-    /// The clients with these [names](crate::Builder::client_name) have not checked in. At most five
-    /// are listed. With none, the new primary's clock is still behind the old one's.
+    /// The clients with these [names](crate::Builder::client_name) have not checked in. At most
+    /// five are listed. With none, the new primary's clock is still behind the old one's.
     Awaiting(Vec<String>),
     /// No client was connected to the old primary, as far as the new one knows.
     NoClients,

@@ -121,7 +121,8 @@ impl Pair {
         Ok(())
     }
 
-    /// Lets a new replica take over, and stops the old primary, as a managed service does during maintenance.
+    /// Lets a new replica take over, and stops the old primary, as a managed service does during
+    /// maintenance.
     pub async fn replace(&self) -> Result<()> {
         self.replica.restart();
         self.replica.follow(&self.primary).await;

@@ -12,7 +12,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.job }} cannot acquire locks because too few nodes can vote"
-          description: "The `no quorum` warning in the log gives the cause for each node."
+          description: "Find the `locks are unavailable` warning in the log. Its `error` gives the cause."
 
       - alert: LockNodeUnreachable
         expr: sum by (job, node) (redlock_fifo_node_connections) == 0
@@ -75,4 +75,4 @@ groups:
           severity: ticket
         annotations:
           summary: "The node {{ $labels.node }} has a new primary, so new locks in {{ $labels.job }} may pause"
-          description: "Find the `failover` warning in the log. Its `resumes_in_ms` says when locks resume."
+          description: "If the pause was long, read `recovery` in the log event `locks resume`."

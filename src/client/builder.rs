@@ -60,7 +60,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Adds a node for each URL. Pass one string or a list; a string may hold several URLs, separated by commas.
+    /// Adds a node for each URL. Pass one string or a list; a string may hold several URLs,
+    /// separated by commas.
     ///
     /// | node | URL |
     /// |---|---|
@@ -95,10 +96,10 @@ impl Builder {
     /// Adds a node that is reached through your own `ConnectionManager`. Prefer
     /// [`nodes`](Self::nodes) if you have a URL.
     ///
-    /// Every safety promise holds for such a node, if its server never has a replica. A manager reconnects silently, so the client
-    /// sends `INFO server` with each call to detect a restart. The node cannot push, so waiters
-    /// poll it. The client cannot replace a manager's hung connection, or follow an address that
-    /// moves while the old server is running.
+    /// Every safety promise holds for such a node, if its server never has a replica. A manager
+    /// reconnects silently, so the client sends `INFO server` with each call to detect a restart.
+    /// The node cannot push, so waiters poll it. The client cannot replace a manager's hung
+    /// connection, or follow an address that moves while the old server is running.
     ///
     /// A server is refused if it has replicas, is in a cluster, or reports no run id.
     pub fn connection(mut self, manager: redis::aio::ConnectionManager) -> Self {
@@ -229,9 +230,10 @@ impl Builder {
         self
     }
 
-    /// How long a server's vote is ignored after a restart, or after a failover that a client has
-    /// missed: zero, or above one second. Use the same value in all clients. This also caps the lease period: whatever the
-    /// ttl, a lease is valid for at most this long after each renewal, so a longer outage ends it.
+    /// How long a server's vote is ignored after a restart, or after a failover in which a client
+    /// does not check in. It must be zero, or above one second. Use the same value in all clients.
+    /// This also caps the lease period: whatever the ttl, a lease is valid for at most this long
+    /// after each renewal, so a longer outage ends it.
     ///
     /// Defaults to 30 s, which covers the usual ttls. Zero turns the grace off. That is safe only
     /// for servers that have no replicas and lose nothing in a crash (`appendfsync always`).

@@ -218,8 +218,9 @@ impl FifoRedlock {
     /// health check can call it often.
     ///
     /// A node that has closed its connection shows at once. An idle client checks its nodes only
-    /// every 20 s, but each call of this method prompts a check, at most every 2 s. Later calls then
-    /// show a node that refuses writes, or after about 4 s one that hangs. All recover by themselves.
+    /// every 20 s, but each call of this method prompts a check, at most every 2 s. Later calls
+    /// then show a node that refuses writes; one that hangs shows after about 4 s. The client
+    /// recovers from all of these by itself.
     ///
     /// # Examples
     ///

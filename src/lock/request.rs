@@ -120,9 +120,9 @@ impl LockRequest {
     /// dropped sooner or the process ends. This is ShedLock's `lockAtLeastFor`.
     ///
     /// Defaults to zero. Use it for a job that every replica tries at each tick, so that a replica
-    /// with a late clock does not run it again. Choose more than the clocks differ, and less than
-    /// the interval. Only the key remains: neither a release nor a shutdown waits for it. A server
-    /// that loses its data forgets the key.
+    /// with a late clock does not run it again. Choose a time longer than the clocks differ, and
+    /// shorter than the interval. A release or a shutdown does not wait for that time: it leaves
+    /// the key to expire. A server that loses its data forgets the key.
     ///
     /// # Examples
     ///

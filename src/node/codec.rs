@@ -101,9 +101,8 @@ impl Script {
     }
 }
 
-/// A copy of a script, with a comment that names one incarnation of a server. No
-/// other server knows its hash, so a proxy cannot pass a call on to another server unnoticed. This
-/// costs the calls nothing.
+/// A copy of a script, with a comment that names one incarnation of a server. No other server knows
+/// its hash, so a proxy cannot pass a call on to another server unnoticed.
 #[derive(Debug)]
 pub(super) struct Edition {
     script: Script,
@@ -160,8 +159,8 @@ impl Invocation {
         Self { script, words, keys: keys.len(), answers }
     }
 
-    /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock, and the client has
-    /// this many `nodes`.
+    /// See `scripts/batch.lua`. `deadline` is in milliseconds of the node's clock, and `nodes` is
+    /// the number of the client's nodes.
     ///
     /// Several nodes agree on a token soonest if each name has its own counter. A single node uses
     /// one for all names, and so keeps no key for a name that is not in use. Clients with two nodes
@@ -561,8 +560,7 @@ fn field<'a>(list: &'a Value, name: &str) -> Option<&'a str> {
 /// A member of a cluster: its host, its port, and the host name that it announces besides.
 pub(super) type ClusterMember<'a> = (&'a str, u16, Option<&'a str>);
 
-/// The members of a cluster, and the primary that serves a certain hash
-/// slot.
+/// The members of a cluster, and the primary that serves a certain hash slot.
 #[derive(Default)]
 pub(super) struct Shards<'a> {
     pub(super) primaries: BTreeSet<ClusterMember<'a>>,

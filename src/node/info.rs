@@ -211,7 +211,7 @@ fn is_version(text: &str) -> bool {
     text.len() <= 32 && text.bytes().all(sound)
 }
 
-/// How a server drops keys when its memory is full. All keys of this crate have a ttl, so every
+/// How a server drops keys when its memory is full. All keys of a lock have a ttl, so every
 /// policy that drops keys may drop them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Eviction {

@@ -157,8 +157,9 @@ impl Session {
         Ok(answers)
     }
 
-    /// Whether a lone server may have got a replica since the last check, so that the client would
-    /// have to join its term; or may have been replaced, if it hides its replication (S9).
+    /// Whether the last check of a lone server is too old. The server may have got a replica, so
+    /// that the client must join a term. If it hides its replication, it may have been
+    /// replaced (S9).
     fn needs_check(&self, now: Time) -> bool {
         self.is_checked() && now.since(*lock(&self.checked)) > LONE_CHECK_AGE
     }

@@ -2,7 +2,8 @@
 //!
 //! A new primary may lack any number of writes. Its term therefore stays closed to new votes for a
 //! takeover delay, which outlasts the old primary's lease, and a grace, which outlasts the old
-//! votes. The clients end that pause early by *reclaiming*, as in NFSv4.1 (RFC 8881, section 8.4.2):
+//! votes. The clients end that pause early by *reclaiming*, as in NFSv4.1 (RFC 8881, section
+//! 8.4.2):
 //!
 //! 1. Each client registers in the term record (`scripts/term.lua`), and refreshes its entry. It
 //!    uses the node only once it is *admitted*: no successor can then open early without it.
@@ -48,7 +49,7 @@ pub(super) struct Member {
     pub(super) joined: Time,
     /// What the server last reported.
     reading: Reading,
-    standing: Admission,
+    admission: Admission,
     /// The highest serial that a refresh has shown.
     seen: u64,
     /// The client's id in the previous term, until it has checked in with that id.
@@ -80,8 +81,8 @@ struct Reading {
 }
 
 impl Member {
-    /// Joins the term of `primary`, or begins a term if the primary is new. `member` is the client's
-    /// last membership, which ends if it belongs to another term.
+    /// Joins the term of `primary`, or begins a term if the primary is new. `member` is the
+    /// client's last membership, which ends if it belongs to another term.
     pub(super) async fn join(
         member: &mut Option<Self>,
         primary: &Primary<'_>,
@@ -111,7 +112,7 @@ impl Member {
         Ok(())
     }
 
-    /// Whether the client may check in is decided here, once.
+    /// Decides, once, whether the client may check in.
     fn new(previous: Option<Self>, reading: Reading, primary: &Primary<'_>) -> Self {
         let (record, settings) = (&reading.record, &primary.context.settings);
         let begins = reading.time_of(record.begins, primary.context);
@@ -139,7 +140,7 @@ impl Member {
         Self {
             id: format!("{}:{}", Rng.uuid(), settings.client_name.as_deref().unwrap_or_default()),
             joined: reading.heard,
-            standing: Admission::New,
+            admission: Admission::New,
             seen: 0,
             check_in: previous.filter(|_| objection.is_none()).map(|previous| previous.id),
             objection,
@@ -153,7 +154,7 @@ impl Member {
     }
 
     pub(super) fn is_admitted(&self) -> bool {
-        self.standing == Admission::Admitted
+        self.admission == Admission::Admitted
     }
 
     /// What has become of the failover that began the term; `None` if there was none.
@@ -207,8 +208,8 @@ impl Member {
         }
     }
 
-    /// How long a busy and an idle client wait after a refresh. It was sent at `sent`, when the
-    /// client had `seen` this serial.
+    /// How long a busy and an idle client wait after the refresh sent at `sent`. `seen` is the
+    /// highest serial that the client knew before that refresh.
     fn intervals(&self, sent: Time, seen: u64) -> (Duration, Duration) {
         let interval = if !self.is_admitted() {
             sent.since(self.joined).clamp(Duration::from_millis(1), REFRESH)
@@ -243,7 +244,7 @@ impl Member {
             .with("life", as_millis(timing.by_a_slow_clock(primary.life())))
             .with("stamp", as_millis(sent.since(Time::ORIGIN)))
             .with("links", last.links.as_deref().unwrap_or("-"))
-            .with("register", (self.standing == Admission::New).then_some(1))
+            .with("register", (self.admission == Admission::New).then_some(1))
             .with("seen", self.is_admitted().then_some(self.seen))
             .with("check_in", top.and(self.check_in.as_ref()))
             .with("top", top);
@@ -262,14 +263,14 @@ impl Member {
         lease.refresh(sent);
         self.seen = self.seen.max(record.serial);
         self.check_in.take_if(|_| top.is_some());
-        if self.standing == Admission::New {
-            self.standing = Admission::Registered { offset: replication.offset };
+        if self.admission == Admission::New {
+            self.admission = Admission::Registered { offset: replication.offset };
         }
         // If the replicas have been the same for a whole life, no other copy can open early.
         let is_replicated = links.as_ref() == Some(&record.steady_links)
-            && matches!(self.standing, Admission::Registered { offset } if replication.has_spread(offset));
+            && matches!(self.admission, Admission::Registered { offset } if replication.has_spread(offset));
         if record.entry == MemberEntry::Admitted || is_replicated {
-            self.standing = Admission::Admitted;
+            self.admission = Admission::Admitted;
         }
         if let (Some(takeover), Recovery::Early) = (&mut self.takeover, &record.recovery) {
             takeover.opens = takeover.opens.min(*heard);

@@ -89,9 +89,8 @@ pub(super) const SHARED_LOOK_UP_AGE: Duration = Duration::from_secs(1);
 /// says.
 pub(super) const LOOK_UP_AGE: Duration = Duration::from_secs(2);
 
-/// After this long without a call, a client is idle. It then refreshes the term record and
-/// looks the primary up less often. Its next call may have to wait for a
-/// look-up.
+/// After this long without a call, a client is idle. It then refreshes the term record and looks
+/// the primary up less often. Its next call may have to wait for a look-up.
 pub(super) const IDLE: Duration = Duration::from_secs(30);
 pub(super) const IDLE_REFRESH: Duration = Duration::from_secs(2);
 pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@
 --         cluster, one more follows, which is not used.
 -- ARGV    the deadline; 'own', 'shared' or 'both' for the counters; and for each command:
 --           name     one of NAMES, or one that free.lua may finish: 'lock' and 'try lock' for the
---                    first round of a writer, and 'unlock' for its release
+--                    first round of a writer, and 'unlock' for a writer's release
 --           id       the request's holder id
 --           numbers  these, separated by spaces. Those that do not apply are '-', or are left off
 --                    the end.

@@ -5,8 +5,8 @@
 -- KEYS:    two probe keys, which are in one hash slot only if all keys of the client are
 -- ARGV[1]: the client's channel
 -- reply:   the first command that the user may not run, followed by ' unknown' if the server lacks
---          it; or else 'unheard' if scripts cannot publish to the client, as behind some proxies (R4);
---          or else ''
+--          it; or else 'unheard' if scripts cannot publish to the client, as behind some proxies
+--          (R4); or else ''
 
 local calls = {
   { 'GET', KEYS[1] }, { 'SET', KEYS[1], '', 'XX', 'PX', 1 }, { 'PTTL', KEYS[1] }, { 'PEXPIRE', KEYS[1], 1 },

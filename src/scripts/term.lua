@@ -33,7 +33,7 @@ local NUMBERS = {
   'listed',    -- from then on, every client that has a valid vote is a member
   'complete',  -- 1 if the term is open and past `listed`; only then may a successor open early
   'confirmed', -- the start of the latest look-up that led a client to this primary
-  'serial', 'admitted', -- the highest serial that has been given, and that has been admitted
+  'serial', 'admitted', -- the highest serial given, and the highest admitted
   'inherited', -- the predecessor's `serial`, in the copy that this server has
   'top',       -- the highest counter that a member has seen in earlier terms, in microseconds
   'relinked',  -- when `links` last changed in a complete term
@@ -72,7 +72,7 @@ end
 local function await_members(previous)
   local stamps = redis.call('ZRANGE', STAMPS, 0, -1, 'WITHSCORES')
   for _, set in ipairs({ ENDS, SERIALS, STAMPS, AWAITED }) do redis.call('DEL', set) end
-  -- Admission allows only for replicas and for moved hash slots, not for other ways to copy data.
+  -- The rules of admission cover only copies made by replication or by moving a hash slot.
   local is_heir = previous and (previous.replid == arg.former or previous.replid == arg.replid or arg.cluster)
   if not is_heir or previous.complete == 0 then return 'unknown' end
   for i = 1, #stamps, 2 do redis.call('ZADD', AWAITED, stamps[i + 1], stamps[i]) end
@@ -106,7 +106,7 @@ local function join(previous)
   }
 end
 
--- Prolongs the caller's entry, and removes those that have ended. Returns the caller's serial, or nil.
+-- Prolongs the caller's entry, and removes ended ones. Returns the caller's serial, or nil.
 local function prolong(term)
   local serial = tonumber(redis.call('ZSCORE', SERIALS, arg.member))
   if not serial and arg.register then

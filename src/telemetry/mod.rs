@@ -425,8 +425,8 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
     }
 }
 
-/// A node has a new primary, whose votes count after `left` at the latest. `objection` says why this
-/// client does not check in.
+/// A node has a new primary, whose votes count after `left` at the latest. `objection` says why
+/// this client does not check in.
 pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objection: Option<&str>) {
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
     let help = "nothing to do: locks resume when all clients have checked in with the new primary, usually within \

@@ -74,9 +74,9 @@ impl Deployment {
         deployment
     }
 
-    /// Begins the first term as if clients with `prefix` had long been using the address. A failover
-    /// would otherwise cost the full pause for the first 40 s, because the server might have been a
-    /// lone one until now.
+    /// Begins the first term as if clients with `prefix` had long been using the address. A
+    /// failover would otherwise cost the full pause for the first 40 s, because the server might
+    /// have been a lone one until now.
     pub(super) fn age(&self, state: &mut NetworkState, prefix: &str) {
         let primary = self.shards[0].primary;
         let server = &state.fleet.servers[primary];

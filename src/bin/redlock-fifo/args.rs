@@ -105,8 +105,7 @@ pub(crate) enum Action {
     ///
     /// Prints one line per lock, sorted by name: name, holder, remaining ttl and number of waiters.
     /// If the output is not a terminal, the columns are separated by tabs. Locks of other Redlock
-    /// clients are not listed. The exit
-    /// code is 1 if no locks are found.
+    /// clients are listed only if they have waiters. The exit code is 1 if no locks are found.
     List {
         /// Print a JSON array
         #[arg(long)]
@@ -157,9 +156,9 @@ pub(crate) struct Revoke {
     pub(crate) name: String,
     /// Delete the key immediately; use only if you know that the holder is dead
     ///
-    /// The first waiter gets the lock at its next poll. If the old holder is still alive, it can keep
-    /// working alongside the new one until it learns of the loss, for up to a third of its ttl.
-    /// Only a store that checks fencing tokens will reject its writes.
+    /// The first waiter gets the lock at its next poll. If the old holder is still alive, it can
+    /// keep working alongside the new one until it learns of the loss, for up to a third of its
+    /// ttl. Only a store that checks fencing tokens will reject its writes.
     #[arg(long)]
     pub(crate) now: bool,
     /// The holder to revoke: its id, the start of its id, or its client name (default: the only
@@ -264,8 +263,8 @@ pub(crate) struct RunArgs {
     /// Print only errors; a busy lock is not one
     #[arg(long, short)]
     pub(crate) quiet: bool,
-    /// Keep the lock taken for this long after the command's start, even if it ends sooner. The tool
-    /// does not wait for that
+    /// Keep the lock taken for this long after the command's start, even if it ends sooner. The
+    /// tool does not wait for that
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0", hide_default_value = true)]
     pub(crate) min_hold: Duration,
     /// End the command after this long: TERM, and KILL a quarter of the ttl later

@@ -124,7 +124,8 @@ impl Request {
         }
     }
 
-    /// Takes a fresh grant, if there is one. Without `hold`, the lease is renewed until a guard gets it.
+    /// Takes a fresh grant, and returns its token. Without `hold`, the lease is renewed until a
+    /// guard gets it.
     fn take(&mut self, hold: Option<Hold>, cx: Cx<'_>) -> Option<u64> {
         let token = self.fresh_grant(cx)?;
         let (now, ttl) = (cx.now, self.ttl);

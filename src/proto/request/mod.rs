@@ -219,7 +219,7 @@ enum Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outlook {
     stage: Stage,
-    /// How many nodes are failing, and how many of those permanently or only for a moment.
+    /// How many nodes are failing, how many refuse for good, and how many a try expects back.
     failing: usize,
     refusing: usize,
     reconnecting: usize,

@@ -52,7 +52,8 @@ impl World {
         let least = match call.renews {
             None => {
                 let left = valid_until.saturating_sub(now);
-                // The votes were refreshed at different times, so they may expire at different times.
+                // The votes were refreshed at different times, so they may expire at different
+                // times.
                 left.saturating_sub(left / 50 + 3 + call.lag + few)
             }
             // A renewal is sent after a third of the ttl, and its reply comes a round trip later.

@@ -1,8 +1,8 @@
 //! `doctor`: checks a deployment, and says what to do about each problem.
 //!
 //! The library finds and connects to each server as a client would. [`server`] then examines one
-//! server, [`keys`] its keys, and [`clients`] compares the clients of all servers. [`exercise`] takes
-//! real locks.
+//! server, [`keys`] its keys, and [`clients`] compares the clients of all servers. [`exercise`]
+//! takes real locks.
 
 mod clients;
 mod exercise;

@@ -1,4 +1,5 @@
-//! Single failovers that are worth a test of their own. They use the stage and the validators of the sweep.
+//! Single failovers that are worth a test of their own. They use the stage and the validators of
+//! the sweep.
 
 use test_support::events::Listener;
 
@@ -159,7 +160,8 @@ fn s9_a_holder_soon_leaves_servers_whose_address_has_moved_to_others() {
     });
 }
 
-/// The primary freezes, its successor serves and crashes, and the sentinels choose the first one again.
+/// The primary freezes, its successor serves and crashes, and the sentinels choose the first one
+/// again.
 #[test]
 fn s9_a_primary_that_the_sentinels_choose_again_begins_a_new_term() {
     assert_kept(Setup { replicas: 1, ..SENTINEL }, async |stage| {

@@ -66,7 +66,8 @@ impl Group {
         busy.map_or(0, |busy| world.rng.pick(&busy))
     }
 
-    /// Replaces the primary of a shard, if a replica is fit. Each host learns of that after its entry in `lags`.
+    /// Replaces the primary of a shard, if a replica is fit. Each host learns of that after its
+    /// entry in `lags`.
     pub(super) fn fail_over(
         &self,
         world: &mut World,
@@ -125,8 +126,8 @@ impl Group {
         truth.deployment.members[shard].iter().copied().filter(is_fit).collect()
     }
 
-    /// Tells the hosts and the other servers of a new primary, each in its own time. A `cut_off` primary does not hear of
-    /// it, and one of the sentinels may be with it.
+    /// Tells the hosts and the other servers of a new primary, each in its own time. A `cut_off`
+    /// primary does not hear of it, and one of the sentinels may be with it.
     fn announce(&self, world: &mut World, shard: usize, lags: &[Ms], cut_off: Option<ServerId>) {
         let news = self.truth.lock().unwrap().deployment.shards[shard].clone();
         for (host, &lag) in
@@ -153,7 +154,8 @@ impl Group {
         }
     }
 
-    /// Lets a host's DNS lead to a new primary: always, or unless it `is_final`, in turns with the old one.
+    /// Lets a host's DNS lead to a new primary: always, or unless it `is_final`, in turns with the
+    /// old one.
     fn move_address(&self, world: &World, host: usize, news: &Shard, is_final: bool) {
         let known = &mut self.truth.lock().unwrap().known;
         if known.get(&host).is_some_and(|known| *known >= news.epoch) {

@@ -1,8 +1,10 @@
-//! Failovers: the real client on one replicated deployment of each topology, or on a lone server that restarts.
+//! Failovers: the real client on one replicated deployment of each topology, or on a lone server
+//! that restarts.
 //!
-//! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of waiters through one
-//! failover, has others attempt a `takeover` from a holder that stays behind, or plays a `plot`. `SCENARIO` chooses one.
-//! Only what the callers see is judged. All faults stay within the assumptions.
+//! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of
+//! waiters through one failover, has others attempt a `takeover` from a holder that stays behind,
+//! or plays a `plot`. `SCENARIO` chooses one. Only what the callers see is judged. All faults stay
+//! within the assumptions.
 
 mod directed;
 mod events;
@@ -60,8 +62,8 @@ pub(super) const EXPECTED: &[&str] = &[
     "a term has opened early",
 ];
 
-/// The promises that are judged. `order` is F1, F5 and F7 for a queue; `pause` is that locks resume within seconds if all clients
-/// are alive, and that a planned failover costs no lease.
+/// The promises that are judged. `order` is F1, F5 and F7 for a queue; `pause` is that locks resume
+/// within seconds if all clients are alive, and that a planned failover costs no lease.
 const PROMISES: &[&str] =
     &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "pause"];
 
@@ -204,7 +206,8 @@ impl Stage {
         stage
     }
 
-    /// Waits until the term has lasted for longer than a member's entry, and no lone client can be left.
+    /// Waits until the term has lasted for longer than a member's entry, and no lone client can be
+    /// left.
     async fn mature(&self) {
         let life = (self.setup.grace + 3000).max(self.setup.lag + 11_200);
         sleep(Duration::from_millis(life + 7000)).await;
@@ -250,7 +253,8 @@ impl Stage {
         self.sim.with(|world| members.iter().for_each(|it| stall(world, *it, lasts)));
     }
 
-    /// Has a holder stay with the old primary, or be cut off from all servers, while the other clients want its lock.
+    /// Has a holder stay with the old primary, or be cut off from all servers, while the other
+    /// clients want its lock.
     async fn takeover(&mut self) -> Vec<JoinHandle<()>> {
         let (resource, ttl) = (self.rng.below(8) as usize, self.rng.pick(&[3000, 12_000]));
         if self.rng.is(50) {
@@ -273,7 +277,8 @@ impl Stage {
         });
         for client in 1..CLIENTS {
             sleep(self.rng.millis(2500)).await;
-            // A new client takes a lone server that has restarted for a new deployment (assumption 1).
+            // A new client takes a lone server that has restarted for a new deployment; see
+            // assumption 1.
             if kind != RESTART && self.rng.is(50) {
                 self.processes[client] = self.start(client);
             }
@@ -325,9 +330,11 @@ impl Stage {
         tasks
     }
 
-    /// Takes a holder and its waiters through one failover, during which a new process joins the queue.
+    /// Takes a holder and its waiters through one failover, during which a new process joins the
+    /// queue.
     async fn queue(&mut self) -> Vec<JoinHandle<()>> {
-        // The holder moves on with a short lease, whose key then expires among the waiters on the old primary.
+        // The holder moves on with a short lease, whose key then expires among the waiters on the
+        // old primary.
         let is_parted = self.rng.is(15);
         let (kind, lags, ttl) = if is_parted {
             (SPLIT, vec![0, self.setup.lag, self.setup.lag], 3000)
@@ -367,7 +374,8 @@ impl Stage {
         self.processes[2] = self.start(2);
         waiters.push(self.enqueue(2, resource, ttl, 300).await);
         let (calls, tasks): (Vec<u16>, Vec<_>) = waiters.into_iter().unzip();
-        // A waiter lets others pass if it has left a primary that still grants, or has not reached one that does (F2).
+        // A waiter lets others pass if it has left a primary that still grants, or has not reached
+        // one that does (F2).
         let is_orderly = kind == CRASH || is_prompt && (kind == PLANNED || holds >= 8000);
         let sim = self.sim.clone();
         vec![tokio::spawn(async move {
@@ -383,7 +391,8 @@ impl Stage {
         })]
     }
 
-    /// Gets a ticket. Returns its call, and the task that waits for the lease and holds it for `holds`.
+    /// Gets a ticket. Returns its call, and the task that waits for the lease and holds it for
+    /// `holds`.
     async fn enqueue(
         &mut self,
         client: usize,

@@ -1,9 +1,9 @@
-//! Plots against the early opening of a term: stale copies, second successors, and clients that come
-//! and go at the worst moment.
+//! Plots against the early opening of a term: stale copies, second successors, and clients that
+//! come and go at the worst moment.
 //!
-//! Chance alone rarely reaches these cases. A run takes one of [`PLOTS`], shifts its steps a little,
-//! and adds some random ones. The clients contend for one lock throughout, and their work goes on
-//! for as long as a guard has promised, even if it reports a loss sooner.
+//! Chance alone rarely reaches these cases. A run takes one of [`PLOTS`], shifts its steps a
+//! little, and adds some random ones. The clients contend for one lock throughout, and their work
+//! goes on for as long as a guard has promised, even if it reports a loss sooner.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -79,7 +79,8 @@ const PLOTS: &[&[(Ms, Step)]] = &[
     &[(1, Start(1)), (2, Stall(1)), (7, Abandon(0)), (7, Abandon(1)), (8, Promote(1)), (8, Start(2))],
     // A holder checks in with the second successor, and the address leads it back to the first.
     &[(7, Cut(0, 1)), (8, Promote(1)), (8, Start(1)), (11, Promote(2)), (12, Heal(0, 1)), (13, Lags(0, true)), (13, Cut(0, 2))],
-    // The old primary's members change after a successor has opened, and its other replica is promoted.
+    // The old primary's members change after a successor has opened, and its other replica is
+    // promoted.
     &[(8, Stall(1)), (8, Cut(0, 0)), (9, Cut(1, 1)), (9, Lags(1, true)), (10, Start(1)), (12, Promote(1)), (18, Lags(1, false)), (21, Promote(2))],
     // A replica is replaced, and promoted soon or much later.
     &[(0, Rest(0)), (4, Cut(0, 0)), (6, Detach(1)), (6, Follow(3, 0)), (8, Start(1)), (8, Cut(1, 1)), (9, Promote(1)), (9, Start(2))],
@@ -89,7 +90,8 @@ const PLOTS: &[&[(Ms, Step)]] = &[
     // No member has seen the newcomer, or only another newcomer.
     &[(0, Rest(0)), (4, Stall(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Start(2)), (5, Cut(1, 1)), (5, Cut(2, 1)), (8, Promote(1)), (10, Start(0))],
     &[(0, Rest(0)), (4, Detach(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Cut(1, 1)), (8, Promote(1)), (9, Start(2))],
-    // A newcomer is admitted when the last member expires, just before the old primary's lease ends.
+    // A newcomer is admitted when the last member expires, just before the old primary's lease
+    // ends.
     &[(0, Rest(0)), (4, Stall(1)), (4, Cut(0, 0)), (5, Start(1)), (5, Lags(1, true)), (5, Cut(1, 1)), (15, Promote(1)), (15, Start(2))],
     // A slow client stays with the old primary for as long as it can.
     &[(1, SlowDns(0)), (7, Cut(0, 1)), (7, Lags(0, true)), (8, Promote(1)), (8, Start(1))],
