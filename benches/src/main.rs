@@ -1,5 +1,5 @@
 //! Measures redlock-fifo beside other locks, on servers that it starts itself. A run takes about
-//! ten minutes.
+//! a quarter of an hour.
 //!
 //! ```text
 //! apt-get install redis-server postgresql etcd-server valgrind
