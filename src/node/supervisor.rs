@@ -383,15 +383,13 @@ impl Supervisor {
     /// Completes when a new connection reaches a different usable server. New clients use that
     /// server, so staying with the old one would give the node two votes (S1).
     async fn address_moves(&self, primary: &Primary<'_>) {
-        let (clock, timing) = (self.context.clock, &self.context.settings.timing);
+        let timing = &self.context.settings.timing;
         let least = timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
-        // A primary that has just restarted looks like a lone server, and may be about to be
+        // A primary that has restarted looks like a lone server until a replica is back, and may be
         // replaced. Without `cold_start_grace`, a new client does not allow for restarts anyway.
-        let grace_end = primary.session.found.incarnation.latest_start.plus(timing.grace());
-        let is_lone = primary.session.liveness.lease.get().is_none();
+        let is_wary = timing.cold_start_grace && primary.session.liveness.lease.get().is_none();
         loop {
-            let is_young = is_lone && timing.cold_start_grace && clock.now() < grace_end;
-            sleep(if is_young { LOOK_UP_AGE } else { least + Rng.up_to(least) }).await;
+            sleep(if is_wary { LOOK_UP_AGE } else { least + Rng.up_to(least) }).await;
             if primary.is_current().await == Ok(false) {
                 return telemetry::moved(&self.name);
             }

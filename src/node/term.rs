@@ -26,8 +26,8 @@ use super::{
     info::{self, Replication},
     liveness::{PrimaryLease, SessionEnd},
     timing::{
-        ACKNOWLEDGEMENT, IDLE_REFRESH, LEAST_WINDOW, LONE_CHECK_AGE, PRIMARY_LEASE, RECHECK,
-        REFRESH, SHARED_LOOK_UP_AGE, timeout_at,
+        ACKNOWLEDGEMENT, IDLE_REFRESH, LEAST_LIFE, LONE_CHECK_AGE, PRIMARY_LEASE, RECHECK, REFRESH,
+        SHARED_LOOK_UP_AGE, timeout_at,
     },
 };
 use crate::{
@@ -121,8 +121,9 @@ impl Member {
         let objection = previous.as_ref().and_then(|previous| {
             if previous.seen > record.inherited {
                 Some("the new primary does not know all clients")
-            } else if stamp.plus(primary.life()) < begins {
-                // The old primary may have dropped the entry, and admitted others in its place.
+            } else if stamp.plus(settings.timing.restart_grace) < begins {
+                // By then, a primary that does not list this client may have granted locks: the old
+                // one after a restart or the entry's end, or another successor.
                 Some("the outage was too long")
             } else if stamp <= primary.session.found.incarnation.latest_start {
                 // The copy may be a snapshot, which lacks members that the replicas had.
@@ -314,7 +315,7 @@ impl Primary<'_> {
     /// How long an entry lasts after a refresh. It outlasts every vote that the refresh lets count.
     pub(super) fn life(&self) -> Duration {
         let votes = self.context.settings.timing.restart_grace + PRIMARY_LEASE;
-        votes.max(self.takeover_delay() + LEAST_WINDOW)
+        votes.max(LEAST_LIFE)
     }
 
     /// Runs the term record's script. Fails unless the server is still the primary of that term

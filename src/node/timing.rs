@@ -98,9 +98,9 @@ pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);
 /// How often a client refreshes the term record while a new term may be about to open.
 pub(super) const RECHECK: Duration = Duration::from_millis(200);
 
-/// A member's entry outlasts the takeover delay by at least this much, which covers an idle
-/// client's interval between look-ups.
-pub(super) const LEAST_WINDOW: Duration = Duration::from_secs(8);
+/// A member's entry lasts at least this long, which covers an idle client's interval between
+/// look-ups.
+pub(super) const LEAST_LIFE: Duration = Duration::from_secs(8);
 
 /// How long a new member waits for the replicas to acknowledge its entry, before it asks again.
 pub(super) const ACKNOWLEDGEMENT: Duration = Duration::from_millis(100);

@@ -65,6 +65,21 @@ impl Stage {
         holder
     }
 
+    /// Client 0 leaves, and the primary restarts empty. The replica and the other clients do not
+    /// reach it for half a minute.
+    async fn restart_primary_unnoticed(&self) {
+        self.processes[0].redlock.shutdown(Duration::from_secs(1)).await.unwrap();
+        pass(500).await;
+        self.sim.with(|world| {
+            stall(world, 1, 30_000);
+            (1..3).for_each(|client| cut(world, (client, 0), [true; 2], 30_000));
+        });
+        self.network().change(|state| {
+            state.stop(0);
+            state.fleet.start(0);
+        });
+    }
+
     fn set(&self, server: usize, condition: Condition) {
         self.network().change(|state| state.fleet.servers[server].condition = condition);
     }
@@ -306,7 +321,7 @@ fn a_new_client_is_admitted_by_the_replicas_or_by_a_member_or_once_the_dead_have
             world.lives.iter().for_each(Life::end);
             world.lives.fill_with(Life::default);
         });
-        assert!((10_000..20_000).contains(&wait(stage).await));
+        assert!((6000..12_000).contains(&wait(stage).await));
         stage.processes.drain(..2);
         Vec::new()
     });
@@ -338,7 +353,7 @@ fn s9_a_server_that_was_alone_lately_has_no_complete_list_of_its_clients() {
 /// The pause is longer than the default time limit of 12 s.
 #[test]
 fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
-    assert_kept(Setup { lag: 15_000, ..USUAL }, async |stage| {
+    assert_kept(Setup { grace: 12_000, ..USUAL }, async |stage| {
         stage.processes.truncate(1);
         stage.sim.with(|world| world.lives[1..].iter().for_each(Life::end));
         let (listener, _listening) = Listener::listen();
@@ -424,6 +439,43 @@ fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_during_its_gra
         let latecomer = stage.contend(0, 0, TTL, 60_000);
         pass(2000).await;
         network.state().hosts[0].names.insert(ENDPOINT.to_owned(), [1].into());
+        vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
+    });
+}
+
+/// No replica returns to the primary, so the new client takes it for a lone server.
+#[test]
+fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_after_its_grace() {
+    assert_kept(Setup { replicas: 1, ..USUAL }, async |stage| {
+        stage.restart_primary_unnoticed().await;
+        stage.network().change(|state| state.fleet.promote(1));
+        stage.processes[0] =
+            run::start_client(&stage.sim, 0, stage.builder().cold_start_grace(true));
+        let latecomer = stage.contend(0, 0, TTL, 60_000);
+        pass(3 * TTL).await;
+        assert!(stage.is_held());
+        for host in &mut stage.network().state().hosts {
+            host.names.insert(ENDPOINT.to_owned(), [1].into());
+        }
+        vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
+    });
+}
+
+/// The replica lists all the old members, but the restarted primary's grace ends during its lease.
+#[test]
+fn s9_no_term_opens_early_if_its_predecessor_may_have_restarted_and_granted_locks() {
+    assert_kept(Setup { replicas: 1, grace: 3000, ..SENTINEL }, async |stage| {
+        stage.restart_primary_unnoticed().await;
+        stage.processes[0] = stage.start(0);
+        let latecomer = stage.contend(0, 0, TTL, 60_000);
+        pass(3000).await;
+        let servers = stage.network().state().fleet.servers.len();
+        stage.sim.with(|world| (1..servers).for_each(|it| cut(world, (0, it), [true; 2], 20_000)));
+        stage.network().change(|state| {
+            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+            deployment.promote(state, 0, 1);
+            deployment.announce(state);
+        });
         vec![latecomer, stage.contend(1, 0, TTL, 60_000)]
     });
 }

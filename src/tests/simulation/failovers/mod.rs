@@ -209,7 +209,7 @@ impl Stage {
     /// Waits until the term has lasted for longer than a member's entry, and no lone client can be
     /// left.
     async fn mature(&self) {
-        let life = (self.setup.grace + 3000).max(self.setup.lag + 11_200);
+        let life = (self.setup.grace + 3000).max(8000);
         sleep(Duration::from_millis(life + 7000)).await;
     }
 
@@ -361,6 +361,7 @@ impl Stage {
             self.sim.with(|world| blind(world, 0, 30_000));
         }
         let is_smooth = self.setup.is_mature
+            && self.setup.grace >= self.setup.lag + 11_200
             && kind != RESTART
             && is_prompt
             && !is_left_behind
