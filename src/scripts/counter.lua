@@ -23,11 +23,11 @@ local function raise_counter(key, own_key, step, least)
     shared_before = shared_key and tonumber(redis.call('GET', shared_key) or 0) or 0
     counters, shared_now = {}, shared_before
   end
-  local old = counters[key] or shared_before
-  if own_key and not counters[key] then old = math.max(tonumber(redis.call('GET', own_key) or 0) or 0, old) end
+  local own = counters[key] or own_key and tonumber(redis.call('GET', own_key) or 0) or 0
+  local old = own > shared_before and own or shared_before
   if old >= 2 ^ 53 - 1 then error('WRONGTYPE this counter is beyond the exact numbers', 0) end
   local new = old + step < least and least or old + step
-  local writes_own, writes_shared = own_key and new > old, shared_key and new > shared_now
+  local writes_own, writes_shared = own_key and new > own, shared_key and new > shared_now
   if writes_own or writes_shared then
     -- A key lasts until the clock is a minute past its value, so a counter that has expired starts
     -- again above that value (S2).

@@ -100,3 +100,16 @@ fn s2_tokens_rise_between_clients_whose_lists_differ_by_one_node() {
         assert!(counter > std::mem::replace(&mut last, counter), "{nodes} nodes");
     }
 }
+
+/// A client with three nodes reads only the name's own counter.
+#[test]
+fn s2_with_two_nodes_a_floor_reaches_the_own_counter_although_the_shared_one_is_there_already() {
+    let mut subject = Subject::new();
+    let floor = subject.micros() + HOUR;
+    for (step, floor) in [("enqueue a", 0), ("enqueue b name=s #1", floor), ("confirm a", floor)] {
+        let command = Command { floor, ..subject.command(step) };
+        subject.call(&Invocation::batch(&[command], 1 << 50, 2, ""));
+    }
+    let own: u64 = subject.server.text(&["GET", KEY]).parse().expect("all digits");
+    assert!(own >= floor);
+}
