@@ -286,7 +286,7 @@ pub enum NodeError {
     /// The node has a new primary, which may lack the old one's leases. Its vote counts once all
     /// clients have restored theirs, or those must have ended; see [`Recovery`](crate::Recovery).
     /// The pause begins when a client first reaches the new primary.
-    #[error("failover: locks resume when all clients have checked in, or in {left:.1?}")]
+    #[error("failover: locks resume in {left:.1?} at the latest")]
     #[non_exhaustive]
     Failover {
         /// The time until the node's vote counts again, at the most.

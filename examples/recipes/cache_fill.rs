@@ -11,6 +11,7 @@ async fn cached(redlock: &FifoRedlock, cache: &Cache, key: &str) -> Result<Strin
     }
     // A lock's name is a Redis key, so it must differ from the entry's.
     let lock = redlock.lock(format!("fill:{key}"), Duration::from_secs(10));
+    let lock = lock.wait_timeout(Duration::from_secs(60)); // longer than a fill can take
     lock.run(|_| async {
         // The previous holder may have filled the entry.
         if let Some(value) = cache.lock().await.get(key) {

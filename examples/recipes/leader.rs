@@ -21,7 +21,7 @@ async fn candidate(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let (stop, stopping) = watch::channel(false);
-    let election = redlock.lock("leader", Duration::from_secs(5)).label(address);
+    let election = redlock.lock("leader", Duration::from_secs(10)).label(address);
     let leader = tokio::spawn(election.lead(move |lease| async move {
         let term = lease.fencing_token();
         while !*stopping.borrow() {

@@ -7,7 +7,7 @@ use redlock_fifo::{Error, FifoRedlock};
 /// Every replica calls this at each tick. Returns whether this replica ran the job.
 async fn on_tick(redlock: &FifoRedlock, interval: Duration) -> Result<bool, Error> {
     let lock = redlock.lock("report", Duration::from_secs(10));
-    let lock = lock.min_hold(interval / 2).wait_for_servers(interval / 2);
+    let lock = lock.min_hold(interval / 2).wait_for_servers(interval / 3);
     let Some(guard) = lock.try_acquire().await? else { return Ok(false) };
     guard.run(|lease| write_report(lease.fencing_token())).await?;
     Ok(true)

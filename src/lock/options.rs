@@ -99,6 +99,9 @@ impl Options {
         if self.hold.min_hold > MAX_TTL {
             return refuse("min_hold must be at most 69 years");
         }
+        if self.hold.max_hold.is_some_and(|max_hold| max_hold < self.hold.min_hold) {
+            return refuse("min_hold must not be longer than max_hold");
+        }
         if self.label.as_ref().is_some_and(|label| !is_printable(label, MAX_LABEL)) {
             return refuse("a label must have 1 to 256 bytes, and no control characters");
         }

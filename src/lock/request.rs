@@ -120,9 +120,12 @@ impl LockRequest {
     /// dropped sooner or the process ends. This is ShedLock's `lockAtLeastFor`.
     ///
     /// Defaults to zero. Use it for a job that every replica tries at each tick, so that a replica
-    /// with a late clock does not run it again. Choose a time longer than the clocks differ, and
-    /// shorter than the interval. A release or a shutdown does not wait for that time: it leaves
-    /// the key to expire. A server that loses its data forgets the key.
+    /// with a late clock does not run it again. It must be longer than the clocks differ plus
+    /// [`wait_for_servers`](Self::wait_for_servers), and no longer than `max_hold`.
+    ///
+    /// The key is prolonged in the background, just after the lock is acquired. A release or a
+    /// shutdown makes sure of that, and then leaves the key to expire. A server that loses its data
+    /// forgets the key.
     ///
     /// # Examples
     ///
@@ -147,8 +150,9 @@ impl LockRequest {
     /// locks are paused after a restart or a failover. It still does not wait for a holder.
     ///
     /// Defaults to zero, because a caller that cannot wait for a holder usually cannot wait at all.
-    /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. The
-    /// other ways to acquire a lock wait for the servers anyway.
+    /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. Keep
+    /// `limit` below [`min_hold`](Self::min_hold), or a replica that reconnects late repeats the
+    /// job. The other ways to acquire a lock wait for the servers anyway.
     pub fn wait_for_servers(self, limit: Duration) -> Self {
         self.set(|options| options.server_wait = limit)
     }

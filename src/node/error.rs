@@ -73,7 +73,7 @@ pub(super) fn in_handshake(error: &RedisError) -> NodeError {
         NodeError::Garbled => not_redis(),
         NodeError::Broken => NodeError::Down(
             "the server closed the new connection: it may be at maxclients, expect TLS, or be a proxy \
-             without INFO, such as twemproxy".to_owned(),
+             whose server is down or that lacks INFO (twemproxy)".to_owned(),
         ),
         other => other,
     }

@@ -372,9 +372,9 @@ fn refuses(node: &str, code: &str, limits: &Limits, now: Time) {
     let Some(suppressed) = limits.refused.pass(now) else {
         return;
     };
-    let help = "the server is connected but grants no locks: free some memory (OOM), make the disk writable (MISCONF), \
-                restore its replicas (NOREPLICAS), end the running script (BUSY), or grant access to the keys \
-                (NOPERM)";
+    let help = "the server is connected but grants no locks: wait for the failover (READONLY), free some memory (OOM), \
+                make the disk writable (MISCONF), restore its replicas (NOREPLICAS), end the running script (BUSY), or \
+                grant access to the keys (NOPERM)";
     warn!(target: TARGET, node, code, suppressed, help, "node refuses commands");
 }
 
@@ -429,8 +429,8 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
 /// this client does not check in.
 pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objection: Option<&str>) {
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
-    let help = "nothing to do: locks resume when all clients have checked in with the new primary, usually within \
-                a second, and at the latest after resumes_in_ms";
+    let help = "nothing to do: locks resume after resumes_in_ms, or within about a second if `recovery` awaits clients \
+                and all of them reach the new primary";
     warn!(target: TARGET, node, resumes_in_ms = millis(left), %recovery, objection = objection.unwrap_or("none"), help, "failover");
 }
 

@@ -59,6 +59,7 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
     drop(guard);
     assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
     assert_invalid(redlock.lock("r", TTL).min_hold(secs(u64::MAX)).await, "min_hold");
+    assert_invalid(redlock.lock("r", TTL).min_hold(secs(2)).max_hold(secs(1)).await, "max_hold");
 }
 
 #[tokio::test(start_paused = true)]

@@ -31,7 +31,8 @@ impl Request {
             (Phase::Held(lease), End::Lost(why)) => {
                 let fault = |node: NodeIndex| {
                     let denial = self.votes[node].is_denied().then_some(NodeError::NoLease);
-                    Some((node, self.failure(node, cx).cloned().or(denial)?))
+                    let pause = cx.nodes.link(node).ok().and_then(|_| cx.nodes.grace(node, now));
+                    Some((node, self.failure(node, cx).cloned().or(denial).or(pause)?))
                 };
                 // This includes the votes that have run out.
                 let ended = self.valid_until(Time::ORIGIN).filter(|_| why == LeaseLost::Expired);

@@ -75,7 +75,7 @@ async fn connect_says_why_a_service_cannot_be_used_and_what_to_do() {
         (Service::ScriptsMayNotCall("TIME"), "does not let scripts call `time`"),
         (Service::ScriptsMayNotCall("ZRANK"), "does not let scripts call `zrank`"),
         (Service::AtMaxClients, "too many clients (raise maxclients)"),
-        (Service::Twemproxy, "such as twemproxy"),
+        (Service::Twemproxy, "lacks INFO (twemproxy)"),
     ] {
         let error = imitate(service).await.1.connect().await.unwrap_err().to_string();
         assert!(error.contains(says), "{service:?}: {error}");

@@ -130,7 +130,7 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
     } else if server.terms.is_some() && server.replicas.is_empty() && server.tag.is_empty() {
         let problem = "the server is in a replicated group, but has no replica";
         let advice =
-            "Attach a replica. A server that should stand alone needs a restart without its data.";
+            "Attach a replica. Until then, locks work, but nothing can take over from this server.";
         report.warning("replication", problem, advice);
     }
     if server.terms.is_some() && server.hides_links {
