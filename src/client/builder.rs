@@ -272,7 +272,8 @@ impl Builder {
     ///
     /// Defaults to false, because a new deployment looks like that and should be usable at once. A
     /// power failure that loses all leases looks the same: if that is the greater risk for you, set
-    /// this to true.
+    /// this to true. A server without replicas may then be a restarted primary, so the client opens
+    /// a connection every 2 to 5 s to confirm that the address still leads there.
     pub fn cold_start_grace(mut self, cold: bool) -> Self {
         self.settings.timing.cold_start_grace = cold;
         self

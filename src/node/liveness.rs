@@ -93,7 +93,7 @@ pub(super) struct Liveness {
     pub(super) doubts: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
-    /// Set if the server is the primary of a group.
+    /// Set if the server is the primary of a group, or with `cold_start_grace` may be one.
     pub(super) lease: OnceLock<PrimaryLease>,
 }
 
@@ -189,6 +189,17 @@ impl PrimaryLease {
                 failure: None,
             }),
         }
+    }
+
+    /// Like [`new`](Self::new), for a server that seems to be alone. It needs no refreshes.
+    pub(super) fn without_term(clock: Clock, asked: Time) -> Self {
+        let lease = Self::new(clock, asked);
+        lease.refresh(Time::NEVER);
+        lease
+    }
+
+    pub(super) fn has_term(&self) -> bool {
+        self.state.borrow().refreshed != Time::NEVER
     }
 
     /// Notes that a call is being made, so that the lease is kept fresh.

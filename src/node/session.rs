@@ -165,7 +165,7 @@ impl Session {
     }
 
     fn is_checked(&self) -> bool {
-        self.found.run_id.is_some() && self.liveness.lease.get().is_none()
+        self.found.run_id.is_some() && !self.liveness.lease.get().is_some_and(|it| it.has_term())
     }
 
     /// Runs a script, and checks the server in the same round trip.

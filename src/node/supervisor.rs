@@ -26,8 +26,7 @@ use super::{
     term::Member,
     timing::{
         ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD,
-        LONGEST_BACKOFF, LOOK_UP_AGE, OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER,
-        backoff,
+        LONGEST_BACKOFF, OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
     },
     transport::Endpoint,
     url::Target,
@@ -272,6 +271,11 @@ impl Supervisor {
             session.liveness.lease.get_or_init(|| PrimaryLease::new(clock, began));
         } else {
             *member = None;
+            // A primary that has restarted looks like a lone server until a replica is back, and may
+            // be replaced. Without `cold_start_grace`, a new client does not allow for restarts.
+            if self.context.settings.timing.cold_start_grace && !session.is_supplied() {
+                session.liveness.lease.get_or_init(|| PrimaryLease::without_term(clock, began));
+            }
         }
         session.found.incarnation.latest_start = self.roster.start_of(index, &session, clock.now());
         session.liveness.heard(clock.now());
@@ -326,7 +330,9 @@ impl Supervisor {
         let membership_ends = async {
             let Some((member, lease)) = member.as_mut().zip(session.liveness.lease.get()) else {
                 self.publish(Ok(session.clone()));
-                return pending().await;
+                let Some(lease) = session.liveness.lease.get() else { return pending().await };
+                primary.confirm(lease, &Notify::new(), &Notify::new()).await;
+                return SessionEnd::Moved;
             };
             let report = |member: &Member| {
                 log.term(member, clock.now());
@@ -383,13 +389,9 @@ impl Supervisor {
     /// Completes when a new connection reaches a different usable server. New clients use that
     /// server, so staying with the old one would give the node two votes (S1).
     async fn address_moves(&self, primary: &Primary<'_>) {
-        let timing = &self.context.settings.timing;
-        let least = timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
-        // A primary that has restarted looks like a lone server until a replica is back, and may be
-        // replaced. Without `cold_start_grace`, a new client does not allow for restarts anyway.
-        let is_wary = timing.cold_start_grace && primary.session.liveness.lease.get().is_none();
+        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
         loop {
-            sleep(if is_wary { LOOK_UP_AGE } else { least + Rng.up_to(least) }).await;
+            sleep(least + Rng.up_to(least)).await;
             if primary.is_current().await == Ok(false) {
                 return telemetry::moved(&self.name);
             }

@@ -443,7 +443,8 @@ fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_during_its_gra
     });
 }
 
-/// No replica returns to the primary, so the new client takes it for a lone server.
+/// No replica returns to the primary, so the new client takes it for a lone server. Its look-ups
+/// then fail, so it cannot see the address move.
 #[test]
 fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_after_its_grace() {
     assert_kept(Setup { replicas: 1, ..USUAL }, async |stage| {
@@ -454,6 +455,7 @@ fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_after_its_grac
         let latecomer = stage.contend(0, 0, TTL, 60_000);
         pass(3 * TTL).await;
         assert!(stage.is_held());
+        stage.sim.with(|world| blind(world, 0, 30_000));
         for host in &mut stage.network().state().hosts {
             host.names.insert(ENDPOINT.to_owned(), [1].into());
         }
