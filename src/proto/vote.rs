@@ -359,3 +359,33 @@ impl Vote {
         };
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The command may still be on its way over the old connection.
+    #[test]
+    fn s4_after_a_broken_connection_the_next_command_waits_for_the_deadline_of_the_last() {
+        let (at, second) = (Time::ORIGIN, Duration::from_secs(1));
+        let sent = Sent {
+            op: Op::Enqueue,
+            at,
+            ttl: second,
+            place: second,
+            expiry: 0,
+            round: 1,
+            epoch: 1,
+            grace_end: at,
+            is_to_successor: false,
+            renews: true,
+            ends: at.plus(second),
+            expires_before: at,
+        };
+        let mut vote = Vote::default();
+        vote.send(sent, at.plus(2 * second));
+        assert_eq!(vote.free_from(), None);
+        vote.on_error(NodeError::Broken);
+        assert_eq!(vote.free_from(), Some(sent.ends));
+    }
+}
