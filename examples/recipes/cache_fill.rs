@@ -27,8 +27,7 @@ async fn cached(redlock: &FifoRedlock, cache: &Cache, key: &str) -> Result<Strin
 /// These two stand in for your cache and your work.
 type Cache = Mutex<HashMap<String, String>>;
 async fn compute(key: &str) -> String {
-    println!("computing {key}");
-    format!("{key} at {:?}", std::time::Instant::now())
+    format!("{key} as of {:?}", std::time::UNIX_EPOCH.elapsed())
 }
 
 /// Ten callers miss the same entry, and all get the first one's value.
