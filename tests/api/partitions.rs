@@ -26,17 +26,6 @@ async fn a_partition_is_opened_when_it_is_first_used() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s5_a_partition_that_is_opened_after_a_restart_waits_for_the_grace() {
-    let cluster = MemoryCluster::new(NODES);
-    let client = connect(&cluster).await;
-    cluster.nodes().for_each(|node| node.restart());
-    for name in NAMES {
-        let error = client.try_lock(name, TTL).await.unwrap_err();
-        assert!(error.to_string().contains("started recently"), "{error}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn s2_one_token_serves_names_in_different_partitions() {
     let cluster = MemoryCluster::new(NODES);
     let (client, other) = (connect(&cluster).await, connect(&cluster).await);

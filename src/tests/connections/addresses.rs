@@ -108,6 +108,17 @@ async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_t
 }
 
 #[tokio::test(start_paused = true)]
+async fn s5_a_partition_that_is_opened_after_a_restart_waits_for_the_grace() {
+    let cluster = servers(1).await;
+    let client = builder(&cluster, 0, &["memory-0"]).partitions(3).connect().await.unwrap();
+    cluster.node(0).restart();
+    for name in ["export", "report", "invoice"] {
+        let refused = client.try_lock(name, TTL).await.unwrap_err();
+        assert!(refused.to_string().contains("started recently"), "{refused}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_resolver_is_named_and_waited_for() {
     let cluster = servers(1).await;
     cluster.network.state().hosts[0].dns_delay = secs(5);
