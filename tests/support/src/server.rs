@@ -133,7 +133,11 @@ impl Server {
     }
 
     pub fn try_command(&self, words: &[&str]) -> redis::RedisResult<Value> {
-        let mut connection = redis::Client::open(self.socket_url())?.get_connection()?;
+        // `CLIENT SETINFO` would show up in the server's counts of commands.
+        let info = redis::IntoConnectionInfo::into_connection_info(self.socket_url())?;
+        let quiet = info.redis_settings().clone().set_skip_set_lib_name();
+        let mut connection =
+            redis::Client::open(info.set_redis_settings(quiet))?.get_connection()?;
         redis::Cmd::new().arg(words).query(&mut connection)
     }
 
