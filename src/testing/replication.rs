@@ -20,8 +20,9 @@ pub(crate) struct ReplicationState {
     pub(crate) primary: Option<ServerId>,
     /// How long a write takes to reach this replica.
     pub(crate) lag: Duration,
-    /// The replicas that this server lists, each with the offset that it has acknowledged.
-    pub(crate) replicas: BTreeMap<ServerId, u64>,
+    /// The replicas that this server lists, each with the offset and the time of its last
+    /// acknowledgement.
+    pub(crate) replicas: BTreeMap<ServerId, (u64, Duration)>,
     /// How often a replica has attached.
     pub(super) syncs: u64,
     pub(super) id: u128,
@@ -59,13 +60,15 @@ impl ReplicationState {
     }
 
     /// The reply to `INFO replication`.
-    pub(super) fn info(&self) -> String {
+    pub(super) fn info(&self, now: Duration) -> String {
         let Self { id, offset, .. } = self;
         let role = if self.primary.is_some() { "slave" } else { "master" };
         let mut info = format!("role:{role}\r\nconnected_slaves:{}\r\n", self.replicas.len());
-        for (index, (replica, offset)) in self.replicas.iter().enumerate() {
-            let ip = host_name(*replica);
-            info += &format!("slave{index}:ip={ip},port={PORT},state=online,offset={offset}\r\n");
+        for (index, (replica, (offset, heard))) in self.replicas.iter().enumerate() {
+            let (ip, lag) = (host_name(*replica), now.saturating_sub(*heard).as_secs());
+            info += &format!(
+                "slave{index}:ip={ip},port={PORT},state=online,offset={offset},lag={lag}\r\n"
+            );
         }
         let (former, backlog) = (self.former.unwrap_or_default().0, u8::from(self.has_backlog));
         info + &format!(
@@ -94,7 +97,7 @@ impl Fleet {
         (own.primary, own.id, own.offset) = (Some(primary), its.id, its.offset);
         own.has_backlog = true;
         own.replicas.clear();
-        its.replicas.insert(replica, its.offset);
+        its.replicas.insert(replica, (its.offset, self.clock.elapsed()));
         its.syncs += 1;
     }
 
@@ -123,7 +126,7 @@ impl Fleet {
             .for_each(|it| it.next_acknowledgement = Duration::ZERO);
         self.replicate();
         let own = &self.servers[primary].replication;
-        own.replicas.values().filter(|offset| **offset >= own.offset).count()
+        own.replicas.values().filter(|(offset, _)| *offset >= own.offset).count()
     }
 
     pub(super) fn detach(&mut self, replica: ServerId) {
@@ -170,7 +173,7 @@ impl Fleet {
                 own.next_acknowledgement = now + ACKNOWLEDGE;
                 let offset = own.offset;
                 let listed = &mut self.servers[primary].replication.replicas;
-                listed.entry(index).and_modify(|acknowledged| *acknowledged = offset);
+                listed.entry(index).and_modify(|acknowledged| *acknowledged = (offset, now));
             }
         }
     }

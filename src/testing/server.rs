@@ -60,7 +60,9 @@ pub(crate) struct Server {
     pub(crate) calls: u64,
     /// A command that scripts may not call, as on some managed services.
     pub(crate) denied_to_scripts: Option<&'static str>,
-    pub(super) run_id: u128,
+    /// The server whose host name the sentinels and the cluster announce for this one.
+    pub(crate) announced_as: ServerId,
+    pub(crate) run_id: u128,
     scripts: BTreeMap<String, Script>,
 }
 
@@ -126,6 +128,7 @@ impl Fleet {
             refuses_writes: false,
             calls: 0,
             denied_to_scripts: None,
+            announced_as: self.servers.len(),
             run_id: 0,
             scripts: BTreeMap::new(),
         });
@@ -170,6 +173,7 @@ impl Fleet {
             (ServerMode::Sentinel, ["SENTINEL", words @ ..]) => self.sentinel(index, words),
             (ServerMode::Sentinel, _) => Err("ERR unknown command".to_owned()),
             (ServerMode::Cluster, ["CLUSTER", "SLOTS"]) => Ok(self.cluster_slots(index)),
+            (ServerMode::Cluster, ["CLUSTER", "MYID"]) => Ok(member_id(index)),
             (_, ["TIME"]) => Ok(lua::time(server.micros(now))),
             (_, ["WAIT", _, _]) => Ok(count(self.prompt_replicas(index))),
             (_, ["SCRIPT", "LOAD", code]) => server.load(code),
@@ -241,15 +245,16 @@ impl Fleet {
         let server = &self.servers[index];
         let others = self.servers.iter().filter(|it| it.mode == ServerMode::Sentinel).count() - 1;
         match (words, server.view.first()) {
-            (["myid"], _) => Ok(bulk(format!("{index:040x}"))),
+            (["myid"], _) => Ok(member_id(index)),
             (["get-master-addr-by-name", SERVICE], Some(shard)) => {
-                Ok(Value::Array(vec![bulk(host_name(shard.primary)), bulk(PORT)]))
+                Ok(Value::Array(vec![self.announced(shard.primary), bulk(PORT)]))
             }
             (["get-master-addr-by-name", _], _) => Ok(Value::Nil),
             (["master", SERVICE], Some(shard)) => {
                 let fields = [
-                    [bulk("ip"), bulk(host_name(shard.primary))],
+                    [bulk("ip"), self.announced(shard.primary)],
                     [bulk("port"), bulk(PORT)],
+                    [bulk("runid"), bulk(format!("{:040x}", self.servers[shard.primary].run_id))],
                     [bulk("config-epoch"), bulk(shard.epoch)],
                     [bulk("num-other-sentinels"), bulk(others)],
                 ];
@@ -260,7 +265,7 @@ impl Fleet {
     }
 
     fn cluster_slots(&self, index: ServerId) -> Value {
-        let member = |server| Value::Array(vec![bulk(host_name(server)), count(PORT.into())]);
+        let member = |it| Value::Array(vec![self.announced(it), count(PORT.into()), member_id(it)]);
         let range = |Shard { slots, primary, .. }: &Shard| {
             let replicas = self.servers[*primary].replication.replicas.keys().copied();
             let head = [count(slots.start), count(slots.end - 1), member(*primary)];
@@ -268,6 +273,15 @@ impl Fleet {
         };
         Value::Array(self.servers[index].view.iter().map(range).collect())
     }
+
+    fn announced(&self, server: ServerId) -> Value {
+        bulk(host_name(self.servers[server].announced_as))
+    }
+}
+
+/// The id of a sentinel or of a cluster's member, which outlasts a restart.
+fn member_id(server: ServerId) -> Value {
+    bulk(format!("{server:040x}"))
 }
 
 impl Server {
@@ -281,7 +295,7 @@ impl Server {
                      uptime_in_seconds:{uptime}\r\n"
                 )
             }
-            "replication" => self.replication.info(),
+            "replication" => self.replication.info(now),
             "stats" => format!("sync_full:{}\r\nsync_partial_ok:0\r\n", self.replication.syncs),
             _ => String::new(),
         }
