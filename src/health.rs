@@ -122,6 +122,9 @@ pub enum Recovery {
     /// The new primary has no complete list of the clients. It may have restarted, or the old
     /// primary served for less than `restart_grace`.
     UnknownClients,
+    /// The clients reached the new primary too late to check in: by then, another server could have
+    /// granted locks.
+    LongOutage,
 }
 
 impl fmt::Display for Recovery {
@@ -133,6 +136,7 @@ impl fmt::Display for Recovery {
             }
             Self::Awaiting(names) => write!(f, "no check-in from {}", names.join(", ")),
             Self::NoClients => f.write_str("no client was connected, so the full pause applies"),
+            Self::LongOutage => f.write_str("the outage was too long, so the full pause applies"),
             Self::UnknownClients => f.write_str(
                 "the new primary has no complete list of the clients, so the full pause applies",
             ),

@@ -32,6 +32,8 @@ pub(crate) struct Settings {
     pub(crate) partitions: usize,
     pub(crate) key_prefix: String,
     pub(crate) max_hold: Option<Duration>,
+    /// Whether the client takes no locks, and so joins no term.
+    pub(crate) is_observer: bool,
     /// `None`: host name and process id.
     pub(crate) client_name: Option<String>,
     /// Overrides the user name and password in the URLs.
@@ -75,6 +77,7 @@ impl Default for Settings {
             partitions: 1,
             key_prefix: String::new(),
             max_hold: None,
+            is_observer: false,
             client_name: None,
             credentials: None,
             #[cfg(feature = "tls")]

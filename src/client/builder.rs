@@ -266,16 +266,21 @@ impl Builder {
         self
     }
 
-    /// Whether servers that all started together also wait for `restart_grace` before their votes
-    /// count. This concerns only the first servers that a client sees: after a restart that it has
+    /// Whether a new client waits until its servers have run for `restart_grace`. Nothing tells a
+    /// new server from one that has restarted and forgotten its locks. After a restart that it has
     /// witnessed, a client always waits.
     ///
-    /// Defaults to false, because a new deployment looks like that and should be usable at once. A
-    /// power failure that loses all leases looks the same: if that is the greater risk for you, set
-    /// this to true. A server without replicas may then be a restarted primary, so the client opens
-    /// a connection every 2 to 5 s to confirm that the address still leads there.
+    /// A server without replicas may also be a primary that has restarted and been replaced. For
+    /// the first ten minutes of its uptime, the client therefore opens a connection every few
+    /// seconds, to confirm that the address still leads there.
+    ///
+    /// Defaults to true, because a restart could otherwise give a lock two holders. It defaults to
+    /// false if every node is `localhost`, a loopback address, a socket or in memory, so that a
+    /// developer's server grants locks at once. Set it if that address is a proxy, or if other
+    /// machines use the server too. It also defaults to false for a service that hides its uptime,
+    /// where every new client would have to wait.
     pub fn cold_start_grace(mut self, cold: bool) -> Self {
-        self.settings.timing.cold_start_grace = cold;
+        self.settings.timing.cold_start_grace = Some(cold);
         self
     }
 
@@ -397,6 +402,15 @@ impl Builder {
         Ok(self.start())
     }
 
+    /// For the tool's commands that take no locks: the client joins no term, so it confirms no
+    /// primary for others, and no failover awaits it.
+    #[cfg(feature = "cli")]
+    #[doc(hidden)]
+    pub async fn observe(mut self) -> Result<crate::admin::Admin, BuildError> {
+        self.settings.is_observer = true;
+        Ok(self.connect().await?.admin())
+    }
+
     /// For `redlock-fifo doctor`: the name that a client would give its connections, and a probe of
     /// each node in each partition.
     #[cfg(feature = "cli")]
@@ -405,7 +419,7 @@ impl Builder {
         self.validate()?;
         let mut probes = Vec::new();
         for partition in 0..self.settings.partitions {
-            let Opened { context, .. } = Opened::new(&self.settings, partition, "doctor");
+            let Opened { context, .. } = Opened::new(&self.settings(), partition, "doctor");
             probes.extend(self.sources.iter().cloned().enumerate().map(|(index, source)| {
                 crate::node::probe::probe(source, Context { index, ..context.clone() })
             }));
@@ -415,7 +429,19 @@ impl Builder {
 
     fn label(&self) -> String {
         let names = self.sources.iter().enumerate().map(|(index, source)| source.name(index));
-        label(&self.settings, names.collect())
+        label(&self.settings(), names.collect())
+    }
+
+    /// The settings, with the defaults that depend on the nodes.
+    fn settings(&self) -> Settings {
+        let (mut settings, is_local) =
+            (self.settings.clone(), self.sources.iter().all(Target::is_local));
+        #[cfg(feature = "test-util")]
+        let is_local = is_local || self.memory.is_some();
+        if is_local {
+            settings.timing.cold_start_grace.get_or_insert(false);
+        }
+        settings
     }
 
     /// Makes `connect` fail.
@@ -455,7 +481,7 @@ impl Builder {
         let open = move |partition| {
             let mut known = first_table.known();
             let opened = self.open(partition, &Arc::new(roster.for_another_partition()));
-            known.update(opened.status(), first_table.clock.now(), &self.settings.timing);
+            known.update(opened.status(), first_table.clock.now(), &first_table.settings.timing);
             opened.start(known)
         };
         FifoRedlock { client: Arc::new(Client::new(first, open)) }
@@ -463,7 +489,7 @@ impl Builder {
 
     /// Begins to connect to the nodes of a partition.
     fn open(&self, partition: usize, roster: &Arc<Roster>) -> Opened {
-        let mut opened = Opened::new(&self.settings, partition, &self.label());
+        let mut opened = Opened::new(&self.settings(), partition, &self.label());
         #[cfg(feature = "test-util")]
         if let Some(transport) = self.transport() {
             opened.context.clock = transport.clock();

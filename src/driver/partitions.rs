@@ -56,6 +56,12 @@ impl Client {
         self.partition(partition_of(name, self.partitions.len()))
     }
 
+    /// The table of `name`, if its partition is open.
+    #[cfg(test)]
+    pub(crate) fn table_of(&self, name: &str) -> Option<&Table> {
+        Some(&self.partitions[partition_of(name, self.partitions.len())].get()?.table)
+    }
+
     /// Opens all partitions.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &Arc<Driver>> {
         (0..self.partitions.len()).map(|index| self.partition(index))
@@ -74,7 +80,7 @@ impl Client {
     }
 
     /// The tables of the partitions that are open.
-    fn tables(&self) -> impl Iterator<Item = &Table> {
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &Table> {
         self.partitions.iter().filter_map(OnceLock::get).map(|driver| &*driver.table)
     }
 

@@ -480,8 +480,11 @@ pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TermRecord {
     pub(crate) now: u64,
+    /// Empty if `inspect` describes a term that no client has begun yet.
     pub(crate) id: String,
+    pub(crate) cause: TermCause,
     pub(crate) begins: u64,
+    pub(crate) opens: u64,
     pub(crate) confirmed: u64,
     pub(crate) serial: u64,
     pub(crate) inherited: u64,
@@ -489,6 +492,16 @@ pub(crate) struct TermRecord {
     pub(crate) stamp: u64,
     pub(crate) steady_links: String,
     pub(crate) recovery: Recovery,
+}
+
+/// Why a term began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TermCause {
+    /// Nothing shows a predecessor.
+    Start,
+    Failover,
+    /// The server stayed a primary, but a replica may have been promoted unnoticed.
+    Doubt,
 }
 
 /// What a refresh has found of the client's entry.
@@ -509,11 +522,31 @@ pub(crate) fn record(reply: Value) -> Result<Option<TermRecord>, NodeError> {
         ("over", []) => Some(None),
         (
             "term",
-            [id, begins, confirmed, serial, inherited, entry, stamp, links, recovery, awaited],
+            [
+                id,
+                cause,
+                begins,
+                opens,
+                confirmed,
+                serial,
+                inherited,
+                entry,
+                stamp,
+                links,
+                recovery,
+                awaited,
+            ],
         ) => Some(Some(TermRecord {
             now,
             id: shown(id)?,
+            cause: match text(cause)? {
+                "start" => TermCause::Start,
+                "failover" => TermCause::Failover,
+                "doubt" => TermCause::Doubt,
+                _ => return None,
+            },
             begins: number(begins)?,
+            opens: number(opens)?,
             confirmed: number(confirmed)?,
             serial: number(serial)?,
             inherited: number(inherited)?,
@@ -533,6 +566,7 @@ pub(crate) fn record(reply: Value) -> Result<Option<TermRecord>, NodeError> {
                 ),
                 "empty" => Recovery::NoClients,
                 "unknown" => Recovery::UnknownClients,
+                "late" => Recovery::LongOutage,
                 _ => return None,
             },
         })),
@@ -552,13 +586,26 @@ pub(super) fn sentinel_field(reply: &Value, name: &str) -> Option<u64> {
     digits(field(reply, name)?)
 }
 
+/// The run id in a reply to `SENTINEL MASTER`, if that is about the server at `address`. The
+/// sentinel that leads a failover names the new primary before it updates these details.
+pub(super) fn sentinel_run_id<'a>(reply: &'a Value, address: (&str, u16)) -> Option<&'a str> {
+    let described = (field(reply, "ip")?, field(reply, "port")?.parse().ok()?);
+    field(reply, "runid").filter(|run_id| !run_id.is_empty() && described == address)
+}
+
 /// A text in a list of names and values.
 fn field<'a>(list: &'a Value, name: &str) -> Option<&'a str> {
     text(&array(list)?.chunks_exact(2).find(|field| text(&field[0]) == Some(name))?[1])
 }
 
-/// A member of a cluster: its host, its port, and the host name that it announces besides.
-pub(super) type ClusterMember<'a> = (&'a str, u16, Option<&'a str>);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ClusterMember<'a> {
+    pub(super) host: &'a str,
+    pub(super) port: u16,
+    pub(super) id: Option<&'a str>,
+    /// The host name that it announces besides `host`.
+    pub(super) name: Option<&'a str>,
+}
 
 /// The members of a cluster, and the primary that serves a certain hash slot.
 #[derive(Default)]
@@ -573,7 +620,8 @@ pub(super) fn shards(reply: &Value, slot: usize) -> Option<Shards<'_>> {
     fn member(value: &Value) -> Option<ClusterMember<'_>> {
         let [host, port, rest @ ..] = array(value)? else { return None };
         let name = rest.get(1).and_then(|details| field(details, "hostname"));
-        Some((text(host).unwrap_or_default(), number(port)?.try_into().ok()?, name))
+        let (host, port) = (text(host).unwrap_or_default(), number(port)?.try_into().ok()?);
+        Some(ClusterMember { host, port, id: rest.first().and_then(text), name })
     }
     let mut shards = Shards::default();
     for range in array(reply)? {
@@ -800,23 +848,32 @@ mod tests {
             read(Value::Array([values, vec![answer("id:web-1")]].concat()))
         };
         let record_of = |words| term(words).expect("a reply").expect("a record");
-        let awaiting = record_of("term t 12 8 2 1 admitted 7 l awaiting");
+        let awaiting = record_of("term t failover 12 42 8 2 1 admitted 7 l awaiting");
         assert_eq!((awaiting.begins, awaiting.entry), (12, MemberEntry::Admitted));
         assert_eq!(awaiting.recovery, Recovery::Awaiting(vec!["web-1".to_owned()]));
         assert_eq!(read(answer("over")), Ok(None));
         assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
         for words in [
             "over",
-            "term t 12 8 2 1 admitted 7 early",
-            "term t -1 8 2 1 admitted 7 l early",
-            "term t 12 8 2 1 welcome 7 l early",
-            "term t 12 8 2 1 admitted 7 l soon",
+            "term t failover 12 42 8 2 1 admitted 7 early",
+            "term t failover -1 42 8 2 1 admitted 7 l early",
+            "term t failover 12 42 8 2 1 welcome 7 l early",
+            "term t failover 12 42 8 2 1 admitted 7 l soon",
         ] {
             assert_eq!(term(words), Err(NodeError::Garbled), "{words}");
         }
         for reply in [answer("9"), Value::Nil] {
             assert_eq!(record(reply), Err(NodeError::Garbled));
         }
+    }
+
+    #[test]
+    fn a_sentinel_gives_a_run_id_only_for_the_server_that_it_describes() {
+        let details =
+            |run_id| Value::Array(["ip", "a", "port", "1", "runid", run_id].map(bulk).into());
+        assert_eq!(sentinel_run_id(&details("x"), ("a", 1)), Some("x"));
+        assert_eq!(sentinel_run_id(&details("x"), ("a", 2)), None);
+        assert_eq!(sentinel_run_id(&details(""), ("a", 1)), None);
     }
 
     #[test]
@@ -830,14 +887,15 @@ mod tests {
             range(20, 29, answer("a 1 id []")),
         ]);
         let of = |slot| shards(&reply, slot).expect("shards");
-        assert_eq!(of(0).primaries, BTreeSet::from([("", 2, None), ("a", 1, None)]));
-        let (a, own) = (Some(("a", 1, None)), Some(("", 2, None)));
+        let a = Some(ClusterMember { host: "a", port: 1, id: Some("id"), name: None });
+        let own = Some(ClusterMember { port: 2, ..ClusterMember::default() });
+        assert_eq!(of(0).primaries, [own, a].into_iter().flatten().collect());
         let named =
             Value::Array(vec![bulk("1.2.3.4"), Value::Int(1), bulk("id"), answer("hostname a")]);
         let reply_with_name = Value::Array(vec![range(0, 9, named)]);
         assert_eq!(
             shards(&reply_with_name, 0).expect("shards").owner,
-            Some(("1.2.3.4", 1, Some("a")))
+            Some(ClusterMember { host: "1.2.3.4", port: 1, id: Some("id"), name: Some("a") })
         );
         assert_eq!([0, 9, 10, 11, 29, 30].map(|slot| of(slot).owner), [a, a, own, None, a, None]);
         let garbled = [range(0, 9, answer("a 65536")), range(-1, 9, answer("a 1")), answer("0 9")];

@@ -22,7 +22,7 @@ use super::{
     codec::{self, ClusterMember, Shards},
     context::Context,
     error,
-    transport::{Connection, Endpoint},
+    transport::{Connection, Endpoint, KnownAs},
     url::{Address, Target},
 };
 use crate::{
@@ -59,14 +59,23 @@ pub(super) struct Discovery {
 type PendingConnection = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
 
 /// The primary according to one sentinel or one member of a cluster.
+#[derive(Clone)]
 struct View {
     primary: Address,
-    /// A sentinel's configuration epoch, which rises with each failover.
-    epoch: Option<u64>,
+    known_as: KnownAs,
     /// Identifies this voter.
     voter: String,
     /// How many voters exist, as far as this one knows.
     voters: usize,
+}
+
+impl View {
+    /// Whether this voter names the primary of `other`. It need not know the process.
+    fn supports(&self, other: &Self) -> bool {
+        let (own, its) = (&self.known_as, &other.known_as);
+        (self.primary.server(), own.epoch) == (other.primary.server(), its.epoch)
+            && (own.process.is_none() || own.process == its.process)
+    }
 }
 
 /// The hash slot that holds all keys of a node.
@@ -98,6 +107,10 @@ impl Discovery {
         self.slot.get().is_some() || self.has_sentinels()
     }
 
+    pub(super) fn name(&self) -> String {
+        self.target.name(self.context.index)
+    }
+
     pub(super) fn has_sentinels(&self) -> bool {
         matches!(self.target, Target::Sentinel { .. })
     }
@@ -116,7 +129,7 @@ impl Discovery {
 
     /// Where the node's server is now.
     pub(super) async fn find(&self) -> Result<Endpoint, NodeError> {
-        let address = match (&self.target, self.slot.get()) {
+        let view = match (&self.target, self.slot.get()) {
             (Target::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
             (Target::Sentinel { sentinels, service, login }, _) => {
                 let queries =
@@ -127,13 +140,13 @@ impl Discovery {
                 if primary.as_ref().is_err_and(NodeError::is_lasting) {
                     lock(&self.connections).clear();
                 }
-                return primary.map(|view| Endpoint::new(view.primary, None, view.epoch));
+                primary?
             }
             (target, Some(slot)) => self.owner(target.seeds(), slot).await?,
-            (Target::Address(address), None) => (**address).clone(),
+            (Target::Address(address), None) => return Ok(Endpoint::at((**address).clone())),
             (Target::Cluster(_), None) => return Err(error::no_cluster()),
         };
-        Ok(Endpoint::new(address, self.slot.get().map(|slot| slot.tag.clone()), None))
+        Ok(Endpoint::new(view.primary, self.slot.get().map(|slot| slot.tag.clone()), view.known_as))
     }
 
     /// Queries every sentinel, and returns the errors. A look-up stops at a majority, and so may
@@ -171,9 +184,10 @@ impl Discovery {
             let (host, port) = codec::host_and_port(&primary).ok_or_else(unknown)?;
             let details = details?;
             let number = |field| codec::sentinel_field(&details, field).ok_or(NodeError::Garbled);
+            let process = codec::sentinel_run_id(&details, (host, port)).map(str::to_owned);
             Ok(View {
                 primary: login.at(host, port).ok_or(NodeError::Garbled)?,
-                epoch: Some(number("config-epoch")?),
+                known_as: KnownAs { epoch: Some(number("config-epoch")?), process },
                 voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
                 voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
             })
@@ -182,9 +196,9 @@ impl Discovery {
     }
 
     /// The primary that serves `slot`.
-    async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<Address, NodeError> {
+    async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, NodeError> {
         let vote = async |shards: Vec<Address>| {
-            Ok(majority("shards", shards.iter().map(|shard| self.view(shard, slot))).await?.primary)
+            majority("shards", shards.iter().map(|shard| self.view(shard, slot))).await
         };
         let known = self.shards();
         if known.len() >= LEAST_SHARDS
@@ -210,12 +224,12 @@ impl Discovery {
 
     /// The primary that serves `slot`, according to the first of `members` that replies. Fails with
     /// [`NodeError::ConnectionRefused`] only if all members refuse the connection.
-    async fn first_view(&self, members: &[Address], slot: &HashSlot) -> Result<Address, NodeError> {
+    async fn first_view(&self, members: &[Address], slot: &HashSlot) -> Result<View, NodeError> {
         let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
         let mut failure = NodeError::ConnectionRefused;
         while let Some(view) = views.next().await {
             match view {
-                Ok(view) => return Ok(view.primary),
+                Ok(view) => return Ok(view),
                 Err(error) if error != NodeError::ConnectionRefused => failure = error,
                 Err(_) => {}
             }
@@ -234,13 +248,14 @@ impl Discovery {
             .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
         // A cluster may announce IP addresses, although its certificate has only host names.
         let own_name = self.target.seeds().iter().find_map(|seed| Some(seed.host_name()?.0));
-        let address = |(host, port, name): ClusterMember<'_>| {
+        let address = |ClusterMember { host, port, name, .. }: ClusterMember<'_>| {
             Some(member.at(host, port)?.certified_as(name.or(own_name)))
         };
         *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
         *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
         let primary = address(owner).ok_or(NodeError::Garbled)?;
-        Ok(View { primary, epoch: None, voter: member.server().to_owned(), voters: 0 })
+        let known_as = KnownAs { epoch: None, process: owner.id.map(str::to_owned) };
+        Ok(View { primary, known_as, voter: member.server().to_owned(), voters: 0 })
     }
 
     /// Sends `command` over a connection that is kept for the next look-up. `right` names the
@@ -268,7 +283,7 @@ impl Discovery {
         let mut connections = lock(&self.connections);
         connections.retain(|_, kept| kept.peek().is_none_or(Result::is_ok));
         let open = || {
-            let endpoint = Endpoint::new(address.clone(), None, None);
+            let endpoint = Endpoint::at(address.clone());
             let context = self.context.clone();
             let kept = async move { endpoint.open(&context).await }.boxed().shared();
             drop(spawn(kept.clone().map(drop)));
@@ -319,10 +334,11 @@ where
         match answer {
             Ok(view) => {
                 voters = voters.max(view.voters);
-                let choice = (view.primary.server().to_owned(), view.epoch);
-                named.insert(view.voter.clone(), choice.clone());
-                if named.values().filter(|it| **it == choice).count() >= Quorum::of(voters).size() {
-                    return Ok(view);
+                named.insert(view.voter.clone(), view);
+                let votes = |view: &View| named.values().filter(|it| it.supports(view)).count();
+                if let Some(view) = named.values().find(|it| votes(it) >= Quorum::of(voters).size())
+                {
+                    return Ok(view.clone());
                 }
             }
             Err(error) => failures.push(error),

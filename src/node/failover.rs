@@ -66,8 +66,11 @@ impl Primary<'_> {
     /// Looks the primary up, and returns whether it is still this server.
     pub(super) async fn is_current(&self) -> Result<bool, NodeError> {
         let endpoint = self.discovery.find().await?;
-        if self.discovery.is_group() {
-            return Ok(endpoint.identity() == self.session.endpoint.identity());
+        if endpoint.identity() != self.session.endpoint.identity() {
+            return Ok(false);
+        }
+        if let Some(is_same) = endpoint.is_process(self.session.found.process.as_deref()) {
+            return Ok(is_same);
         }
         let limit = endpoint.connect_timeout(self.context);
         let connection = endpoint.open(self.context).await?;

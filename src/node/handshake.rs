@@ -17,6 +17,7 @@ use crate::{
     proto::{
         id::digest,
         nodes::{Incarnation, NodeClock},
+        resource::term_keys,
     },
     runtime::Rng,
     settings::Settings,
@@ -27,14 +28,18 @@ use crate::{
 pub(super) struct ServerInfo {
     /// Identifies this incarnation of the server; `None` if the server reports no run id.
     pub(super) run_id: Option<String>,
+    /// The id by which the sentinels or the cluster know the server, if it reports one.
+    pub(super) process: Option<String>,
     pub(super) incarnation: Incarnation,
     pub(super) clock: NodeClock,
     /// The script for requests, which the handshake has loaded.
     pub(super) batch: Edition,
     /// The script for the term record, which is loaded at its first call.
     pub(super) term: Edition,
-    /// `None` if the server does not report its replication state.
+    /// `None` if the server hides its run id or its replication, so that no failover can be noticed.
     pub(super) replication: Option<Replication>,
+    /// Whether the server has a term record, and so has been in a replicated group.
+    pub(super) has_record: bool,
     /// The server's eviction settings; `None` if it evicts nothing or does not report them.
     pub(super) eviction: Option<Eviction>,
     /// Whether the client is subscribed to its channel.
@@ -56,19 +61,23 @@ pub(super) async fn handshake(
         info::command("memory"),
         cmd("TIME"),
         empty_write(connection, context),
+        cmd("EXISTS").arg(connection.key(&term_keys(&context.settings.key_prefix)[0])).clone(),
     ];
     let mut cmds: Vec<_> = first.into_iter().chain(Script::PRELOADED.map(Script::load)).collect();
     if !connection.is_supplied() {
         cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
     }
+    cmds.extend(connection.tag().map(|_| cmd("CLUSTER").arg("MYID").clone()));
     let sent = context.clock.now();
     let mut replies =
         connection.requests(cmds).await.map_err(|error| error::in_handshake(&error))?;
     let received = context.clock.now();
+    let member_id =
+        connection.tag().and_then(|_| Some(codec::text(&replies.pop()?.ok()?)?.to_owned()));
     // Only operators read the name, so the server may refuse it.
-    replies.truncate(5 + Script::PRELOADED.len());
-    let Ok([server, replication, memory, time, write, loads @ ..]) =
-        <[_; 5 + Script::PRELOADED.len()]>::try_from(replies)
+    replies.truncate(6 + Script::PRELOADED.len());
+    let Ok([server, replication, memory, time, write, record, loads @ ..]) =
+        <[_; 6 + Script::PRELOADED.len()]>::try_from(replies)
     else {
         return Err(error::not_redis());
     };
@@ -90,6 +99,7 @@ pub(super) async fn handshake(
         id: identity.run_id.as_deref().map_or(0, |run_id| digest(run_id) | 1),
         earliest_start: identity.earliest_start(sent, received, into),
         latest_start: identity.up_since(received, into),
+        has_uptime: identity.has_uptime(),
     };
     let [batch, term] = [Script::Batch, Script::Term].map(|it| Edition::of(it, incarnation.id));
     // The probe follows the subscription, which it must see (R4).
@@ -102,6 +112,8 @@ pub(super) async fn handshake(
     let (eviction, refusal) = (Eviction::of(memory), refusal(write));
     let Identity { run_id, replication, .. } = identity;
     Ok(ServerInfo {
+        process: if connection.tag().is_some() { member_id } else { run_id.clone() },
+        has_record: record == Ok(Value::Int(1)),
         run_id,
         incarnation,
         clock,
@@ -210,8 +222,10 @@ fn is_word(text: &str) -> bool {
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
     let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
-    let (grace, cold) =
-        (settings.timing.restart_grace.as_millis(), u8::from(settings.timing.cold_start_grace));
+    let (grace, cold) = (
+        settings.timing.restart_grace.as_millis(),
+        u8::from(settings.timing.cold_start_grace != Some(false)),
+    );
     let (lag, partitions) = (settings.address_lag.as_millis(), settings.partitions);
     format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}:{lag}:{partitions}")
 }
@@ -224,6 +238,6 @@ mod tests {
     #[test]
     fn the_label_is_the_same_in_every_version() {
         let label = label(&Settings::default(), vec!["foobar".to_owned()]);
-        assert_eq!(label, "redlock-fifo:cbf29ce4:85944171:30000:0:5000:1");
+        assert_eq!(label, "redlock-fifo:cbf29ce4:85944171:30000:1:5000:1");
     }
 }

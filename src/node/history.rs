@@ -94,8 +94,7 @@ impl Roster {
         let (incarnation, run_id) = (session.found.incarnation, &session.found.run_id);
         self.with_history(index, session, |history| {
             let Some(former) = &history.former else { return incarnation.latest_start };
-            let is_same = former.run_id == *run_id && (run_id.is_some() || !former.moved);
-            if is_same {
+            if former.run_id == *run_id && !former.moved {
                 incarnation.latest_start.max(former.up_since)
             } else if former.was_beside(incarnation.earliest_start) {
                 now
@@ -120,7 +119,8 @@ impl Roster {
         self.with_history(index, session, |history| history.former = Some(former));
     }
 
-    /// Whether the server of a session has replicas, or an earlier server of the node had some.
+    /// Whether the server of a session has replicas, or this or an earlier server of the node had
+    /// some.
     pub(super) fn is_replicated(&self, index: NodeIndex, session: &Session) -> bool {
         let has_replicas =
             session.found.replication.as_ref().is_some_and(|it| session.is_replicated(it));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::{Cmd, RedisResult, Value, cmd};
 
-use super::error;
+use super::{error, timing::SILENT_REPLICA};
 use crate::{error::NodeError, proto::time::Time};
 
 /// The command that requests one section of `INFO`.
@@ -37,12 +37,18 @@ pub(crate) struct Replica {
     pub(crate) port: u16,
     /// How much of the stream it has acknowledged.
     pub(crate) offset: u64,
+    /// Whether it is online, and has acknowledged anything lately.
+    pub(crate) is_heard: bool,
 }
 
 impl Replication {
     /// Whether the server has a replica, or has been one.
     pub(crate) fn has_peers(&self) -> bool {
         self.former_id.is_some() || !self.replicas.is_empty()
+    }
+
+    pub(super) fn heard_replicas(&self) -> usize {
+        self.replicas.iter().filter(|replica| replica.is_heard).count()
     }
 
     /// Whether every attached replica has acknowledged the stream up to `offset`.
@@ -107,8 +113,12 @@ impl Identity {
                 field(&info_text(&replication)?, "role"),
                 Some("slave" | "replica")
             ),
-            replication: self::replication(&replication),
+            replication: server("run_id").and(self::replication(&replication)),
         })
+    }
+
+    pub(super) fn has_uptime(&self) -> bool {
+        self.uptime != Uptime::Unsaid
     }
 
     /// The latest time at which the server can have started. The uptime counts whole wall-clock
@@ -152,7 +162,14 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
         // promoted.
         let port = field("port=")?.parse().ok().filter(|port| *port != 0)?;
         let host = field("ip=")?.to_owned();
-        Some(Replica { host, port, offset: offset.and_then(|it| it.parse().ok()).unwrap_or(0) })
+        let lag = Duration::from_secs(field("lag=").and_then(|it| it.parse().ok()).unwrap_or(0));
+        let is_heard = offset.is_some() && lag < SILENT_REPLICA;
+        Some(Replica {
+            host,
+            port,
+            offset: offset.and_then(|it| it.parse().ok()).unwrap_or(0),
+            is_heard,
+        })
     };
     let former_id = field(&info, "master_replid2")?;
     Some(Replication {
@@ -348,10 +365,19 @@ mod tests {
             "{LONE}slave0:ip=10.0.0.1,port=6380,state=online,offset=56,lag=0\r\n\
              slave1:ip=::1,port=6381,state=wait_bgsave,offset=56,lag=0\r\n\
              slave2:ip=10.0.0.9,port=0,state=wait_bgsave,offset=0,lag=0\r\n\
-             slave12:ip=db.example,port=6382,state=online,offset=70,lag=1,type=replica\r\n"
+             slave12:ip=db.example,port=6382,state=online,offset=70,lag=3,type=replica\r\n"
         );
-        let expected = [("10.0.0.1", 6380, 56), ("::1", 6381, 0), ("db.example", 6382, 70)]
-            .map(|(host, port, offset)| Replica { host: host.to_owned(), port, offset });
+        let expected = [
+            ("10.0.0.1", 6380, 56, true),
+            ("::1", 6381, 0, false),
+            ("db.example", 6382, 70, false),
+        ]
+        .map(|(host, port, offset, is_heard)| Replica {
+            host: host.to_owned(),
+            port,
+            offset,
+            is_heard,
+        });
         assert_eq!(replication_of(&info).expect("all fields").replicas, expected);
     }
 

@@ -93,7 +93,7 @@ pub(super) struct Liveness {
     pub(super) doubts: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
-    /// Set if the server is the primary of a group, or with `cold_start_grace` may be one.
+    /// Set if the server is the primary of a group, or may be one that has restarted.
     pub(super) lease: OnceLock<PrimaryLease>,
 }
 
@@ -212,6 +212,10 @@ impl PrimaryLease {
     /// Whether a message that has arrived at `received` counts.
     pub(super) fn covers(&self, received: Time) -> bool {
         received < self.state.borrow().as_of().plus(PRIMARY_LEASE)
+    }
+
+    pub(super) fn covers_now(&self) -> bool {
+        self.covers(self.clock.now())
     }
 
     /// Waits until a message that has arrived at `received` counts. A later confirmation covers it

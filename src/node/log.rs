@@ -2,7 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{liveness::SessionEnd, session::Session, term::Member, timing::CONNECT};
+use super::{
+    liveness::SessionEnd,
+    session::Session,
+    term::{Member, Objection},
+    timing::CONNECT,
+};
 use crate::{
     error::NodeError,
     proto::time::Time,
@@ -67,6 +72,9 @@ impl NodeLog {
     }
 
     pub(super) fn lost(&mut self, end: SessionEnd, short_lived: u32, now: Time) {
+        if end == SessionEnd::Moved {
+            telemetry::moved(&self.name);
+        }
         (self.down_since, self.causes) = (Some(now), vec![end.into()]);
         let is_news = is_news(short_lived) && end != SessionEnd::Replicated;
         telemetry::node_lost(&self.name, end.text(), short_lived, is_news);
@@ -95,7 +103,7 @@ impl NodeLog {
         let left = takeover.opens.since(now);
         // A failover that was over before this client first connected is no news.
         if previous != self.term && (previous.is_some() || !left.is_zero()) {
-            telemetry::failover(&self.name, left, recovery, member.objection);
+            telemetry::failover(&self.name, left, recovery, member.objection.map(Objection::text));
             self.is_paused = true;
         }
         if left.is_zero() && std::mem::take(&mut self.is_paused) {

@@ -5,15 +5,16 @@
 
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
 use tokio::time::timeout;
 
 use super::{
-    codec::{self, Invocation},
     context::Context,
     discovery::Discovery,
-    error, handshake,
+    error,
+    failover::Primary,
+    handshake,
     info::{self, Replica},
     session::Session,
     timing::PRIMARY_LEASE,
@@ -56,7 +57,7 @@ pub struct ProbedServer {
     pub is_polled: bool,
     /// Why the server refuses writes, if it does.
     pub refusal: Option<NodeError>,
-    /// Whether the server hides its replication ids from the client.
+    /// Whether the server hides its run id or its replication ids from the client.
     pub hides_replication: bool,
     /// The address of each replica, and a connection if it can be reached.
     pub replicas: Vec<(String, Option<MultiplexedConnection>)>,
@@ -71,6 +72,8 @@ pub struct ProbedServer {
     pub hides_links: bool,
     /// How many shards the server's cluster has; zero outside a cluster.
     pub shards: usize,
+    /// Whether sentinels or a cluster name the primary, rather than a plain address.
+    pub is_group: bool,
     /// Whether `address_lag` applies to the node.
     pub has_lag: bool,
 }
@@ -96,15 +99,16 @@ pub(crate) async fn probe(target: Target, context: Context) -> Probe {
 async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, NodeError> {
     let mut endpoint = discovery.find().await?;
     endpoint.resolve(context).await?;
-    let Session { found, connection, .. } = Session::open(&endpoint, 0, context).await?;
-    let inspect = Invocation::term(&context.settings.key_prefix, "inspect");
-    let reads = join(connection.invoke(&inspect), async {
-        connection.request(&info::command("stats")).await
-    });
-    let (record, stats) =
-        timeout(endpoint.connect_timeout(context), reads).await.map_err(|_| NodeError::TimedOut)?;
-    let record = record.ok().and_then(|reply| codec::record(reply).ok()?);
-    let links = found.replication.as_ref().and_then(|it| info::links(it, stats.as_ref().ok()?));
+    let session = Session::open(&endpoint, 0, context).await?;
+    let has_terms = (session.found.replication.as_ref())
+        .is_some_and(|it| session.is_replicated(it) || discovery.is_group());
+    let primary = Primary { discovery, context, session: &session };
+    let term =
+        primary.inspect(session.found.incarnation.latest_start).await.ok().filter(|_| has_terms);
+    let Session { found, connection, .. } = session;
+    let stats = info::command("stats");
+    let stats = timeout(endpoint.connect_timeout(context), connection.request(&stats)).await;
+    let links = found.replication.as_ref().and_then(|it| info::links(it, &stats.ok()?.ok()?));
     let (Connection::Own { own, tag, .. }, Some(address)) = (connection, endpoint.address()) else {
         return Err(error::unsupported("a supplied connection cannot be examined"));
     };
@@ -122,10 +126,6 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
     }
     let replicas = found.replication.iter().flat_map(|replication| &replication.replicas);
     let replicas = join_all(replicas.map(|replica| reach(&endpoint, replica, context))).await;
-    let has_terms = found
-        .replication
-        .as_ref()
-        .is_some_and(|it| it.has_peers() || it.has_backlog || discovery.is_group());
     Ok(ProbedServer {
         connection: own,
         address: address.server().to_owned(),
@@ -137,9 +137,10 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         replicas,
         terms: has_terms.then(|| (term_keys(&context.settings.key_prefix), PRIMARY_LEASE)),
         shared_counter: shared_counter(&context.settings.key_prefix),
-        recovery: record.filter(|it| it.begins > 0).map(|it| it.recovery),
+        recovery: term.and_then(|(is_begun, _, recovery)| recovery.filter(|_| is_begun)),
         hides_links: links.is_none(),
         shards: discovery.shards().len(),
+        is_group: discovery.is_group(),
         has_lag: !discovery.has_sentinels(),
     })
 }
@@ -151,7 +152,7 @@ async fn reach(
 ) -> (String, Option<MultiplexedConnection>) {
     let open = async {
         let address = primary.address()?.at(&replica.host, replica.port)?;
-        match Endpoint::new(address, None, None).open(context).await.ok()? {
+        match Endpoint::at(address).open(context).await.ok()? {
             Connection::Own { own, .. } => Some(own),
             Connection::Supplied { .. } => None,
         }

@@ -105,10 +105,11 @@ impl Session {
     }
 
     /// Whether the server may have a successor, or be one. A replica leaves a replication backlog,
-    /// but so does a backup. A backlog alone is therefore no reason to refuse a supplied
-    /// connection.
+    /// and a term record outlasts a restart. A backup leaves both as well, so they are no reason to
+    /// refuse a supplied connection.
     pub(super) fn is_replicated(&self, replication: &Replication) -> bool {
-        replication.has_peers() || replication.has_backlog && !self.is_supplied()
+        replication.has_peers()
+            || (replication.has_backlog || self.found.has_record) && !self.is_supplied()
     }
 
     /// The connection as the protocol sees it.
@@ -297,9 +298,7 @@ fn on_push(context: Context, epoch: u64, liveness: Arc<Liveness>) -> OnPush {
             PushKind::Disconnection => liveness.lose(SessionEnd::Broken),
             // A push from a primary that may have been replaced is dropped. The next poll finds its
             // vote.
-            PushKind::Message
-                if liveness.lease.get().is_none_or(|it| it.covers(context.clock.now())) =>
-            {
+            PushKind::Message if liveness.lease.get().is_none_or(|it| it.covers_now()) => {
                 if let Some(push) = message(&context.channel, &push).and_then(codec::push) {
                     context.inbox.push((context.index, epoch, push));
                 }

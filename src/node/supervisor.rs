@@ -26,7 +26,8 @@ use super::{
     term::Member,
     timing::{
         ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD,
-        LONGEST_BACKOFF, OUTAGE_BACKOFF, SLOW_ADMISSION, STEADY_AFTER, USEFUL_AFTER, backoff,
+        LONGEST_BACKOFF, OUTAGE_BACKOFF, PRIMARY_LEASE, REFRESH, SLOW_ADMISSION, STEADY_AFTER,
+        USEFUL_AFTER, YOUNG, backoff,
     },
     transport::Endpoint,
     url::Target,
@@ -39,7 +40,6 @@ use crate::{
         time::Time,
     },
     runtime::{Owned, Rng, spawn},
-    telemetry,
 };
 
 /// A call in flight, which yields one reply for each command. A dropped call sends nothing more,
@@ -63,8 +63,9 @@ struct NodeState {
     /// See [`Status`].
     attempt: Option<Time>,
     resumes: Option<Time>,
+    takeover: Option<Takeover>,
     /// Set if the session's term began with a failover.
-    failover: Option<(Takeover, Recovery)>,
+    recovery: Option<Recovery>,
 }
 
 impl Node {
@@ -120,7 +121,15 @@ impl Node {
 
     /// What has become of the last failover of a connected node.
     pub(crate) fn recovery(&self) -> Option<Recovery> {
-        self.state.borrow().failover.clone().map(|(_, recovery)| recovery)
+        self.state.borrow().recovery.clone()
+    }
+
+    /// The run id of the server whose replies would count now, and the prefix of its keys.
+    #[cfg(test)]
+    pub(crate) fn trusted(&self) -> Option<(String, String)> {
+        let session = self.state.borrow().live().ok()?.clone();
+        let is_covered = session.liveness.lease.get().is_none_or(|it| it.covers_now());
+        Some((session.found.run_id.clone().filter(|_| is_covered)?, session.connection.key("")))
     }
 
     /// Closes the connection, as a network could.
@@ -151,7 +160,7 @@ impl Node {
 
 impl NodeState {
     fn connecting(cause: NodeError) -> Self {
-        Self { session: Err(cause), attempt: None, resumes: None, failover: None }
+        Self { session: Err(cause), attempt: None, resumes: None, takeover: None, recovery: None }
     }
 
     /// The session, unless it has just ended.
@@ -162,7 +171,7 @@ impl NodeState {
 
     fn status(&self) -> Status {
         Status {
-            link: self.live().map(|session| session.link(self.failover.as_ref().map(|it| it.0))),
+            link: self.live().map(|session| session.link(self.takeover)),
             attempt: self.attempt,
             resumes: self.resumes,
         }
@@ -249,7 +258,8 @@ impl Supervisor {
 
     /// Finds the server, opens a session, and joins the server's term if it has one.
     async fn connect(&self, member: &mut Option<Member>) -> Result<Session, NodeError> {
-        let (&Context { index, clock, .. }, began) = (&self.context, self.context.clock.now());
+        let (&Context { index, clock, ref settings, .. }, began) =
+            (&self.context, self.context.clock.now());
         let mut endpoint = self.discovery.find().await?;
         self.resolve(&mut endpoint).await?;
         let opened = Session::open(&endpoint, self.epoch + 1, &self.context).await;
@@ -265,19 +275,25 @@ impl Supervisor {
                 "the server is the same as node {other}, at a different address"
             ))
         })?;
-        if self.join_term(&session, member).await? {
+        if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
+            let cause = "its address leads to another process than the sentinels or shards know";
+            return Err(NodeError::Down(cause.to_owned()));
+        }
+        let start = self.roster.start_of(index, &session, clock.now());
+        if self.has_terms(&session)? {
             // Another server of the group may be older, so this is never a new deployment (R5).
             session.found.incarnation.earliest_start = Time::ORIGIN;
-            session.liveness.lease.get_or_init(|| PrimaryLease::new(clock, began));
+            if !settings.is_observer {
+                Member::join(member, &self.primary(&session), start).await?;
+                session.liveness.lease.get_or_init(|| PrimaryLease::new(clock, began));
+            }
         } else {
             *member = None;
-            // A primary that has restarted looks like a lone server until a replica is back, and may
-            // be replaced. Without `cold_start_grace`, a new client does not allow for restarts.
-            if self.context.settings.timing.cold_start_grace && !session.is_supplied() {
-                session.liveness.lease.get_or_init(|| PrimaryLease::without_term(clock, began));
-            }
         }
-        session.found.incarnation.latest_start = self.roster.start_of(index, &session, clock.now());
+        session.found.incarnation.latest_start = start;
+        if clock.now() < self.watches_until(&session) {
+            session.liveness.lease.get_or_init(|| PrimaryLease::without_term(clock, began));
+        }
         session.liveness.heard(clock.now());
         Ok(session)
     }
@@ -294,25 +310,64 @@ impl Supervisor {
         lookup.await
     }
 
-    /// Joins the server's term if it is the primary of a group, and returns whether it is.
-    async fn join_term(
-        &self,
-        session: &Session,
-        member: &mut Option<Member>,
-    ) -> Result<bool, NodeError> {
+    /// Whether the server is the primary of a group.
+    fn has_terms(&self, session: &Session) -> Result<bool, NodeError> {
         let is_group =
             self.roster.is_replicated(self.context.index, session) || self.discovery.is_group();
-        let replication = session.found.replication.as_ref().filter(|_| is_group);
-        let Some((run_id, replication)) = session.found.run_id.as_deref().zip(replication) else {
-            return Ok(false);
-        };
-        if session.is_supplied() {
+        if is_group && session.is_supplied() {
             return Err(error::unsupported(
                 "the server has replicas, and a supplied connection cannot follow a failover safely (pass its URL instead)",
             ));
         }
-        Member::join(member, &self.primary(session), run_id, replication).await?;
-        Ok(true)
+        Ok(is_group && session.found.replication.is_some())
+    }
+
+    /// Until when a client that is no member needs look-ups. A primary that has restarted looks
+    /// like a lone server until a replica is back, and may be replaced.
+    fn watches_until(&self, session: &Session) -> Time {
+        let (timing, incarnation) = (&self.context.settings.timing, session.found.incarnation);
+        let is_cautious = incarnation.may_have_restarted(timing) && !timing.restart_grace.is_zero();
+        match session.found.run_id.is_some() && !session.is_supplied() {
+            true if self.context.settings.is_observer => Time::NEVER,
+            true if is_cautious => incarnation.latest_start.plus(YOUNG),
+            _ => Time::ORIGIN,
+        }
+    }
+
+    /// Looks the server up until [`watches_until`](Self::watches_until). Returns if a look-up leads
+    /// to another server.
+    async fn watch(&self, primary: &Primary<'_>) {
+        if let Some(lease) = primary.session.liveness.lease.get() {
+            let (is_due, is_done, until) =
+                (Notify::new(), Notify::new(), self.watches_until(primary.session));
+            tokio::select! {
+                biased;
+                () = primary.confirm(lease, &is_due, &is_done) => return,
+                // The address may have moved while look-ups failed, so only a look-up ends the watch.
+                () = lease.wait_for(until.plus(PRIMARY_LEASE)) => lease.confirm(Time::NEVER),
+            }
+        }
+        pending().await
+    }
+
+    /// Offers a session in which the client joins no term. An observer reports the term's pause.
+    async fn offer(&self, session: &Arc<Session>) -> SessionEnd {
+        if !self.context.settings.is_observer || self.has_terms(session) != Ok(true) {
+            self.publish(Ok(session.clone()));
+            return pending().await;
+        }
+        loop {
+            match self.primary(session).inspect(session.found.incarnation.latest_start).await {
+                Ok((true, takeover, recovery)) => {
+                    self.publish_state(Ok(session.clone()), None, takeover, recovery)
+                }
+                // No pause runs until a client begins the term.
+                Ok(_) => self.publish(Ok(session.clone())),
+                Err(error) if error.is_deposed() => return SessionEnd::Deposed,
+                Err(error) => self.publish(Err(error)),
+            }
+            sleep(REFRESH).await;
+        }
     }
 
     /// Offers the session to callers until it ends. Returns the cause, and the time of the server's
@@ -329,10 +384,11 @@ impl Supervisor {
         self.is_member.send_replace(is_member);
         let membership_ends = async {
             let Some((member, lease)) = member.as_mut().zip(session.liveness.lease.get()) else {
-                self.publish(Ok(session.clone()));
-                let Some(lease) = session.liveness.lease.get() else { return pending().await };
-                primary.confirm(lease, &Notify::new(), &Notify::new()).await;
-                return SessionEnd::Moved;
+                return tokio::select! {
+                    biased;
+                    end = self.offer(&session) => end,
+                    () = self.watch(&primary) => SessionEnd::Moved,
+                };
             };
             let report = |member: &Member| {
                 log.term(member, clock.now());
@@ -393,7 +449,7 @@ impl Supervisor {
         loop {
             sleep(least + Rng.up_to(least)).await;
             if primary.is_current().await == Ok(false) {
-                return telemetry::moved(&self.name);
+                return;
             }
         }
     }
@@ -405,30 +461,36 @@ impl Supervisor {
     /// Offers the session to callers once the client is admitted to the term.
     fn publish_membership(&self, session: &Arc<Session>, member: &Member) {
         if member.is_admitted() {
-            let failover = member.takeover.zip(member.recovery().cloned());
-            self.publish_state(Ok(session.clone()), None, failover);
+            self.publish_state(
+                Ok(session.clone()),
+                None,
+                member.takeover,
+                member.recovery().cloned(),
+            );
         } else if self.context.clock.now().since(member.joined) >= SLOW_ADMISSION {
             let cause = "neither the replicas nor another client has acknowledged this client yet";
             let resumes = member.joined.plus(self.primary(session).life());
-            self.publish_state(Err(NodeError::Down(cause.to_owned())), Some(resumes), None);
+            self.publish_state(Err(NodeError::Down(cause.to_owned())), Some(resumes), None, None);
         }
     }
 
     fn publish(&self, session: Result<Arc<Session>, NodeError>) {
-        self.publish_state(session, None, None);
+        self.publish_state(session, None, None, None);
     }
 
     fn publish_state(
         &self,
         session: Result<Arc<Session>, NodeError>,
         resumes: Option<Time>,
-        failover: Option<(Takeover, Recovery)>,
+        takeover: Option<Takeover>,
+        recovery: Option<Recovery>,
     ) {
         self.state.send_replace(NodeState {
             session,
             attempt: Some(self.attempt),
             resumes,
-            failover,
+            takeover,
+            recovery,
         });
         self.report();
     }

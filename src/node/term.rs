@@ -19,7 +19,7 @@ use redis::cmd;
 use tokio::sync::Notify;
 
 use super::{
-    codec::{self, Invocation, MemberEntry, TermRecord},
+    codec::{self, Invocation, MemberEntry, TermCause, TermRecord},
     context::Context,
     error,
     failover::Primary,
@@ -27,13 +27,14 @@ use super::{
     liveness::{PrimaryLease, SessionEnd},
     timing::{
         ACKNOWLEDGEMENT, IDLE_REFRESH, LEAST_LIFE, LONE_CHECK_AGE, PRIMARY_LEASE, RECHECK, REFRESH,
-        SHARED_LOOK_UP_AGE, timeout_at,
+        SHARED_LOOK_UP_AGE, SILENT_REPLICA, timeout_at,
     },
 };
 use crate::{
     error::NodeError,
     health::Recovery,
     proto::{
+        id::digest,
         nodes::{NodeClock, Takeover},
         time::Time,
         timing::{as_millis, scaled},
@@ -55,9 +56,25 @@ pub(super) struct Member {
     /// The client's id in the previous term, until it has checked in with that id.
     check_in: Option<String>,
     /// Why the client does not check in, although the term awaits it.
-    pub(super) objection: Option<&'static str>,
-    /// `None` if the term has no predecessor.
+    pub(super) objection: Option<Objection>,
     pub(super) takeover: Option<Takeover>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Objection {
+    UnknownMember,
+    LongOutage,
+    Restart,
+}
+
+impl Objection {
+    pub(super) fn text(self) -> &'static str {
+        match self {
+            Self::UnknownMember => "the new primary does not know all clients",
+            Self::LongOutage => "the outage was too long",
+            Self::Restart => "the server has restarted",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,61 +100,43 @@ struct Reading {
 impl Member {
     /// Joins the term of `primary`, or begins a term if the primary is new. `member` is the
     /// client's last membership, which ends if it belongs to another term.
+    /// The server has received all commands for the node since `start`.
     pub(super) async fn join(
         member: &mut Option<Self>,
         primary: &Primary<'_>,
-        run_id: &str,
-        replication: &Replication,
+        start: Time,
     ) -> Result<(), NodeError> {
-        let Primary { session, context, discovery } = primary;
-        let (timing, started) = (&context.settings.timing, session.found.incarnation.latest_start);
-        let unlisted = timing.by_a_slow_clock(primary.life() + LONE_CHECK_AGE);
-        let join = Invocation::term(&context.settings.key_prefix, "join")
-            .with("term", Rng.uuid().to_string())
-            .with("run", run_id)
-            .with("replid", &replication.id)
-            .with("former", &replication.former_id)
-            .with("epoch", session.endpoint.epoch())
-            .with("cluster", session.connection.tag())
-            .with("delay", as_millis(primary.takeover_delay()))
-            .with("grace", as_millis(timing.grace()))
-            .with("uptime", as_millis(context.clock.now().since(started)))
-            .with("unlisted", if discovery.is_group() { 0 } else { as_millis(unlisted) })
-            .with("member", member.as_ref().map_or("", |it| &it.id));
-        let reading = primary.update(&join, &replication.id).await?;
+        let last = member.as_ref().map_or("", |it| &it.id);
+        let join =
+            primary.invocation("join").with("term", Rng.uuid().to_string()).with("member", last);
+        let reading = primary.introduce(join, start).await?;
         *member = Some(match member.take() {
             Some(same) if same.reading.record.id == reading.record.id => Self { reading, ..same },
-            previous => Self::new(previous, reading, primary),
+            previous => Self::new(previous, reading, primary, start),
         });
         Ok(())
     }
 
     /// Decides, once, whether the client may check in.
-    fn new(previous: Option<Self>, reading: Reading, primary: &Primary<'_>) -> Self {
+    fn new(previous: Option<Self>, reading: Reading, primary: &Primary<'_>, start: Time) -> Self {
         let (record, settings) = (&reading.record, &primary.context.settings);
         let begins = reading.time_of(record.begins, primary.context);
         let stamp = Time::ORIGIN.plus(Duration::from_millis(record.stamp));
         let previous = previous.filter(|_| record.stamp > 0);
         let objection = previous.as_ref().and_then(|previous| {
             if previous.seen > record.inherited {
-                Some("the new primary does not know all clients")
+                Some(Objection::UnknownMember)
             } else if stamp.plus(settings.timing.restart_grace) < begins {
                 // By then, a primary that does not list this client may have granted locks: the old
                 // one after a restart or the entry's end, or another successor.
-                Some("the outage was too long")
+                Some(Objection::LongOutage)
             } else if stamp <= primary.session.found.incarnation.latest_start {
                 // The copy may be a snapshot, which lacks members that the replicas had.
-                Some("the server has restarted")
+                Some(Objection::Restart)
             } else {
                 None
             }
         });
-        // This client may have renewed its votes in another term until now. That term's primary
-        // must lose its lease before a renewal counts here.
-        let takeover = Takeover {
-            renews_from: reading.heard.plus(primary.takeover_delay()),
-            opens: begins.plus(settings.timing.grace()),
-        };
         Self {
             id: format!("{}:{}", Rng.uuid(), settings.client_name.as_deref().unwrap_or_default()),
             joined: reading.heard,
@@ -145,7 +144,7 @@ impl Member {
             seen: 0,
             check_in: previous.filter(|_| objection.is_none()).map(|previous| previous.id),
             objection,
-            takeover: (record.begins > 0).then_some(takeover),
+            takeover: reading.takeover(primary, start),
             reading,
         }
     }
@@ -160,7 +159,7 @@ impl Member {
 
     /// What has become of the failover that began the term; `None` if there was none.
     pub(super) fn recovery(&self) -> Option<&Recovery> {
-        self.takeover.and(Some(&self.reading.record.recovery))
+        self.reading.recovery()
     }
 
     /// Keeps the client a member, and `lease` up to date. Calls `report` after each refresh.
@@ -233,18 +232,26 @@ impl Member {
         lease: &PrimaryLease,
     ) -> Result<MemberEntry, NodeError> {
         let Context { clock, settings, inbox, index, .. } = primary.context;
+        // After a silence, the script must learn what has become of the replicas meanwhile.
+        if clock.now().since(self.reading.heard) > SILENT_REPLICA {
+            (self.reading.replication, self.reading.links) =
+                primary.replication(&self.reading.replication.id).await?;
+        }
         let (sent, timing, last) = (clock.now(), &settings.timing, &self.reading);
         let server_clock = NodeClock { micros: last.record.now * 1000, at: last.heard };
         let top =
             self.check_in.as_ref().and_then(|_| inbox.reclaimed(*index, primary.session.epoch));
-        let refresh = Invocation::term(&settings.key_prefix, "refresh")
+        let objection = |it| if it == Objection::LongOutage { "late" } else { "unknown" };
+        let refresh = primary
+            .with_replicas(primary.invocation("refresh"), &last.replication, last.links.as_deref())
             .with("term", self.term_id())
             .with("member", &self.id)
+            .with("route", format!("{:x}", digest(&primary.discovery.name())))
             .with("confirmed", server_clock.at(lease.confirmed(), timing.clock_drift_factor) / 1000)
             .with("lease", as_millis(PRIMARY_LEASE))
             .with("life", as_millis(timing.by_a_slow_clock(primary.life())))
             .with("stamp", as_millis(sent.since(Time::ORIGIN)))
-            .with("links", last.links.as_deref().unwrap_or("-"))
+            .with("objection", self.objection.map(objection))
             .with("register", (self.admission == Admission::New).then_some(1))
             .with("seen", self.is_admitted().then_some(self.seen))
             .with("check_in", top.and(self.check_in.as_ref()))
@@ -282,14 +289,41 @@ impl Member {
     /// Removes the client's entry, so that no successor awaits it. The client must have no valid
     /// vote. If this fails, the entry expires.
     pub(super) async fn leave(self, primary: &Primary<'_>) {
-        let leave = Invocation::term(&primary.context.settings.key_prefix, "leave")
-            .with("term", self.term_id())
-            .with("member", &self.id);
+        let leave =
+            primary.invocation("leave").with("term", self.term_id()).with("member", &self.id);
         let _ = primary.in_time(primary.session.invoke(&leave)).await;
     }
 }
 
 impl Reading {
+    /// When the term's votes count for a client that knows the server since `start`. `None` if
+    /// there is nothing to wait for, because the grace is off and there was no failover.
+    fn takeover(&self, primary: &Primary<'_>, start: Time) -> Option<Takeover> {
+        let (timing, delay) = (&primary.context.settings.timing, primary.takeover_delay());
+        let (begins, cause) =
+            (self.time_of(self.record.begins, primary.context), self.record.cause);
+        // This client may have renewed its votes in another term until now. That term's primary
+        // must lose its lease before a renewal counts here.
+        let renews_from = self.heard.plus(delay);
+        let (begins, renews_from) = match cause {
+            TermCause::Start if timing.restart_grace.is_zero() => return None,
+            // The client that began the term may not have seen the server replace another.
+            TermCause::Start => (begins.max(start.plus(delay)), renews_from),
+            TermCause::Failover => (begins, renews_from),
+            // The address may lead to both servers for longer than the takeover delay.
+            TermCause::Doubt => (begins, Time::NEVER),
+        };
+        let is_early = self.record.recovery == Recovery::Early;
+        let opens =
+            begins.plus(timing.grace()).min(if is_early { self.heard } else { Time::NEVER });
+        Some(Takeover { renews_from, opens, is_failover: cause != TermCause::Start })
+    }
+
+    /// What has become of the failover that began the term; `None` if there was none.
+    fn recovery(&self) -> Option<&Recovery> {
+        (self.record.cause != TermCause::Start).then_some(&self.record.recovery)
+    }
+
     /// The time since the latest look-up that any client has shared.
     fn age(&self) -> Duration {
         Duration::from_millis(self.record.now.saturating_sub(self.record.confirmed))
@@ -318,18 +352,69 @@ impl Primary<'_> {
         votes.max(LEAST_LIFE)
     }
 
+    /// Reads the term as a client would find it, and changes nothing. Returns whether a client has
+    /// begun it, when its votes count, and what has become of its failover.
+    pub(super) async fn inspect(
+        &self,
+        start: Time,
+    ) -> Result<(bool, Option<Takeover>, Option<Recovery>), NodeError> {
+        let reading = self.introduce(self.invocation("inspect").with("term", ""), start).await?;
+        Ok((
+            !reading.record.id.is_empty(),
+            reading.takeover(self, start),
+            reading.recovery().cloned(),
+        ))
+    }
+
+    fn invocation(&self, action: &str) -> Invocation {
+        Invocation::term(&self.context.settings.key_prefix, action)
+            .with("epoch", self.session.endpoint.epoch())
+    }
+
+    fn with_replicas(
+        &self,
+        script: Invocation,
+        replication: &Replication,
+        links: Option<&str>,
+    ) -> Invocation {
+        script
+            .with("links", links.unwrap_or("-"))
+            .with("replicas", replication.heard_replicas())
+            .with("unattended", as_millis(self.takeover_delay().max(LEAST_LIFE)))
+    }
+
+    /// Runs a script that decides whether a term must begin, and tells it about the server.
+    async fn introduce(&self, script: Invocation, start: Time) -> Result<Reading, NodeError> {
+        let (found, timing) = (&self.session.found, &self.context.settings.timing);
+        let replid = &found.replication.as_ref().ok_or(NodeError::Garbled)?.id;
+        let (replication, links) = self.replication(replid).await?;
+        let unlisted = timing.by_a_slow_clock(self.life() + LONE_CHECK_AGE);
+        let script = self
+            .with_replicas(script, &replication, links.as_deref())
+            .with("run", &found.run_id)
+            .with("replid", replid)
+            .with("former", &replication.former_id)
+            .with("cluster", self.session.connection.tag())
+            .with("delay", as_millis(self.takeover_delay()))
+            .with("grace", as_millis(timing.grace()))
+            .with("uptime", as_millis(self.context.clock.now().since(start)))
+            .with("unlisted", if self.discovery.is_group() { 0 } else { as_millis(unlisted) });
+        self.update(&script, replid).await
+    }
+
     /// Runs the term record's script. Fails unless the server is still the primary of that term
     /// and of the stream `replid`.
     async fn update(&self, script: &Invocation, replid: &str) -> Result<Reading, NodeError> {
         let reply = self.in_time(self.session.invoke(script)).await?;
-        let (heard, (replication, links)) = (self.context.clock.now(), self.replication().await?);
-        let is_same = replication.is_primary && replication.id == replid;
-        let record = codec::record(reply)?.filter(|_| is_same).ok_or_else(NodeError::deposed)?;
+        let (heard, (replication, links)) =
+            (self.context.clock.now(), self.replication(replid).await?);
+        let record = codec::record(reply)?.ok_or_else(NodeError::deposed)?;
         Ok(Reading { heard, record, replication, links })
     }
 
-    /// Reads the server's replication, and then its links.
-    async fn replication(&self) -> Result<(Replication, Option<String>), NodeError> {
+    /// Reads the server's replication, and then its links. Fails unless the server is still the
+    /// primary of the stream `replid`.
+    async fn replication(&self, replid: &str) -> Result<(Replication, Option<String>), NodeError> {
         let replies =
             self.session.connection.requests(["replication", "stats"].map(info::command).into());
         let replies =
@@ -337,6 +422,9 @@ impl Primary<'_> {
         let [replication, stats] = replies.try_into().map_err(|_| NodeError::Garbled)?;
         let replication = replication.map_err(|error| error::failure(&error))?;
         let replication = info::replication(&replication).ok_or(NodeError::Garbled)?;
+        if !replication.is_primary || replication.id != replid {
+            return Err(NodeError::deposed());
+        }
         let links = stats.ok().and_then(|stats| info::links(&replication, &stats));
         Ok((replication, links))
     }

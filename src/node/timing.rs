@@ -108,6 +108,13 @@ pub(super) const ACKNOWLEDGEMENT: Duration = Duration::from_millis(100);
 /// A new member that waits longer than this for its admission reports its node as down.
 pub(super) const SLOW_ADMISSION: Duration = Duration::from_secs(4);
 
+/// A replica acknowledges once a second. After this long without that, it may have been promoted.
+pub(super) const SILENT_REPLICA: Duration = Duration::from_secs(3);
+
+/// For this much of its uptime, a server that seems to be alone may be a primary that has restarted
+/// and is about to lose its address. Failovers take a minute or two at worst.
+pub(super) const YOUNG: Duration = Duration::from_secs(600);
+
 /// A lone server's reply counts only if the server had no replica this long before the call.
 pub(super) const LONE_CHECK_AGE: Duration = Duration::from_secs(5);
 

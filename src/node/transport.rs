@@ -33,12 +33,20 @@ pub(super) enum Endpoint {
         address: Box<Address>,
         /// In a cluster, the prefix of each key.
         tag: Option<Arc<str>>,
-        /// The configuration epoch in which the sentinels name this primary.
-        epoch: Option<u64>,
+        known_as: KnownAs,
         /// The addresses of the host name, once it has been resolved.
         resolved: Option<Resolved>,
     },
     Supplied(ConnectionManager),
+}
+
+/// What the sentinels or the shards say of a primary, besides its address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct KnownAs {
+    /// The sentinels' configuration epoch, which rises with each failover.
+    pub(super) epoch: Option<u64>,
+    /// Its run id, or its id in the cluster. Sentinels learn it some seconds after a failover.
+    pub(super) process: Option<String>,
 }
 
 /// The addresses that a host name resolved to.
@@ -56,8 +64,13 @@ impl AsyncDNSResolver for Resolved {
 }
 
 impl Endpoint {
-    pub(super) fn new(address: Address, tag: Option<Arc<str>>, epoch: Option<u64>) -> Self {
-        Self::Own { address: Box::new(address), tag, epoch, resolved: None }
+    pub(super) fn new(address: Address, tag: Option<Arc<str>>, known_as: KnownAs) -> Self {
+        Self::Own { address: Box::new(address), tag, known_as, resolved: None }
+    }
+
+    /// A server that is no group's primary, or is only queried.
+    pub(super) fn at(address: Address) -> Self {
+        Self::new(address, None, KnownAs::default())
     }
 
     pub(super) fn address(&self) -> Option<&Address> {
@@ -69,9 +82,16 @@ impl Endpoint {
 
     pub(super) fn epoch(&self) -> Option<u64> {
         match self {
-            Self::Own { epoch, .. } => *epoch,
+            Self::Own { known_as, .. } => known_as.epoch,
             Self::Supplied(_) => None,
         }
+    }
+
+    /// Whether the sentinels or shards mean the server that calls itself `process`; `None` if
+    /// either side has not said. A host name can pass to another server while the old one runs on.
+    pub(super) fn is_process(&self, process: Option<&str>) -> Option<bool> {
+        let Self::Own { known_as, .. } = self else { return None };
+        Some(known_as.process.as_deref()? == process?)
     }
 
     /// What tells the primaries of a group apart. Sentinels may choose one server twice, with

@@ -47,6 +47,15 @@ impl Target {
         }
     }
 
+    /// Whether all addresses are on this machine. A supplied connection does not tell.
+    pub(crate) fn is_local(&self) -> bool {
+        match self {
+            Self::Sentinel { sentinels, .. } => sentinels.iter().all(Address::is_local),
+            Self::Address(_) | Self::Cluster(_) => self.seeds().iter().all(Address::is_local),
+            Self::Supplied(_) => false,
+        }
+    }
+
     /// Whether the crate connects by TLS.
     #[cfg(feature = "tls")]
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -270,6 +279,15 @@ impl Address {
         self.is_sentinel
     }
 
+    fn is_local(&self) -> bool {
+        let (ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. }) = self.info.addr()
+        else {
+            return true;
+        };
+        host.eq_ignore_ascii_case("localhost")
+            || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+
     pub(super) fn db(&self) -> i64 {
         self.info.redis_settings().db()
     }
@@ -385,6 +403,28 @@ mod tests {
         assert!(same("unix:///a.sock", "redis+unix:///a.sock?db=1"));
         assert!(!same("redis://a", "redis://a:6380"));
         assert!(!same("redis://a", "redis://b"));
+    }
+
+    #[test]
+    fn only_loopback_addresses_and_sockets_are_local() {
+        let is_local = |url| parse(url).expect(url).is_local();
+        for url in [
+            "redis://Localhost",
+            "redis://127.0.0.9:1",
+            "redis://[::1]",
+            "unix:///a",
+            "redis+cluster://localhost",
+        ] {
+            assert!(is_local(url), "{url}");
+        }
+        for url in [
+            "redis://redis",
+            "redis://localhost.example",
+            "redis://10.0.0.1",
+            "redis+sentinel://localhost,b/one",
+        ] {
+            assert!(!is_local(url), "{url}");
+        }
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! What a client knows of its nodes: their connections, their clocks, and their graces (R5).
 //!
 //! A restarted server may have forgotten leases that are still valid, so its grace runs from the
-//! start of its process. The one exception is a new deployment, which has forgotten nothing.
+//! start of its process. Without `cold_start_grace`, servers that seem to be a new deployment are
+//! exempt.
 
 use std::time::Duration;
 
@@ -20,15 +21,27 @@ pub(crate) struct Incarnation {
     /// The server started between these two times.
     pub(crate) earliest_start: Time,
     pub(crate) latest_start: Time,
+    /// If not, the server counts as started when the client connected.
+    pub(crate) has_uptime: bool,
 }
 
-/// When the replies of a primary that has taken over from another begin to count (R14).
+impl Incarnation {
+    /// Whether a client that has seen no earlier incarnation must allow for one. A service that
+    /// hides its uptime would make every new client wait, so that takes an explicit setting.
+    pub(crate) fn may_have_restarted(self, timing: &Timing) -> bool {
+        timing.cold_start_grace.unwrap_or(self.has_uptime)
+    }
+}
+
+/// When the replies of a primary begin to count. Any primary may have a predecessor (R14).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Takeover {
     /// A command sent from then on can prolong a valid vote.
     pub(crate) renews_from: Time,
     /// A command sent from then on counts in full. This time moves up if the term opens early.
     pub(crate) opens: Time,
+    /// Whether anything shows a predecessor. If not, the term runs from the server's start.
+    pub(crate) is_failover: bool,
 }
 
 /// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines
@@ -137,8 +150,8 @@ impl Nodes {
                 .map(|link| link.incarnation)
                 .zip(status.attempt));
         }
-        if self.deployed.is_none() && !timing.cold_start_grace && self.has_heard_all() {
-            self.deployed = self.common_start();
+        if self.deployed.is_none() && self.has_heard_all() {
+            self.deployed = self.common_start(timing);
         }
         // An older server may know of leases that the others have forgotten.
         let is_oldest = |(_, latest): &(Time, Time)| {
@@ -233,6 +246,16 @@ impl Nodes {
         takeover.map_or(Time::ORIGIN, |takeover| takeover.renews_from.min(takeover.opens))
     }
 
+    /// From when a connected node may give out new tickets. After a failover, the old ones must be
+    /// back first.
+    pub(crate) fn tickets_from(&self, index: NodeIndex) -> Time {
+        if self.has_failed_over(index) { self.renews_from(index) } else { Time::ORIGIN }
+    }
+
+    fn has_failed_over(&self, index: NodeIndex) -> bool {
+        self.link(index).is_ok_and(|link| link.takeover.is_some_and(|it| it.is_failover))
+    }
+
     /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many
     /// are down.
     pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
@@ -251,8 +274,7 @@ impl Nodes {
     /// Whether a quorum is in its grace, but will prove to be a new deployment if the other nodes
     /// fail or started at the same time.
     pub(crate) fn may_leave_grace(&self, now: Time, timing: &Timing) -> bool {
-        let may_be_new =
-            !timing.cold_start_grace && !self.has_heard_all() && self.common_start().is_some();
+        let may_be_new = !self.has_heard_all() && self.common_start(timing).is_some();
         may_be_new && self.quorum_grace_end() > Some(now)
     }
 
@@ -267,7 +289,7 @@ impl Nodes {
     /// The error for a connected node that is in its grace.
     pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
         let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
-        Some(match self.link(index).ok()?.takeover.is_some() {
+        self.link(index).is_ok().then(|| match self.has_failed_over(index) {
             true => NodeError::Failover { left },
             false => NodeError::RestartGrace { left },
         })
@@ -298,8 +320,12 @@ impl Nodes {
         self.first.iter().flatten().map(|(incarnation, _)| *incarnation)
     }
 
-    /// The range of times in which the first incarnations started, if they started together.
-    fn common_start(&self) -> Option<(Time, Time)> {
+    /// The range of times in which the first incarnations started, if they started together and may
+    /// pass for a new deployment.
+    fn common_start(&self, timing: &Timing) -> Option<(Time, Time)> {
+        if self.first_incarnations().any(|incarnation| incarnation.may_have_restarted(timing)) {
+            return None;
+        }
         let earliest =
             self.first_incarnations().map(|incarnation| incarnation.earliest_start).min()?;
         let latest = self.first_incarnations().map(|incarnation| incarnation.latest_start).max()?;
@@ -340,7 +366,12 @@ mod tests {
 
     /// A node whose incarnation `id` started at `start`, reached at 100 s.
     fn up(id: u64, start: u64) -> Status {
-        let incarnation = Incarnation { id, earliest_start: at(start), latest_start: at(start) };
+        let incarnation = Incarnation {
+            id,
+            earliest_start: at(start),
+            latest_start: at(start),
+            has_uptime: true,
+        };
         let clock = NodeClock { micros: 0, at: Time::ORIGIN };
         Status {
             link: Ok(SessionInfo { epoch: id, incarnation, clock, pushes: true, takeover: None }),
@@ -355,7 +386,7 @@ mod tests {
 
     /// Which of the nodes are exempt from the grace after a client has seen these states.
     fn exempt(states: &[[Status; 3]]) -> Vec<NodeIndex> {
-        let timing = Timing::default();
+        let timing = Timing { cold_start_grace: Some(false), ..Timing::default() };
         let mut nodes = Nodes::new(vec![down(None); 3], &timing);
         states.iter().for_each(|state| nodes.update(state.to_vec(), at(100), &timing));
         let is_exempt = |i: &usize| nodes.link(*i).is_ok() && nodes.grace_end(*i) == Time::ORIGIN;

@@ -87,7 +87,8 @@ pub(crate) struct Timing {
     pub(crate) node_timeout: Duration,
     pub(crate) clock_drift_factor: f64,
     pub(crate) restart_grace: Duration,
-    pub(crate) cold_start_grace: bool,
+    /// `None`: for servers that report their uptime. The builder turns that off for local servers.
+    pub(crate) cold_start_grace: Option<bool>,
 }
 
 impl Default for Timing {
@@ -99,7 +100,7 @@ impl Default for Timing {
             node_timeout: millis(500),
             clock_drift_factor: 0.01,
             restart_grace: millis(30_000),
-            cold_start_grace: false,
+            cold_start_grace: None,
         }
     }
 }

@@ -9,8 +9,9 @@
 --         stamps   sorted set: member -> when it sent its last refresh, on its own clock
 --         awaited  sorted set: the predecessor's `stamps`, less the members that have checked in
 -- ARGV    an action, and then pairs of a name and a value; see each action. Times are in ms.
--- reply   {clock, {'term', id, begins, confirmed, serial, inherited, entry, stamp, links, recovery,
---                  {the first awaited members}}}
+-- reply   {clock, {'term', id, cause, begins, opens, confirmed, serial, inherited, entry, stamp, links,
+--                  recovery, {the first awaited members}}}
+--           confirmed  the latest look-up along the caller's route
 --           entry  'admitted', 'registered' or 'missing'; 'unknown' except after a full refresh
 --           stamp  the stamp of `member` in `awaited`, or 0
 --           links  the recorded `links` if they have not changed for `life`, or else ''
@@ -24,11 +25,13 @@ local RECORD, ENDS, SERIALS, STAMPS, AWAITED = unpack(KEYS)
 local TEXTS = {
   'id',       -- random, because a server can serve in several terms
   'run', 'replid', 'epoch', -- the primary: its run id, its replication id, and Sentinel's epoch
+  'cause',    -- why the term began: 'start', 'failover' or 'doubt'
+  'route',    -- how the client that made the latest look-up names the node
   'links',    -- changes whenever a replica attaches or leaves
-  'recovery', -- 'awaiting' or 'early'; or why the term cannot open early: 'empty' or 'unknown'
+  'recovery', -- 'awaiting' or 'early'; or why the term cannot open early: 'empty', 'unknown' or 'late'
 }
 local NUMBERS = {
-  'begins',    -- the end of the takeover delay; 0 if the term has no predecessor
+  'begins',    -- the end of the takeover delay
   'opens',     -- the end of the grace
   'listed',    -- from then on, every client that has a valid vote is a member
   'complete',  -- 1 if the term is open and past `listed`; only then may a successor open early
@@ -37,6 +40,7 @@ local NUMBERS = {
   'inherited', -- the predecessor's `serial`, in the copy that this server has
   'top',       -- the highest counter that a member has seen in earlier terms, in microseconds
   'relinked',  -- when `links` last changed in a complete term
+  'replicas',  -- the most replicas that the primary has heard from at one time
 }
 
 local time = redis.call('TIME')
@@ -68,18 +72,33 @@ local function remove(member)
   for _, set in ipairs({ ENDS, SERIALS, STAMPS }) do redis.call('ZREM', set, member) end
 end
 
--- Makes the predecessor's members the awaited ones. Returns the new term's `recovery`.
-local function await_members(previous)
-  local stamps = redis.call('ZRANGE', STAMPS, 0, -1, 'WITHSCORES')
-  for _, set in ipairs({ ENDS, SERIALS, STAMPS, AWAITED }) do redis.call('DEL', set) end
+-- Whether a replica may have been promoted, and the address led there, while no look-up led here.
+-- A load balancer can lead back to such a primary. Sentinels cannot, without a new epoch.
+--   unattended       for how long no look-up must have been recorded
+--   links, replicas  the caller's latest reading of the links, and of the replicas that are heard
+local function is_in_doubt(term)
+  local has_changed = term.links ~= arg.links or tonumber(arg.replicas) < term.replicas
+  return has_changed and not arg.epoch and now > term.confirmed + arg.unattended
+end
+
+-- Why a term must begin; nil if the record is this primary's.
+local function cause_of_term(previous)
+  if not previous then return (arg.former or tonumber(arg.epoch or 0) > 0) and 'failover' or 'start' end
+  local is_same = previous.run == arg.run and (arg.epoch or previous.epoch) == previous.epoch
+  -- The replication id also changes when a lone server gets a replica.
+  if not is_same or previous.replid ~= arg.replid and arg.former then return 'failover' end
+  return is_in_doubt(previous) and 'doubt' or nil
+end
+
+-- Whether a new term can await its predecessor's members. Returns its `recovery`.
+local function recovery_from(previous)
   -- The rules of admission cover only copies made by replication or by moving a hash slot.
   local is_heir = previous and (previous.replid == arg.former or previous.replid == arg.replid or arg.cluster)
   if not is_heir or previous.complete == 0 then return 'unknown' end
-  for i = 1, #stamps, 2 do redis.call('ZADD', AWAITED, stamps[i + 1], stamps[i]) end
-  return #stamps > 0 and 'awaiting' or 'empty'
+  return redis.call('ZCARD', STAMPS) > 0 and 'awaiting' or 'empty'
 end
 
--- join: begins a term, unless the record names this primary.
+-- inspect: the primary's term, or the one that a join would begin now. Changes nothing.
 --   term               the id for a new term
 --   run, replid        the server's
 --   former             the replication id that it followed as a replica, if it was one
@@ -88,22 +107,32 @@ end
 --   delay, grace       the takeover delay and the restart grace
 --   uptime             a lower bound
 --   unlisted           how long clients that took the server for a lone one may have valid votes
---   member             the client's id in its last term
-local function join(previous)
-  local is_same = previous and previous.run == arg.run and (arg.epoch or previous.epoch) == previous.epoch
-  if is_same and previous.replid == arg.replid then return previous end
-  if is_same and not arg.former then
-    -- The replication id also changes when a lone server gets a replica.
-    previous.replid, previous.listed, previous.complete = arg.replid, now + arg.unlisted, 0
-    return previous
-  end
-  local begins = (previous or arg.former) and now + arg.delay or 0
+local function inspect(previous)
+  local cause = cause_of_term(previous)
+  if not cause then return previous end
+  -- A server that shows no predecessor may have had one until it started.
+  local begins = math.max(now - (cause == 'start' and arg.uptime or 0), 0) + arg.delay
   return {
-    id = arg.term, run = arg.run, replid = arg.replid, epoch = arg.epoch or '-', links = '-',
-    recovery = await_members(previous), begins = begins, opens = (begins > 0 and begins or now - arg.uptime) + arg.grace,
-    listed = begins > 0 and 0 or now + arg.unlisted, complete = 0, confirmed = 0, serial = 0, admitted = 0,
-    inherited = previous and previous.serial or 0, top = previous and previous.top or 0, relinked = 0,
+    id = arg.term, run = arg.run, replid = arg.replid, epoch = arg.epoch or '-', cause = cause,
+    recovery = recovery_from(previous), begins = begins, opens = begins + arg.grace,
+    listed = cause == 'start' and now + arg.unlisted or 0, complete = 0, serial = 0, admitted = 0,
+    inherited = previous and previous.serial or 0, top = previous and previous.top or 0,
+    route = '-', confirmed = now, links = arg.links, relinked = 0, replicas = tonumber(arg.replicas),
   }
+end
+
+-- join: begins that term, and makes the predecessor's members the awaited ones.
+--   member  the client's id in its last term
+local function join(previous)
+  local term = inspect(previous)
+  if term ~= previous then
+    local stamps = term.recovery == 'awaiting' and redis.call('ZRANGE', STAMPS, 0, -1, 'WITHSCORES') or {}
+    for _, set in ipairs({ ENDS, SERIALS, STAMPS, AWAITED }) do redis.call('DEL', set) end
+    for i = 1, #stamps, 2 do redis.call('ZADD', AWAITED, stamps[i + 1], stamps[i]) end
+  elseif term.replid ~= arg.replid then
+    term.replid, term.listed, term.complete = arg.replid, now + arg.unlisted, 0
+  end
+  return term
 end
 
 -- Prolongs the caller's entry, and removes ended ones. Returns the caller's serial, or nil.
@@ -136,6 +165,7 @@ local function open(term)
     redis.call('ZREM', AWAITED, arg.check_in)
     term.top = math.max(term.top, tonumber(arg.top))
   end
+  if arg.objection and term.recovery == 'awaiting' then term.recovery = arg.objection end
   -- New counters begin at the clock, so the clock must be above the old tokens (S2).
   if term.recovery == 'awaiting' and now < term.opens and micros > term.top and redis.call('ZCARD', AWAITED) == 0 then
     term.recovery, term.opens = 'early', now
@@ -143,23 +173,34 @@ local function open(term)
   if now >= term.opens and now >= term.listed then term.complete = 1 end
 end
 
--- refresh: shares a look-up, and keeps the caller a member. Returns its `entry`.
+-- A time in the future was recorded before the clock was set back. Keeping it would confirm the
+-- primary until the clock catches up.
+local function unless_future(moment) return moment <= now and moment or 0 end
+
+-- The latest look-up that speaks for the caller. Another name may lead to another server.
+local function confirmed(term)
+  local shared = term.route == arg.route and term.confirmed or 0
+  return math.max(unless_future(shared), unless_future(tonumber(arg.confirmed or 0)))
+end
+
+-- refresh: shares a look-up, and keeps the caller a member. Returns its `entry`, or 'over'.
 --   term, member     their ids
---   confirmed        a look-up that led to this server began at this time or later
+--   route            how the caller names the node
+--   confirmed        a look-up along that route led to this server, and began at this time or later
 --   lease, life      how long the primary lease and an entry last
---   stamp, links     the caller's clock, and its latest reading of the links
+--   stamp            the caller's clock
 --   register         present until the caller has seen its entry
 --   seen             the highest serial that the caller has seen, if the caller is admitted
 --   check_in, top    the caller's id in the last term, once it has restored its votes
+--   objection        the term's `recovery`, if the caller will not check in
 local function refresh(term)
-  -- A time in the future was recorded before the clock was set back. Keeping it would confirm the
-  -- primary until the clock catches up.
-  local function unless_future(moment) return moment <= now and moment or 0 end
-  term.confirmed = math.max(unless_future(term.confirmed), unless_future(tonumber(arg.confirmed)))
+  local latest = confirmed(term)
   -- A primary that may have been replaced must not change its members.
-  if now >= term.confirmed + arg.lease then return 'unknown' end
+  if now >= latest + arg.lease then return 'unknown' end
+  if is_in_doubt(term) then return 'over' end
+  if latest > unless_future(term.confirmed) then term.confirmed, term.route = latest, arg.route end
   if term.links ~= arg.links and term.complete == 1 then term.relinked = now end
-  term.links = arg.links
+  term.links, term.replicas = arg.links, math.max(term.replicas, tonumber(arg.replicas))
   local serial = prolong(term)
   admit(term, serial)
   open(term)
@@ -167,22 +208,27 @@ local function refresh(term)
 end
 
 local term, entry = read(), 'unknown'
-if action ~= 'join' and (not term or term.id ~= (arg.term or term.id)) then return { now, { 'over' } } end
--- inspect: changes nothing.
-if action ~= 'inspect' then
+if action == 'inspect' then
+  term = inspect(term)
+else
+  if action ~= 'join' and (not term or term.id ~= arg.term) then return { now, { 'over' } } end
   -- A full server lets a script go on writing if its first write needs no memory.
   local tried = redis.pcall('ZREM', AWAITED, '')
   if type(tried) == 'table' then return { now, { 'error', tried.err } } end
   if action == 'join' then term = join(term) end
   if action == 'refresh' then entry = refresh(term) end
+  if entry == 'over' then return { now, { 'over' } } end
   -- leave: removes the entry of `member`, which has no valid vote, from `term`.
   if action == 'leave' then remove(arg.member) end
   write(term)
 end
 local stamp = action == 'join' and tonumber(redis.call('ZSCORE', AWAITED, arg.member)) or 0
 local links = entry == 'registered' and now > term.relinked + arg.life and term.links or ''
-local awaited = term.recovery == 'awaiting' and redis.call('ZRANGE', AWAITED, 0, 4) or {}
+local awaited = term.recovery == 'awaiting' and redis.call('ZRANGE', term.id == '' and STAMPS or AWAITED, 0, 4) or {}
 return {
   now,
-  { 'term', term.id, term.begins, term.confirmed, term.serial, term.inherited, entry, stamp, links, term.recovery, awaited },
+  {
+    'term', term.id, term.cause, term.begins, term.opens, confirmed(term), term.serial, term.inherited, entry, stamp,
+    links, term.recovery, awaited,
+  },
 }

@@ -255,8 +255,9 @@ pub(crate) fn emit<'a>(
             if limits.grace.swap(true, Ordering::Relaxed) {
                 return;
             }
-            let help = "the server may have forgotten locks, so new ones wait until those have expired. In development, \
-                        set restart_grace to zero. With several nodes, restart one at a time";
+            let help = "a new server looks like one that has restarted and forgotten locks, so new locks wait until those \
+                        have expired (see cold_start_grace). In development, add .restart_grace(Duration::ZERO) to the \
+                        builder. With several nodes, restart one at a time";
             for (node, left) in nodes {
                 let (node, left_ms) = (name(node), millis(left));
                 warn!(target: TARGET, node, left_ms, help, "server started recently, locks are paused");
@@ -443,7 +444,7 @@ pub(crate) fn recovered(node: &str, paused: Duration, recovery: &Recovery) {
 
 /// A server does not report whether it has replicas.
 pub(crate) fn replication_unknown(node: &str) {
-    let help = "INFO lacks the replication ids, so a failover of this node can give a lock two holders: have your store \
+    let help = "INFO lacks the run id or the replication ids, so a failover of this node can give a lock two holders: have your store \
                 check fencing tokens, or use independent nodes";
     warn!(target: TARGET, node, help, "failovers are not covered");
 }
@@ -482,8 +483,8 @@ pub(crate) fn may_evict(node: &str, policy: &str, maxmemory: u64) {
 
 /// A node's address no longer leads to the connected server.
 pub(crate) fn moved(node: &str) {
-    let help = "this client is switching to the new server; until all clients have switched, two can hold the same \
-                lock: stop a server before reassigning its address";
+    let help = "this client is switching to the new server; unless this is a failover, two can hold the same lock \
+                until all have switched: stop a server before reassigning its address";
     warn!(target: TARGET, node, help, "address leads to another server");
 }
 

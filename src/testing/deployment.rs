@@ -85,8 +85,10 @@ impl Deployment {
             let join = join
                 .with("run", format!("{:040x}", server.run_id))
                 .with("replid", format!("{:040x}", server.replication.id));
-            let join =
-                ["grace", "uptime", "unlisted"].into_iter().fold(join, |it, name| it.with(name, 0));
+            let join = ["delay", "grace", "uptime", "unlisted", "replicas"]
+                .into_iter()
+                .fold(join, |it, name| it.with(name, 0));
+            let join = join.with("links", format!("1/{}/0", server.replication.syncs));
             for command in [Script::Term.load(), join.encode(Script::Term.hash(), None)] {
                 let words =
                     Vec::from_iter(codec::words(&command).into_iter().flat_map(str::from_utf8));

@@ -128,7 +128,8 @@ async fn a_supplied_connection_is_reported_as_polled_and_its_first_waiter_polls_
     let manager = redis::Client::open(servers[0].url()).unwrap().get_connection_manager().await;
     // The regular polls and keep-alives do not come within this test.
     let slow = patient().fifo_retry_delay(HOUR).fifo_ephemeral_ttl(HOUR).restart_grace(HOUR);
-    let polling = connect(slow.clone().connection(manager.expect("connected"))).await;
+    let polling =
+        connect(slow.clone().cold_start_grace(false).connection(manager.expect("connected"))).await;
     let pushed = connect(slow.nodes(urls(&servers))).await;
     let is_polled = |redlock: &FifoRedlock| redlock.health().nodes()[0].is_polled();
     assert!(all_vote(&polling) && is_polled(&polling) && !is_polled(&pushed));

@@ -268,7 +268,7 @@ fn driver(server: &Server) -> redis::Client {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_over_connection_managers_polls_for_its_turn() {
     let servers = servers(3);
-    let mut waiting = patient();
+    let mut waiting = patient().cold_start_grace(false);
     for server in &servers {
         let manager = driver(server).get_connection_manager().await;
         waiting = waiting.connection(manager.expect("connected"));

@@ -100,7 +100,7 @@ async fn l6_a_backup_does_not_disturb_a_supplied_connection() {
     let server = Server::start_tcp(&[]);
     let client = async || {
         let manager = redis::Client::open(server.url()).unwrap().get_connection_manager().await;
-        connect(unhurried().connection(manager.unwrap())).await
+        connect(unhurried().cold_start_grace(false).connection(manager.unwrap())).await
     };
     let guard = client().await.lock("r", TIMEOUT).await.unwrap();
     // This is what `redis-cli --rdb` sends.

@@ -69,7 +69,7 @@ fn changes(server: &Server) -> String {
 async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
     let servers = servers(3);
     let nodes = urls(&servers).join(",");
-    let notes = ["note clients: no client was found", "note nodes: a restart of the only server"];
+    let notes = ["note clients: no client was found", "note nodes: cold_start_grace is off"];
     let report = finds(&servers[0].url(), "unused", &notes);
     assert_eq!(report["servers"][0]["failover_pause_ms"], json!(null));
     assert!(changes(&servers[0]).ends_with(":0"));
@@ -163,8 +163,14 @@ async fn an_old_version_hidden_replication_ids_and_a_wrong_clock_are_found() {
     let old = Proxy::replacing(&servers[0], &["INFO", "server"], &["ECHO", "redis_version:6.0.20"]);
     finds(&old.url(), "", &["error server: 6.0.20"]);
     let hiding = Proxy::replacing(&servers[0], &["INFO", "replication"], &["ECHO", "role:master"]);
-    let hidden = "warning replication: lacks the replication ids";
+    let hidden = "warning replication: the replication ids";
     finds(&hiding.url(), "", &[hidden]);
+    let nameless = Proxy::replacing(
+        &servers[0],
+        &["INFO", "server"],
+        &["ECHO", "redis_version:7.0.0\nuptime_in_seconds:99"],
+    );
+    finds(&nameless.url(), "", &[hidden]);
 
     let time = "return { tostring(redis.call('TIME')[1] + 100), '0' }";
     let ahead = Proxy::replacing(&servers[1], &["TIME"], &["EVAL", time, "0"]);
@@ -202,10 +208,18 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     let watched = pause(&group, "");
     assert!((30_001..40_000).contains(&watched), "{watched}");
     // Only a client without sentinels must wait for the address to follow.
-    assert_eq!(pause(&direct, "--restart-grace 40 --address-lag 7"), watched + 17_000);
-    assert_eq!(primary.keys(), [""; 0], "doctor joins no term");
+    assert_eq!(
+        pause(&direct, "--cold-start-grace --restart-grace 40 --address-lag 7"),
+        watched + 17_000
+    );
+    for look in ["list", "show r", "top", "revoke r"] {
+        let words = Vec::from_iter(look.split(' ').chain(["--nodes", &direct]));
+        outcome(command(&[], &words).spawn().expect("it runs"));
+    }
+    assert_eq!(primary.keys(), [""; 0], "looking joins no term");
 
-    finds(&direct, "--restart-grace 0", &["warning replication: restart_grace is zero"]);
+    finds(&direct, "", &["warning nodes: cold_start_grace is off"]);
+    finds(&group, "--restart-grace 0", &["warning replication: restart_grace is zero"]);
     finds(&replica.url(), "", &["error replication: is a replica"]);
     let with_dead = format!("redis+sentinel://{hosts},127.0.0.1:1/locks");
     finds(&with_dead, "", &["warning sentinel: 127.0.0.1:1"]);

@@ -69,9 +69,9 @@ pub(crate) struct NodeArgs {
     /// The `restart_grace` that the lock's clients use
     #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "30s")]
     pub(crate) restart_grace: Duration,
-    /// Set this if the lock's clients use `cold_start_grace`
-    #[arg(long, global = true)]
-    cold_start_grace: bool,
+    /// The `cold_start_grace` that the lock's clients use (default: true, unless all nodes are local)
+    #[arg(long, value_name = "BOOL", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    cold_start_grace: Option<bool>,
     /// The `address_lag` that the lock's clients use
     #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "5s")]
     address_lag: Duration,
@@ -331,10 +331,10 @@ impl NodeArgs {
             .key_prefix(&self.key_prefix)
             .partitions(self.partitions)
             .restart_grace(self.restart_grace)
-            .cold_start_grace(self.cold_start_grace)
             .address_lag(self.address_lag)
             .node_timeout(self.node_timeout)
             .connect_timeout(CONNECT_TIMEOUT);
+        builder = self.cold_start_grace.into_iter().fold(builder, Builder::cold_start_grace);
         #[cfg(feature = "tls")]
         {
             let read = |file: &std::path::Path| {

@@ -20,9 +20,8 @@ mod top;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use redlock_fifo::admin::Admin;
 
-use args::{Action, Args, CONNECT_TIMEOUT, NodeArgs};
+use args::{Action, Args};
 use failure::Failure;
 
 // The worker renews leases while the main thread is blocked on a terminal or a pipe.
@@ -43,22 +42,17 @@ async fn main() -> ExitCode {
 /// Returns the exit code.
 async fn carry_out(args: Args) -> Result<u8, Failure> {
     let nodes = &args.nodes;
+    let admin = async || Ok::<_, Failure>(nodes.builder()?.observe().await?);
     match args.command {
         #[cfg(unix)]
         Action::Run(run) => match args.wrapper {
             None => run::wrapper::wrap().await,
             Some(wrapper) => run::holder::hold(wrapper, nodes, &run).await,
         },
-        Action::List { json } => with_admin(nodes, async |it| list::list(it, json).await).await,
-        Action::Show { name, json } => {
-            with_admin(nodes, async |it| show::show(it, &name, json).await).await
-        }
-        Action::Top { names, once } => {
-            with_admin(nodes, async |it| top::top(it, names, once).await).await
-        }
-        Action::Revoke(revoke) => {
-            with_admin(nodes, async |it| revoke::revoke(it, revoke).await).await
-        }
+        Action::List { json } => list::list(&admin().await?, json).await,
+        Action::Show { name, json } => show::show(&admin().await?, &name, json).await,
+        Action::Top { names, once } => top::top(&admin().await?, names, once).await,
+        Action::Revoke(revoke) => revoke::revoke(&admin().await?, revoke).await,
         Action::Doctor(doctor) => doctor::doctor(nodes, doctor).await,
         Action::Completions { shell } => {
             let mut script = Vec::new();
@@ -70,15 +64,4 @@ async fn carry_out(args: Args) -> Result<u8, Failure> {
             Ok(0)
         }
     }
-}
-
-/// Runs `command` on a new client, and then shuts the client down, so that no failover awaits it.
-async fn with_admin(
-    nodes: &NodeArgs,
-    command: impl AsyncFnOnce(&Admin) -> Result<u8, Failure>,
-) -> Result<u8, Failure> {
-    let redlock = nodes.builder()?.connect().await?;
-    let outcome = command(&redlock.admin()).await;
-    let _ = redlock.shutdown(CONNECT_TIMEOUT).await;
-    outcome
 }

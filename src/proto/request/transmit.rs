@@ -141,7 +141,7 @@ impl Request {
         });
         let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
         let opens =
-            if self.is_newcomer(node, cx.now) { cx.nodes.renews_from(node) } else { AT_ONCE };
+            if self.is_newcomer(node, cx.now) { cx.nodes.tickets_from(node) } else { AT_ONCE };
         Some(due.max(free_from).max(opens))
     }
 

@@ -127,3 +127,21 @@ async fn a_slow_resolver_is_named_and_waited_for() {
     assert!(client.health().to_string().contains("DNS"), "{}", client.health());
     drop(client.lock("r", TTL).await.unwrap());
 }
+
+#[tokio::test(start_paused = true)]
+async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid_that() {
+    let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
+    cluster.node(0).restart();
+    let remote = || builder(&cluster, 0, &["memory-0"]);
+    let refused = remote().connect().await.unwrap().try_lock("r", TTL).await.unwrap_err();
+    assert!(refused.to_string().contains("started recently"), "{refused}");
+    let warning = listener.told().into_iter().find(|it| it.level == "WARN").unwrap();
+    assert!(warning.number("left_ms") > 29_000, "{warning:?}");
+    assert!(warning.get("help").contains(".restart_grace(Duration::ZERO)"), "{warning:?}");
+
+    let local = FifoRedlock::builder().memory(&cluster);
+    for builder in [local, remote().restart_grace(secs(0)), remote().cold_start_grace(false)] {
+        let guard = builder.connect().await.unwrap().try_lock("r", TTL).await.unwrap();
+        guard.unwrap().release().await.unwrap();
+    }
+}

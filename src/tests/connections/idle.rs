@@ -7,12 +7,13 @@ use std::sync::{
 
 use tokio::time::sleep;
 
-use super::{TTL, connect, secs, servers, tap};
+use super::{TTL, builder, connect, secs, servers, tap};
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_client_sends_about_ten_commands_a_minute() {
     let cluster = servers(1).await;
-    let redlock = connect(&cluster).await;
+    sleep(secs(600)).await;
+    let redlock = builder(&cluster, 0, &["memory-0"]).connect().await.unwrap();
     redlock.lock("r", TTL).await.unwrap().release().await.unwrap();
     let commands = Arc::new(AtomicUsize::new(0));
     let counted = commands.clone();

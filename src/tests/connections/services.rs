@@ -8,7 +8,7 @@ use redis::Value;
 use test_support::events::Listener;
 use tokio::time::{Instant, sleep};
 
-use super::{GRACE, TTL, millis, secs, servers, tap};
+use super::{GRACE, TTL, builder, millis, secs, servers, tap};
 use crate::{
     Builder, FifoRedlock,
     node::hash_slot,
@@ -24,7 +24,8 @@ enum Service {
     AtMaxClients,
     /// A proxy that closes the connection at a command that it does not know.
     Twemproxy,
-    HidesUptime,
+    /// `INFO` lacks this field.
+    Hides(&'static str),
 }
 
 /// One server that behaves like `service`, and a builder for it.
@@ -50,9 +51,9 @@ async fn imitate(service: Service) -> (MemoryCluster, Builder) {
             (Service::Twemproxy, None) => {
                 return state.connections.get_mut(&exchange.connection).unwrap().reset();
             }
-            (Service::HidesUptime, None) => {
+            (Service::Hides(field), None) => {
                 if let Ok(Value::BulkString(info)) = reply {
-                    *reply = Ok(bulk(String::from_utf8_lossy(info).replace("uptime_in", "hidden")));
+                    *reply = Ok(bulk(String::from_utf8_lossy(info).replace(field, "hidden")));
                 }
                 return;
             }
@@ -84,7 +85,7 @@ async fn connect_says_why_a_service_cannot_be_used_and_what_to_do() {
 
 #[tokio::test(start_paused = true)]
 async fn l6_many_leases_are_renewed_and_listed_on_the_services_that_work() {
-    for service in [Service::Sharded, Service::ScriptsNeedKeys, Service::HidesUptime] {
+    for service in [Service::Sharded, Service::ScriptsNeedKeys, Service::Hides("uptime")] {
         let (_cluster, builder) = imitate(service).await;
         let redlock = builder.key_prefix("{locks}").connect().await.unwrap();
         let guards =
@@ -92,6 +93,28 @@ async fn l6_many_leases_are_renewed_and_listed_on_the_services_that_work() {
         sleep(2 * GRACE).await;
         assert!(guards.iter().all(|guard| guard.is_held()), "{service:?}");
         assert_eq!(redlock.admin().list().await.unwrap().len(), 30, "{service:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_that_hides_its_uptime_makes_a_new_client_wait_only_on_request() {
+    let (cluster, _) = imitate(Service::Hides("uptime")).await;
+    let remote = || builder(&cluster, 0, &["memory-0"]);
+    let (usual, cautious) =
+        tokio::join!(remote().connect(), remote().cold_start_grace(true).connect());
+    let guard = usual.unwrap().try_lock("r", TTL).await.unwrap().unwrap();
+    assert!(!cautious.unwrap().health().is_ready());
+    cluster.network.state().link(0, 0).blocks_connecting = true;
+    sleep(2 * GRACE).await;
+    assert!(guard.is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn s9_a_service_that_hides_what_a_failover_changes_is_reported() {
+    for field in ["run_id", "master_replid"] {
+        let (listener, _listening) = Listener::listen();
+        let _redlock = imitate(Service::Hides(field)).await.1.connect().await.unwrap();
+        listener.only("failovers are not covered");
     }
 }
 

@@ -117,7 +117,11 @@ impl Client {
 
     pub(super) fn update_nodes(&mut self, cold_start_grace: bool) {
         let status = self.channels.iter().map(|channel| channel.status.clone()).collect();
-        self.nodes.update(status, Time::ORIGIN, &Timing { cold_start_grace, ..TIMING });
+        self.nodes.update(
+            status,
+            Time::ORIGIN,
+            &Timing { cold_start_grace: Some(cold_start_grace), ..TIMING },
+        );
     }
 
     /// Ends the open call without a reply. Returns its command if that has yet to arrive.

@@ -23,7 +23,7 @@ pub(super) const TIMING: Timing = Timing {
     node_timeout: Duration::from_millis(250),
     clock_drift_factor: 0.01,
     restart_grace: TTL,
-    cold_start_grace: false,
+    cold_start_grace: Some(false),
 };
 
 /// What a client requests.

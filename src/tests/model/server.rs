@@ -100,8 +100,12 @@ impl Server {
     /// The result of a handshake.
     pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> SessionInfo {
         let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
-        let incarnation =
-            Incarnation { id: self.restarts + 1, earliest_start: start, latest_start: start };
+        let incarnation = Incarnation {
+            id: self.restarts + 1,
+            earliest_start: start,
+            latest_start: start,
+            has_uptime: true,
+        };
         SessionInfo { epoch, incarnation, clock: self.clock(now), pushes: true, takeover: None }
     }
 

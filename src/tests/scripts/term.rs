@@ -7,7 +7,7 @@ use super::subject::{MINUTE, Subject};
 use crate::{
     Recovery,
     error::NodeError,
-    node::codec::{self, Invocation, MemberEntry, TermRecord},
+    node::codec::{self, Invocation, MemberEntry, TermCause, TermRecord},
     proto::resource::term_keys,
     testing::store::Store,
     tests::invoke,
@@ -21,9 +21,20 @@ const LIFE: u64 = GRACE + LEASE;
 
 /// A join on the server `run`, whose stream of writes is `replid`. A new term is named after both.
 fn join(run: &str, replid: &str) -> Invocation {
-    let server = Invocation::term("", "join").with("run", run).with("replid", replid);
+    action("join", run, replid)
+}
+
+fn action(name: &str, run: &str, replid: &str) -> Invocation {
+    let server = Invocation::term("", name).with("run", run).with("replid", replid);
     let times = server.with("delay", DELAY).with("grace", GRACE).with("uptime", 2 * GRACE);
-    times.with("term", format!("{run}{replid}")).with("unlisted", 0).with("member", "")
+    with_a_replica(times)
+        .with("term", format!("{run}{replid}"))
+        .with("unlisted", 0)
+        .with("member", "")
+}
+
+fn with_a_replica(call: Invocation) -> Invocation {
+    call.with("links", "1/1/0").with("replicas", 1).with("unattended", DELAY)
 }
 
 /// The keys that the primaries of a group pass on to each other.
@@ -55,7 +66,10 @@ impl Group {
     fn refresh(&self, member: &str) -> Invocation {
         let call = Invocation::term("", "refresh").with("term", &self.record.id);
         let times = call.with("confirmed", self.record.now).with("lease", LEASE).with("life", LIFE);
-        times.with("member", format!("id:{member}")).with("stamp", 7).with("links", "1/1/0")
+        with_a_replica(times)
+            .with("member", format!("id:{member}"))
+            .with("stamp", 7)
+            .with("route", "r")
     }
 
     fn entry(&mut self, call: Invocation) -> MemberEntry {
@@ -137,32 +151,77 @@ fn s9_another_run_a_promotion_or_another_epoch_begins_a_term_and_a_first_replica
         (join("a", "1").with("epoch", 1), true),
     ] {
         let record = Group::with(&[]).run(call.clone()).expect("a term");
-        assert_eq!(record.begins, if is_new { record.now + DELAY } else { 0 }, "{call:?}");
+        assert_eq!(record.begins == record.now + DELAY, is_new, "{call:?}");
     }
 }
 
 #[test]
-fn s9_a_promoted_server_waits_even_if_no_term_record_has_reached_it() {
-    let record =
-        run(&mut Subject::new(), &mut Store::default(), &join("b", "2").with("former", "1"));
-    assert!(
-        record.is_some_and(
-            |it| it.begins == it.now + DELAY && it.recovery == Recovery::UnknownClients
-        )
-    );
+fn s9_a_term_without_a_record_runs_from_now_if_anything_shows_a_predecessor() {
+    for (call, cause, age) in [
+        (join("b", "2").with("former", "1"), TermCause::Failover, 0),
+        (join("b", "2").with("epoch", 1), TermCause::Failover, 0),
+        (join("b", "2").with("epoch", 0), TermCause::Start, 2 * GRACE),
+        (join("b", "2"), TermCause::Start, 2 * GRACE),
+    ] {
+        let record = run(&mut Subject::new(), &mut Store::default(), &call).expect("a term");
+        assert_eq!((record.cause, record.begins), (cause, record.now - age + DELAY), "{call:?}");
+        assert_eq!(
+            (record.opens, record.recovery),
+            (record.begins + GRACE, Recovery::UnknownClients)
+        );
+    }
 }
 
 #[test]
-fn s9_a_term_keeps_the_latest_look_up_that_is_not_in_the_future_and_inherits_none() {
+fn s9_a_term_ends_if_its_replicas_changed_while_no_look_up_confirmed_it() {
+    type Change = fn(Invocation) -> Invocation;
+    let cases: [(u64, Change, bool); 5] = [
+        (DELAY + MINUTE, |it| it, false),
+        (DELAY + MINUTE, |it| it.with("links", "1/2/0"), true),
+        (DELAY + MINUTE, |it| it.with("replicas", 0), true),
+        (DELAY + MINUTE, |it| it.with("replicas", 0).with("epoch", "-"), false),
+        (DELAY - MINUTE, |it| it.with("replicas", 0), false),
+    ];
+    for (silence, change, ends) in cases {
+        let mut group = Group::with(&["x"]);
+        group.later(silence);
+        assert_eq!(group.run(change(group.refresh("x"))).is_none(), ends);
+        let record = group.run(change(join("a", "1"))).expect("a term");
+        assert_eq!(record.cause == TermCause::Doubt, ends);
+    }
+}
+
+#[test]
+fn s9_a_term_shares_the_latest_look_up_of_a_route_that_is_not_in_the_future_and_inherits_none() {
     let mut group = Group::with(&[]);
+    group.later(MINUTE);
     let now = group.record.now;
-    for (confirmed, kept) in [(now - 5, now - 5), (now - 9, now - 5), (now + GRACE, now - 5)] {
-        let record = group.run(group.refresh("x").with("confirmed", confirmed));
+    for (route, confirmed, kept) in [
+        ("r", now - 5, now - 5),
+        ("r", now - 9, now - 5),
+        ("r", now + GRACE, now - 5),
+        ("other", now - 9, now - 9),
+    ] {
+        let record =
+            group.run(group.refresh("x").with("route", route).with("confirmed", confirmed));
         assert_eq!(record.expect("its term").confirmed, kept);
     }
     let stale = group.refresh("x");
-    assert_eq!(group.promote().confirmed, 0);
+    group.promote();
+    assert_eq!(group.entry(group.refresh("x").with("confirmed", 0)), MemberEntry::Unknown);
     assert_eq!(group.run(stale), None);
+}
+
+#[test]
+fn an_inspection_begins_no_term_and_reports_an_objection() {
+    let mut group = Group::with(&["x"]);
+    let inspect = || action("inspect", "b", "2").with("former", "1").with("term", "");
+    let before = group.fake.clone();
+    let record = group.run(inspect()).expect("a term");
+    assert_eq!((&*record.id, record.recovery, &group.fake), ("", awaiting(&["x"]), &before));
+    group.promote();
+    group.run(group.refresh("y").with("objection", "late"));
+    assert_eq!(group.run(inspect()).expect("a term").recovery, Recovery::LongOutage);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Compares the connected clients. Each client's connection name encodes its key prefix, its nodes
 //! and the settings that must agree.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 
@@ -22,6 +22,8 @@ pub(super) struct ClientSettings {
 
 pub(super) struct ListedClient {
     address: String,
+    /// Whether the client connects from another machine than the tool and the server.
+    pub(super) is_remote: bool,
     /// Whether the client uses the database that the tool's URL names.
     has_same_db: bool,
     setup: ClientSettings,
@@ -59,13 +61,21 @@ pub(super) async fn connected(
     db: i64,
 ) -> RedisResult<Vec<ListedClient>> {
     let list: String = cmd("CLIENT").arg("LIST").query_async(connection).await?;
-    let client = |line: &str| {
-        let field = |key| line.split(' ').find_map(|field| field.strip_prefix(key));
-        let (address, setup) =
-            (field("addr=")?.to_owned(), ClientSettings::parse(field("name=")?)?);
-        Some(ListedClient { address, has_same_db: field("db=")? == db.to_string(), setup })
+    let ip = |line| Some(field(line, "addr=")?.parse::<SocketAddr>().ok()?.ip());
+    let own = list.lines().find(|line| field(line, "name=") == Some("doctor")).and_then(ip);
+    let client = |line| {
+        Some(ListedClient {
+            address: field(line, "addr=")?.to_owned(),
+            is_remote: ip(line).is_some_and(|ip| !ip.is_loopback() && Some(ip) != own),
+            has_same_db: field(line, "db=")? == db.to_string(),
+            setup: ClientSettings::parse(field(line, "name=")?)?,
+        })
     };
     Ok(list.lines().filter_map(client).collect())
+}
+
+fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {
+    line.split(' ').find_map(|field| field.strip_prefix(key))
 }
 
 /// Compares the clients that have the same key prefix as the tool's `own` setup. Returns the setup

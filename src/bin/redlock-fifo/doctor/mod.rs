@@ -45,10 +45,10 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
         report.merge(&node, found);
         servers.extend(server);
     }
+    let is_cold = own.cold_start_grace;
     let setup = clients::compare(&servers, own, &mut report);
-    if count == 1 && !setup.cold_start_grace && servers.iter().any(Examined::stands_alone) {
-        let problem = "after a restart of the only server, a new client can become a second holder";
-        report.note("nodes", problem, "Set cold_start_grace in all clients.");
+    if !is_cold || !setup.cold_start_grace {
+        cold_starts(&servers, count, &mut report);
     }
     twins(&servers, &mut report);
     clocks(&servers, &setup, &mut report);
@@ -114,6 +114,19 @@ fn unusable(error: &NodeError, report: &mut Report) {
         _ => ("reach", "Check that the server is running, and that this URL leads to the primary."),
     };
     report.error(check, error, advice);
+}
+
+/// Reports what a restart can do without `cold_start_grace`, which is off for local servers.
+fn cold_starts(servers: &[Examined], nodes: usize, report: &mut Report) {
+    let problem =
+        "cold_start_grace is off, so after a restart a new client can become a second holder";
+    let advice =
+        "Set cold_start_grace(true) in all clients, and pass --cold-start-grace to this tool.";
+    if servers.iter().any(Examined::is_shared) {
+        report.warning("nodes", problem, advice);
+    } else if nodes == 1 && servers.iter().any(Examined::stands_alone) {
+        report.note("nodes", problem, advice);
+    }
 }
 
 /// Finds two nodes that lead to one server.

@@ -123,7 +123,8 @@ async fn eviction(server: &str, connection: &mut MultiplexedConnection, report: 
 /// Checks the server's replication and its replicas, and returns their clocks.
 async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOffset> {
     if server.hides_replication {
-        let problem = "INFO lacks the replication ids, so a failover can cause a second holder";
+        let problem =
+            "INFO lacks the run id or the replication ids, so a failover can cause a second holder";
         let advice =
             "If the server has replicas, check fencing tokens, or use independent servers.";
         report.warning("replication", problem, advice);
@@ -167,6 +168,13 @@ impl Examined {
     /// Whether the server belongs to no replicated group.
     pub(super) fn stands_alone(&self) -> bool {
         self.server.terms.is_none()
+    }
+
+    /// Whether the server is behind a plain address, and has replicas or clients on other machines.
+    pub(super) fn is_shared(&self) -> bool {
+        let is_remote = |client: &ListedClient| client.is_remote;
+        !self.server.is_group
+            && (!self.server.replicas.is_empty() || self.clients.iter().any(is_remote))
     }
 
     /// Lists the server, with the pause that a failover causes for clients with this `setup`.
