@@ -17,6 +17,7 @@ use super::{
     history::{Note, Violation, What},
     run::Outcome,
 };
+use crate::proto::id::digest;
 
 /// The costliest runs take half a minute. One that takes this long has a task that spins.
 const STUCK: Duration = Duration::from_secs(240);
@@ -95,6 +96,8 @@ struct Tally {
     counts: Counts,
     acquisitions: u64,
     calls: u64,
+    /// Combines all histories. A change that keeps the behaviour keeps this number.
+    digest: u64,
     /// What is wrong, by seed.
     bad: BTreeMap<u64, Vec<String>>,
     /// In which runs each promise was broken.
@@ -115,6 +118,7 @@ impl Tally {
         let had = |note: &&Note| matches!(note.what, What::Had(..));
         self.acquisitions += outcome.history.notes.iter().filter(had).count() as u64;
         self.calls += outcome.history.calls.len() as u64 - 1;
+        self.digest ^= digest(&format!("{:?}", outcome.history.notes));
         // Restricts the check to one promise.
         let only = std::env::var("ONLY").ok();
         let mut found: Vec<_> = outcome.violations.iter().collect();
@@ -128,6 +132,7 @@ impl Tally {
 
     fn expect_kept(&self, seeds: &Range<u64>, enough: u64, expected: &[&str]) {
         println!("{} calls, {} acquisitions over seeds {seeds:?}", self.calls, self.acquisitions);
+        println!("digest of the histories: {:016x}", self.digest);
         for (what, times) in &self.counts {
             println!("{times:>9}  {what}");
         }

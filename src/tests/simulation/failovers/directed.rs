@@ -7,10 +7,7 @@ use super::*;
 use crate::{
     NodeError,
     proto::resource::term_keys,
-    testing::{
-        deployment::ENDPOINT,
-        server::{Condition, SERVICE, ServerMode},
-    },
+    testing::server::{Condition, SERVICE, ServerMode, host_name},
     tests::simulation::life,
 };
 
@@ -19,10 +16,12 @@ const TTL: Ms = 6000;
 /// A primary with two replicas behind an address.
 const USUAL: Setup = Setup {
     topology: Some(Topology::Address),
+    nodes: 1,
     replicas: 2,
     partitions: 1,
     grace: 6000,
     lag: 5000,
+    cold: None,
     apart: 0,
     delay: 1,
     proxy: None,
@@ -434,8 +433,7 @@ fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_during_its_gra
                 drop(state.hosts[host].names.insert(ENDPOINT.to_owned(), [1].into()))
             });
         });
-        stage.processes[0] =
-            run::start_client(&stage.sim, 0, stage.builder().cold_start_grace(true));
+        stage.processes[0] = stage.start(0);
         let latecomer = stage.contend(0, 0, TTL, 60_000);
         pass(2000).await;
         network.state().hosts[0].names.insert(ENDPOINT.to_owned(), [1].into());
@@ -450,8 +448,7 @@ fn s9_a_new_client_leaves_a_restarted_primary_whose_address_moves_after_its_grac
     assert_kept(Setup { replicas: 1, ..USUAL }, async |stage| {
         stage.restart_primary_unnoticed().await;
         stage.network().change(|state| state.fleet.promote(1));
-        stage.processes[0] =
-            run::start_client(&stage.sim, 0, stage.builder().cold_start_grace(true));
+        stage.processes[0] = stage.start(0);
         let latecomer = stage.contend(0, 0, TTL, 60_000);
         pass(3 * TTL).await;
         assert!(stage.is_held());
@@ -534,6 +531,55 @@ fn a_client_that_is_not_yet_admitted_leaves_no_entry_when_it_shuts_down() {
             CLIENTS
         );
         stage.processes = vec![stage.start(1)];
+        Vec::new()
+    });
+}
+
+#[test]
+fn s9_a_client_leaves_a_member_of_a_cluster_whose_host_name_has_passed_to_another() {
+    assert_kept(Setup { topology: Some(Topology::Cluster), ..USUAL }, async |stage| {
+        let holder = stage.holder().await;
+        let shard = stage.sim.with(|world| stage.group.busy_shard(world));
+        stage.network().change(|state| {
+            let deployment = &mut stage.group.truth.lock().unwrap().deployment;
+            let (old, new) =
+                (deployment.shards[shard].primary, state.fleet.add(ServerMode::Cluster));
+            let stale = deployment.shards.clone();
+            deployment.shards[shard].primary = new;
+            deployment.announce(state);
+            (state.fleet.servers[old].view, state.fleet.servers[new].announced_as) = (stale, old);
+            for host in &mut state.hosts {
+                host.names.insert(host_name(old), [new].into());
+            }
+        });
+        stage.processes[1] = stage.start(1);
+        vec![holder, stage.contend(1, 0, TTL, 300)]
+    });
+}
+
+/// The client is blind from the server's first minute until after its tenth.
+#[test]
+fn s9_a_young_server_needs_look_ups_until_one_shows_that_it_has_kept_its_address() {
+    assert_kept(Setup { topology: None, ..USUAL }, async |stage| {
+        stage.network().change(|state| events::restart(state, 0, events::Keeps::Nothing));
+        pass(30_000).await;
+        stage.sim.with(|world| blind(world, 0, 700_000));
+        pass(620_000).await;
+        stage.sim.with(|world| blind(world, 1, 60_000));
+        pass(30_000).await;
+        assert!(stage.health(0).contains("no look-up confirms"), "{}", stage.health(0));
+        stage.assert_locks(1).await;
+        Vec::new()
+    });
+}
+
+#[test]
+fn a_restarted_primary_is_not_reported_as_a_failover() {
+    assert_kept(SENTINEL, async |stage| {
+        stage.network().change(|state| events::restart(state, 0, events::Keeps::Nothing));
+        pass(2000).await;
+        let health = stage.health(0);
+        assert!(health.contains("started recently") && !health.contains("failover"), "{health}");
         Vec::new()
     });
 }

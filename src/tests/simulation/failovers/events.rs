@@ -12,8 +12,8 @@ use crate::{
     node::hash_slot,
     testing::{
         Topology,
-        deployment::{Deployment, ENDPOINT},
-        network::{Exchange, Link},
+        deployment::Deployment,
+        network::{Exchange, Link, NetworkState},
         resp::{Response, bulk},
         server::{Condition, ServerId, Shard, host_name},
     },
@@ -26,20 +26,38 @@ pub(super) const PLANNED: &str = "failover: planned";
 pub(super) const PLOTTED: &str = "failover: in a plot";
 pub(super) const SLOT_MOVE: &str = "failover: the hash slots move to another shard";
 pub(super) const RESTART: &str = "the only server restarts";
+pub(super) const PRIMARY_RESTARTS: &str = "a primary restarts";
+pub(super) const OTHER_RESTARTS: &str = "a replica or a sentinel restarts";
+pub(super) const HANG: &str = "a server hangs";
+pub(super) const LOSS: &str = "a link loses messages and pushes";
 pub(super) const STALL: &str = "a replica stalls";
 pub(super) const CUT: &str = "a link is cut silently";
 pub(super) const BLIND: &str = "a client can open no connection";
 pub(super) const DNS: &str = "DNS is slow";
 pub(super) const RESET: &str = "a connection is reset";
 
+/// No takeover delay is longer than the first of these, and no pause longer than the second.
+pub(super) const LONGEST_DELAY: Ms = 9000;
+const LONGEST_PAUSE: Ms = LONGEST_DELAY + 31_000;
+
 /// For how long a replica is attached before it may be promoted.
 pub(super) const ATTACHED: Ms = 3000;
 
-/// The servers of a run, and what the run knows of them beyond what they say.
+/// What a server has after a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Keeps {
+    Nothing,
+    /// All its keys, but no replication ids, as from an append-only file.
+    Keys,
+}
+
+/// The servers of a node, and what the run knows of them beyond what they say.
 #[derive(Clone)]
 pub(super) struct Group {
     /// `None` for a lone server.
     pub(super) topology: Option<Topology>,
+    /// The host name that leads to the primary.
+    pub(super) endpoint: String,
     /// Whether a proxy at the address moves open connections to the new primary.
     pub(super) keeps_connections: bool,
     pub(super) truth: Arc<Mutex<Truth>>,
@@ -51,6 +69,16 @@ pub(super) struct Truth {
     pub(super) attached: BTreeMap<ServerId, Ms>,
     /// The failover that each host's DNS reflects.
     pub(super) known: BTreeMap<usize, u64>,
+    /// When a replica was last promoted, and when a primary last restarted.
+    pub(super) promoted: Option<Ms>,
+    pub(super) restarted: Option<Ms>,
+}
+
+impl Truth {
+    pub(super) fn of(deployment: Deployment) -> Arc<Mutex<Self>> {
+        let (attached, known, promoted, restarted) = Default::default();
+        Arc::new(Mutex::new(Self { deployment, attached, known, promoted, restarted }))
+    }
 }
 
 impl Group {
@@ -78,7 +106,10 @@ impl Group {
         let old = self.truth.lock().unwrap().deployment.shards[shard].primary;
         let candidates = self.candidates(world, shard);
         match kind {
-            RESTART => return self.restart(world, old),
+            RESTART => {
+                world.fault(RESTART, String::new());
+                return self.restart(world, old);
+            }
             SLOT_MOVE => return self.move_slots(world, shard, lags),
             _ if candidates.is_empty() => return,
             _ => {}
@@ -88,6 +119,7 @@ impl Group {
         if new < old {
             count("failback");
         }
+        self.truth.lock().unwrap().promoted = Some(world.now());
         world.network.change(|state| {
             match kind {
                 PLANNED => state.fleet.catch_up(new),
@@ -121,6 +153,7 @@ impl Group {
         let (primary, state) = (truth.deployment.shards[shard].primary, world.network.state());
         let is_fit = |member: &ServerId| {
             state.fleet.servers[*member].replication.primary == Some(primary)
+                && state.fleet.is_running(*member)
                 && truth.attached.get(member).is_none_or(|since| since + ATTACHED <= now)
         };
         truth.deployment.members[shard].iter().copied().filter(is_fit).collect()
@@ -163,7 +196,7 @@ impl Group {
         }
         known.extend(is_final.then_some((host, news.epoch)));
         world.network.change(|state| {
-            let servers = state.hosts[host].names.entry(ENDPOINT.to_owned()).or_default();
+            let servers = state.hosts[host].names.entry(self.endpoint.clone()).or_default();
             let old = if is_final { std::mem::take(servers) } else { [].into() };
             servers.push_back(news.primary);
             let is_up = state.fleet.servers[news.primary].condition != Condition::Stopped;
@@ -207,10 +240,13 @@ impl Group {
                 |it: &ServerId| state.fleet.servers[*it].replication.primary == Some(primary);
             members[*shard].iter().all(|member| *member == primary || follows(member))
         };
-        // A cluster moves no slot while it is recovering from a failover.
-        if !pair.iter().all(is_settled) {
+        // A cluster moves no slot while it is recovering from a failover. Keys that a restart has
+        // lost must have expired; see "Which Redis?".
+        let has_lost_keys = truth.restarted.is_some_and(|at| world.now() < at + LONGEST_PAUSE);
+        if !pair.iter().all(is_settled) || has_lost_keys {
             return;
         }
+        truth.promoted = Some(world.now());
         world.fault(SLOT_MOVE, format!("shards {pair:?}, lags {lags:?}"));
         world.network.change(|state| {
             pair.iter().flat_map(|it| &members[*it]).for_each(|it| state.fleet.catch_up(*it));
@@ -240,12 +276,81 @@ impl Group {
         }
     }
 
-    fn restart(&self, world: &mut World, server: ServerId) {
-        world.fault(RESTART, String::new());
-        world.network.change(|state| state.stop(server));
-        let down = world.rng.pick(&[0, 300, 2000]);
-        world.after(down, move |world| world.network.change(|state| state.fleet.start(server)));
+    /// Restarts one of the servers. A primary's replicas then copy it, unless one of them is
+    /// promoted first.
+    pub(super) fn restart_any(&self, world: &mut World, lags: &[Ms]) {
+        let (shard, now) = (self.busy_shard(world), world.now());
+        let (primary, members, promoted) = {
+            let Truth { deployment, promoted, .. } = &*self.truth.lock().unwrap();
+            (deployment.shards[shard].primary, deployment.members[shard].clone(), *promoted)
+        };
+        let servers = world.network.state().fleet.servers.len();
+        let sentinels = (servers.saturating_sub(3)..servers)
+            .filter(|_| self.topology == Some(Topology::Sentinel));
+        let server = world.rng.pick(&Vec::from_iter(members.iter().copied().chain(sentinels)));
+        // A new primary does not restart within seconds of taking over; see "Which Redis?".
+        if world.rng.is(60) && promoted.is_none_or(|at| at + LONGEST_DELAY <= now) {
+            world.fault(PRIMARY_RESTARTS, format!("server {primary}"));
+            self.truth.lock().unwrap().restarted = Some(now);
+            self.restart(world, primary);
+            let (group, lags, wait) = (self.clone(), lags.to_vec(), world.rng.below(12_000));
+            if world.rng.is(50) {
+                world.after(wait, move |world| group.fail_over(world, SPLIT, shard, &lags));
+            }
+            let (group, wait) = (self.clone(), wait + world.rng.pick(&[2001, 10_000]));
+            world.after(wait, move |world| group.resync(world, primary));
+        } else if server != primary {
+            world.fault(OTHER_RESTARTS, format!("server {server}"));
+            world.network.change(|state| state.stop(server));
+            let (group, is_replica) = (self.clone(), members.contains(&server));
+            let down = world.rng.pick(&[0, 300, 5000]);
+            world.after(down, move |world| match is_replica {
+                true => group.follow_primary(world, server),
+                false => world.network.change(|state| state.fleet.start(server)),
+            });
+        }
     }
+
+    fn restart(&self, world: &mut World, server: ServerId) {
+        world.network.change(|state| state.stop(server));
+        let (down, keeps) =
+            (world.rng.pick(&[0, 300, 2000]), world.rng.pick(&[Keeps::Nothing, Keeps::Keys]));
+        world.after(down, move |world| {
+            let is_down =
+                |state: &NetworkState| state.fleet.servers[server].condition == Condition::Stopped;
+            world.network.change(|state| is_down(state).then(|| restart(state, server, keeps)));
+        });
+    }
+
+    /// Restores the replication between a server that has restarted and the rest of its shard.
+    fn resync(&self, world: &World, server: ServerId) {
+        let truth = &mut *self.truth.lock().unwrap();
+        world.network.change(|state| truth.deployment.resync(state, server));
+        truth.attached.insert(server, world.now());
+    }
+}
+
+/// Ends a server's process, and starts another one at once.
+pub(super) fn restart(state: &mut NetworkState, server: ServerId, keeps: Keeps) {
+    state.stop(server);
+    let keys = state.fleet.servers[server].store.clone();
+    state.fleet.start(server);
+    if keeps == Keeps::Keys {
+        state.fleet.servers[server].store = keys;
+    }
+}
+
+/// Keeps a server from running for a while, as SIGSTOP does.
+pub(super) fn hang(world: &mut World, server: ServerId, lasts: Ms) {
+    world.fault(HANG, format!("server {server}, {lasts} ms"));
+    let turn = move |world: &mut World, from, to| {
+        world.network.change(|state| {
+            let condition = &mut state.fleet.servers[server].condition;
+            *condition = if *condition == from { to } else { *condition };
+        });
+    };
+    turn(world, Condition::Running, Condition::Paused);
+    world.after(lasts, move |world| turn(world, Condition::Paused, Condition::Running));
 }
 
 /// Tells a server of a shard's primary, unless it knows of a later one.
@@ -263,7 +368,7 @@ pub(super) fn disturb(world: &mut World) {
     let server = world.rng.below(servers as u64) as usize;
     let most = world.rng.pick(&[500, 4000, 20_000]);
     let lasts = world.rng.below(most);
-    match world.rng.below(10) {
+    match world.rng.below(12) {
         0..3 => stall(world, server, lasts),
         3..5 => {
             let directions = world.rng.pick(&[[true, false], [false, true], [true, true]]);
@@ -281,6 +386,13 @@ pub(super) fn disturb(world: &mut World) {
             };
             set(world, Duration::from_millis(lasts / 2));
             world.after(lasts, move |world| set(world, Duration::ZERO));
+        }
+        9 => hang(world, server, lasts),
+        10 => {
+            world.fault(LOSS, format!("client {client}, server {server}, {lasts} ms"));
+            impair(world, (client, server), lasts, |link, is_on| {
+                (link.loss, link.push_loss) = if is_on { (30, 50) } else { (0, 0) };
+            });
         }
         _ => chaos::pause(world, client, lasts, format!("client {client}, {lasts} ms")),
     }

@@ -3,17 +3,15 @@
 //!
 //! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of
 //! waiters through one failover, has others attempt a `takeover` from a holder that stays behind,
-//! or plays a `plot`. `SCENARIO` chooses one. Only what the callers see is judged. All faults stay
-//! within the assumptions.
+//! or plays a `plot`. `SCENARIO` chooses one. The validators judge what the callers see, and
+//! [`invariant`] watches the servers. All faults stay within the assumptions.
 
 mod directed;
 mod events;
+mod invariant;
 mod plots;
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::{
@@ -21,11 +19,16 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::events::{
-    ATTACHED, BLIND, CRASH, CUT, DNS, Group, PLANNED, PLOTTED, RESET, RESTART, SLOT_MOVE, SPLIT,
-    STALL, Truth, blind, cut, disturb, stall,
+use self::{
+    events::{
+        ATTACHED, BLIND, CRASH, CUT, DNS, Group, HANG, LOSS, OTHER_RESTARTS, PLANNED, PLOTTED,
+        PRIMARY_RESTARTS, RESET, RESTART, SLOT_MOVE, SPLIT, STALL, Truth, blind, cut, disturb,
+        stall,
+    },
+    invariant::{BACKED, Clients},
 };
 use super::{
+    chaos,
     count::{self, count},
     history::{Call, History, Kind, Ms, Settings, What},
     life::{Life, Part},
@@ -39,7 +42,11 @@ use super::{
 };
 use crate::{
     Builder, FifoRedlock, LockGuard, Recovery,
-    testing::{Topology, deployment::Deployment, network::Network},
+    testing::{
+        Topology,
+        deployment::{Deployment, ENDPOINT},
+        network::Network,
+    },
 };
 
 /// What must occur in a sweep.
@@ -50,6 +57,11 @@ pub(super) const EXPECTED: &[&str] = &[
     PLOTTED,
     SLOT_MOVE,
     RESTART,
+    PRIMARY_RESTARTS,
+    OTHER_RESTARTS,
+    HANG,
+    LOSS,
+    CHURN,
     STALL,
     CUT,
     BLIND,
@@ -65,7 +77,9 @@ pub(super) const EXPECTED: &[&str] = &[
 /// The promises that are judged. `order` is F1, F5 and F7 for a queue; `pause` is that locks resume
 /// within seconds if all clients are alive, and that a planned failover costs no lease.
 const PROMISES: &[&str] =
-    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "pause"];
+    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "pause", BACKED];
+
+const CHURN: &str = "a client ends, and another one starts";
 
 const CLIENTS: usize = 3;
 
@@ -84,11 +98,15 @@ pub(super) fn run(seed: u64) -> Outcome {
 struct Setup {
     /// `None` for a lone server.
     topology: Option<Topology>,
+    /// How many such deployments the clients use as their nodes. Several must all have addresses.
+    nodes: usize,
     replicas: usize,
     partitions: usize,
     grace: Ms,
     /// `address_lag`.
     lag: Ms,
+    /// `cold_start_grace`, unless it is left at its default.
+    cold: Option<bool>,
     /// How far the servers' clocks are apart at most.
     apart: Ms,
     /// The longest that a message takes.
@@ -110,17 +128,21 @@ struct Stage {
     sim: Sim,
     rng: SeededRng,
     setup: Setup,
+    /// The first node, and the others.
     group: Group,
+    others: Vec<Group>,
     processes: Vec<Process>,
+    clients: Clients,
     agenda: JoinHandle<()>,
 }
 
 async fn play(mut rng: SeededRng) -> History {
-    let drawn = rng.pick(&["storm", "queue", "queue", "takeover", "plot", "plot", "plot", "plot"]);
+    let drawn =
+        rng.pick(&["storm", "queue", "queue", "takeover", "plot", "plot", "plot", "plot", "plot"]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
     let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
-    let is_takeover = scenario == "takeover";
-    let topology = Some(rng.pick(&topologies)).filter(|_| !is_takeover || rng.is(85));
+    let (is_takeover, is_storm) = (scenario == "takeover", scenario == "storm");
+    let topology = Some(rng.pick(&topologies)).filter(|_| scenario == "queue" || rng.is(85));
     let proxies = match topology {
         Some(Topology::Address) => [Some(Proxy::Mesh), Some(Proxy::Switch), None, None],
         Some(Topology::Sentinel) if is_takeover => [Some(Proxy::Mesh), None, None, None],
@@ -129,18 +151,23 @@ async fn play(mut rng: SeededRng) -> History {
     let grace = rng.pick(&[3000, 6000, 12_000, 12_000, 30_000]);
     let setup = Setup {
         topology,
+        nodes: if is_storm && topology == Some(Topology::Address) && rng.is(30) { 3 } else { 1 },
         replicas: rng.pick(&[1, 2, 2]),
         partitions: if scenario == "queue" { 1 } else { rng.pick(&[1, 1, 4]) },
         grace,
         lag: rng.pick(&[500, 5000, 5000]),
+        cold: rng.pick(&[None, None, None, Some(true)]),
         apart: rng.pick(&[0, 0, 40, 500, grace / 2]),
         delay: rng.pick(&[1, 2, 5]),
         proxy: rng.pick(&proxies),
         is_mature: rng.is(85),
     };
     let setup = match &*scenario {
-        "plot" if rng.is(25) => Setup { topology: Some(Topology::Sentinel), ..plots::SETUP },
-        "plot" => plots::SETUP,
+        "plot" => Setup {
+            topology: Some(if rng.is(30) { Topology::Sentinel } else { Topology::Address }),
+            cold: rng.is(20).then_some(false),
+            ..plots::SETUP
+        },
         _ => setup,
     };
     let mut stage = Stage::new(setup, rng).await;
@@ -162,15 +189,18 @@ impl Stage {
             (Network::new(), Settings { grace, delay, ..Settings::default() });
         let sim = Sim::new(&network, rng.fork(), settings.clone(), Vec::new());
         let replicas = topology.map_or(0, |_| setup.replicas);
-        let deployment = Deployment::start(
-            &mut network.state(),
-            topology.unwrap_or(Topology::Address),
-            replicas,
-        );
-        let shards = deployment.shards.len();
-        let truth =
-            Arc::new(Mutex::new(Truth { deployment, attached: [].into(), known: [].into() }));
         let keeps_connections = setup.proxy == Some(Proxy::Switch);
+        let mut groups = (0..setup.nodes).rev().map(|node| {
+            let state = &mut *network.state();
+            let mut deployment =
+                Deployment::start(state, topology.unwrap_or(Topology::Address), replicas);
+            let endpoint = if node == 0 { ENDPOINT.to_owned() } else { format!("node-{node}") };
+            deployment.url = deployment.url.replace(ENDPOINT, &endpoint);
+            state.hosts[0].names.insert(endpoint.clone(), [deployment.shards[0].primary].into());
+            Group { topology, endpoint, keeps_connections, truth: Truth::of(deployment) }
+        });
+        let others = groups.by_ref().take(setup.nodes - 1).collect();
+        let group = groups.next().unwrap();
         if setup.proxy == Some(Proxy::Mesh) {
             *network.tap.lock().unwrap() = Some(Box::new(events::mesh));
         }
@@ -180,24 +210,26 @@ impl Stage {
             let drifts = rng.is(50);
             network.change(|state| {
                 for server in 0..state.fleet.servers.len() {
-                    // At this rate, the clocks take longer than any run to drift that far apart.
+                    // At this rate, the clocks take longer than any run to drift that far apart,
+                    // and their speeds differ by less than 1 %.
                     let (it, apart) =
                         (&mut state.fleet.servers[server], rng.below(setup.apart + 1) as i64);
                     (it.step, it.drift) =
-                        if drifts { (0, apart * 3 / 2) } else { (1000 * apart, 0) };
+                        if drifts { (0, (apart * 3 / 2).min(9000)) } else { (1000 * apart, 0) };
                     state.fleet.servers[server].replication.lag = rng.millis(100);
                     *state.link(0, server) = routes::link((1, delay));
                 }
                 state.hosts = vec![state.hosts[0].clone(); CLIENTS];
             });
             // A lone replica may even lack the term record.
-            if replicas == 1 && shards == 1 && rng.is(20) {
+            if replicas == 1 && topology != Some(Topology::Cluster) && rng.is(20) {
                 stall(world, 1, 10_000);
             }
         });
-        let (group, agenda) =
-            (Group { topology, keeps_connections, truth }, tokio::spawn(sim.clone().run()));
-        let mut stage = Self { sim, rng, setup, group, processes: Vec::new(), agenda };
+        let (clients, agenda) = (Clients::default(), tokio::spawn(sim.clone().run()));
+        tokio::spawn(clients.clone().watch(sim.clone()));
+        let mut stage =
+            Self { sim, rng, setup, group, others, processes: Vec::new(), clients, agenda };
         stage.processes = (0..CLIENTS).map(|client| stage.start(client)).collect();
         sleep(Duration::from_millis(ATTACHED)).await;
         if setup.is_mature {
@@ -219,13 +251,37 @@ impl Stage {
 
     /// Starts a process on the host of `client`.
     fn start(&self, client: usize) -> Process {
-        run::start_client(&self.sim, client, self.builder())
+        let process = run::start_client(&self.sim, client, self.builder(&self.urls()));
+        self.clients.add(&process);
+        process
     }
 
-    fn builder(&self) -> Builder {
-        let url = self.group.truth.lock().unwrap().deployment.url.clone();
-        FifoRedlock::builder()
-            .nodes([url])
+    /// Kills the process on the host of `client`, or shuts it down, and starts another one.
+    fn replace(&mut self, client: usize) {
+        let (Process { redlock, life }, limit) =
+            (self.processes[client].clone(), self.rng.millis(8000));
+        let is_killed = self.rng.is(40);
+        self.sim.with(|world| {
+            world.fault(CHURN, format!("client {client}, killed: {is_killed}"));
+            chaos::resume(world, client);
+            if is_killed {
+                chaos::die(world, client, String::new());
+                world.lives[client] = Life::default();
+            }
+        });
+        let shutdown = async move { drop(redlock.shutdown(limit).await) };
+        tokio::spawn(life.gate(Part::Callers, Box::pin(shutdown)));
+        self.processes[client] = self.start(client);
+    }
+
+    fn urls(&self) -> Vec<String> {
+        let groups = [&self.group].into_iter().chain(&self.others);
+        groups.map(|group| group.truth.lock().unwrap().deployment.url.clone()).collect()
+    }
+
+    fn builder(&self, urls: &[String]) -> Builder {
+        (self.setup.cold.into_iter().fold(FifoRedlock::builder(), Builder::cold_start_grace))
+            .nodes(urls)
             .partitions(self.setup.partitions)
             .restart_grace(Duration::from_millis(self.setup.grace))
             .address_lag(Duration::from_millis(self.setup.lag))
@@ -277,9 +333,7 @@ impl Stage {
         });
         for client in 1..CLIENTS {
             sleep(self.rng.millis(2500)).await;
-            // A new client takes a lone server that has restarted for a new deployment; see
-            // assumption 1.
-            if kind != RESTART && self.rng.is(50) {
+            if self.rng.is(50) {
                 self.processes[client] = self.start(client);
             }
             tasks.push(self.contend(client, resource, ttl, 300));
@@ -307,27 +361,51 @@ impl Stage {
         self.sim.with(|world| world.history.calls.last().unwrap().had.is_some())
     }
 
-    /// Has failovers and other faults befall clients that use every kind of lock.
+    /// Has failovers, restarts and other faults befall clients that come and go, and use every kind
+    /// of lock.
     async fn storm(&mut self) -> Vec<JoinHandle<()>> {
         let end = self.sim.now() + 60_000;
-        let mut tasks = Vec::new();
-        for (client, Process { redlock, life }) in self.processes.iter().enumerate() {
-            let ttls = [400, 2500, 5000, 10_000];
-            let worker =
-                Worker::of_every_kind(&self.sim, client, redlock, self.rng.fork(), &ttls, end);
-            tasks.push(tokio::spawn(life.gate(Part::Callers, Box::pin(worker.run()))));
-        }
-        let rate = self.rng.pick(&[10, 20, 50]);
+        let mut tasks = Vec::from_iter((0..CLIENTS).map(|client| self.work(client, end)));
+        let [failovers, restarts, churn] =
+            [[10, 20, 50], [0, 5, 20], [0, 10, 30]].map(|it| self.rng.pick(&it));
         while self.sim.now() < end {
             sleep(self.rng.millis(3000)).await;
-            if self.rng.is(rate) {
-                let (kind, lags) = (self.kind(), self.lags());
-                self.fail_over(kind, &lags);
-            } else {
-                self.sim.with(disturb);
+            let (kind, lags, node) =
+                (self.kind(), self.lags(), self.rng.below(self.setup.nodes as u64));
+            let group = self.others.get(node as usize).unwrap_or(&self.group).clone();
+            if self.rng.is(churn) {
+                let client = self.rng.below(CLIENTS as u64) as usize;
+                self.replace(client);
+                tasks.push(self.work(client, end));
             }
+            self.sim.with(|world| match () {
+                () if world.rng.is(failovers) => {
+                    let shard = group.busy_shard(world);
+                    group.fail_over(world, kind, shard, &lags);
+                }
+                () if kind != RESTART && world.rng.is(restarts) => group.restart_any(world, &lags),
+                () => disturb(world),
+            });
         }
         tasks
+    }
+
+    /// Lets a client contend for every kind of lock until `end`. It also keeps a lock of its own,
+    /// so that there is always a valid vote to lose.
+    fn work(&mut self, client: usize, end: Ms) -> JoinHandle<()> {
+        let (Process { redlock, life }, ttls) =
+            (self.processes[client].clone(), [400, 2500, 5000, 10_000]);
+        let worker =
+            Worker::of_every_kind(&self.sim, client, &redlock, self.rng.fork(), &ttls, end);
+        let own = keep_own_lock(redlock, client, self.rng.fork());
+        let task = async move {
+            tokio::select! {
+                biased;
+                () = worker.run() => {}
+                () = own => {}
+            }
+        };
+        tokio::spawn(life.gate(Part::Callers, Box::pin(task)))
     }
 
     /// Takes a holder and its waiters through one failover, during which a new process joins the
@@ -464,6 +542,21 @@ impl Stage {
         if let Err(error) = lock.wait_forever().wait_timeout(within).await {
             self.sim.with(|world| world.broken(promise, &[], format!("client {client}: {error}")));
         }
+    }
+}
+
+/// Holds a lock that no other host wants, and takes it again whenever it is lost. Returns when the
+/// client is shut down.
+async fn keep_own_lock(redlock: FifoRedlock, client: usize, mut rng: SeededRng) {
+    while !redlock.client.table.is_shut_down() {
+        let request =
+            redlock.lock(format!("own{client}"), Duration::from_secs(rng.pick(&[10, 30])));
+        let request = request.min_hold(Duration::from_secs(rng.pick(&[0, 0, 0, 20])));
+        let Ok(mut ticket) = request.wait_forever().enqueue().await else { return };
+        // A ticket that has been granted renews its vote in another way than a guard does.
+        sleep(rng.millis(4000)).await;
+        let Ok(guard) = ticket.acquire().await else { return };
+        guard.lost().await;
     }
 }
 

@@ -1,5 +1,5 @@
-//! Plots against the early opening of a term: stale copies, second successors, and clients that
-//! come and go at the worst moment.
+//! Plots against the opening of a term: stale copies, second successors, servers that restart or
+//! return, and clients that come and go at the worst moment.
 //!
 //! Chance alone rarely reaches these cases. A run takes one of [`PLOTS`], shifts its steps a
 //! little, and adds some random ones. The clients contend for one lock throughout, and their work
@@ -8,14 +8,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use self::Step::*;
-use super::*;
-use crate::{
-    testing::{
-        deployment::ENDPOINT,
-        server::{ServerId, Shard},
-        store::Store,
-    },
-    tests::simulation::chaos,
+use super::{
+    events::{Keeps, LONGEST_DELAY},
+    *,
+};
+use crate::testing::{
+    server::{ServerId, Shard, host_name},
+    store::Store,
 };
 
 /// The plots count time in tenths of the grace.
@@ -23,10 +22,12 @@ const TICK: Ms = 1200;
 
 pub(super) const SETUP: Setup = Setup {
     topology: Some(Topology::Address),
+    nodes: 1,
     replicas: 3,
     partitions: 1,
     grace: 10 * TICK,
     lag: 3 * TICK,
+    cold: None,
     apart: 0,
     delay: 2,
     proxy: None,
@@ -48,10 +49,22 @@ enum Step {
     Follow(ServerId, ServerId),
     /// Server 0 saves its keys, and restarts with them.
     Snapshot,
-    Restart,
+    Restore,
+    /// The server restarts, and is no replica then.
+    Restart(ServerId, Keeps),
+    Hang(ServerId, Ms),
+    /// For some seconds, the address also leads to server 0, which was replaced a while ago.
+    Relapse,
+    /// The server restarts empty, and takes the primary's host name. The sentinels notice no
+    /// failover, and the old primary runs on.
+    Rename(ServerId),
     /// The server's clock is half a grace ahead from the start.
     Ahead(ServerId),
     Start(Client),
+    /// The client gets a ticket for a lock of its own, and takes the lock three ticks later.
+    Ticket(Client),
+    /// A process that takes no locks connects to the server's own address.
+    Misaddress(ServerId),
     /// The client is connected, but takes no more locks.
     Rest(Client),
     /// The client releases its lock and shuts down.
@@ -100,7 +113,7 @@ const PLOTS: &[&[(Ms, Step)]] = &[
     // The successor knows no member.
     &[(0, Leave(0)), (3, Stall(1)), (5, Start(1)), (5, Cut(1, 1)), (8, Promote(1)), (8, Start(2))],
     // The replicas have a newcomer, but the snapshot does not.
-    &[(0, Rest(0)), (7, Snapshot), (7, Cut(0, 0)), (8, Start(1)), (11, Freeze(1, 20)), (11, Restart), (11, Heal(0, 0)), (12, Start(2))],
+    &[(0, Rest(0)), (7, Snapshot), (7, Cut(0, 0)), (8, Start(1)), (11, Freeze(1, 20)), (11, Restore), (11, Heal(0, 0)), (12, Start(2))],
     // A client leaves just before a failover to a clock that is behind, or ahead.
     &[(0, Ahead(0)), (0, Rest(0)), (1, Start(1)), (9, Leave(1)), (10, Promote(1)), (10, Start(2))],
     &[(0, Ahead(1)), (0, Rest(0)), (1, Start(1)), (7, Abandon(1)), (8, Promote(1)), (8, Start(2))],
@@ -119,6 +132,24 @@ const PLOTS: &[&[(Ms, Step)]] = &[
         (16, Lags(1, true)), (21, Lags(1, false)), (24, Cut(0, 3)), (25, Promote(3))],
     // A member misses a whole term.
     &[(7, Cut(0, 1)), (8, Promote(1)), (8, Start(1)), (8, Cut(1, 2)), (22, Promote(2)), (22, Lags(1, true))],
+    // The primary is replaced, and restarts. A new client reaches it before the address moves.
+    &[(7, Promote(1)), (7, Restart(0, Keeps::Nothing)), (7, Lags(1, true)), (8, Start(1))],
+    &[(7, Promote(1)), (7, Restart(0, Keeps::Keys)), (7, Lags(1, true)), (7, Cut(1, 1)), (8, Start(1)), (9, Start(2))],
+    // The primary restarts, and serves a new client for a while before it is replaced.
+    &[(4, Cut(0, 0)), (4, Restart(0, Keeps::Nothing)), (5, Start(2)), (5, Lags(2, true)), (5, Cut(2, 1)), (10, Promote(1))],
+    &[(4, Cut(0, 0)), (4, Restart(0, Keeps::Nothing)), (5, Start(2)), (5, Cut(2, 1)), (18, Promote(1))],
+    // The sentinels return to a primary that has restarted empty since.
+    &[(3, Promote(1)), (3, Restart(0, Keeps::Nothing)), (17, Cut(0, 0)), (17, Cut(0, 1)), (18, Promote(0)), (18, Start(1))],
+    // A granted ticket checks in with the successor, and the address leads it to the restarted
+    // primary.
+    &[(6, Ticket(0)), (7, Restart(0, Keeps::Nothing)), (7, Promote(1)), (8, Lags(0, true)), (9, Cut(0, 1)), (9, Start(1))],
+    // A primary thaws long after it was replaced.
+    &[(5, Hang(0, 14)), (6, Promote(1)), (19, Relapse), (19, Start(1)), (20, Start(2))],
+    &[(5, Promote(1)), (6, Hang(0, 14)), (20, Relapse), (20, Start(1)), (21, Start(2))],
+    // The old primary keeps a client whose address never moves.
+    &[(1, Misaddress(0)), (7, Cut(0, 1)), (8, Promote(1)), (8, Start(1))],
+    // The primary's host name passes to a new server.
+    &[(7, Rename(3)), (8, Start(1))],
 ];
 
 /// The state of a run beyond its stage.
@@ -128,6 +159,14 @@ struct Plot<'a> {
     primaries: Vec<(ServerId, Ms)>,
     lags: [bool; CLIENTS],
     snapshot: Option<Store>,
+    /// Whether server 0 still runs as it did when its replica 1 or 2 replaced it, and until when
+    /// the address also leads there.
+    may_relapse: bool,
+    relapses_until: Ms,
+    /// How many failovers the sentinels have made.
+    epoch: u64,
+    /// The processes that take no locks.
+    bystanders: Vec<Process>,
     /// Tells a client's worker to release its lock and end.
     rests: [Arc<AtomicBool>; CLIENTS],
     workers: Vec<JoinHandle<()>>,
@@ -141,8 +180,20 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     let mut steps = draw(&mut stage.rng);
     let resource = stage.rng.pick(&[0, 0, 0, SEMAPHORES]);
     let holds = stage.rng.pick(&[2 * TICK, 10 * TICK, 100 * TICK, 100 * TICK]);
-    let (primaries, (lags, snapshot, rests, workers)) = (vec![(0, 0)], Default::default());
-    let mut plot = Plot { stage, primaries, lags, snapshot, rests, workers, resource, holds };
+    let mut plot = Plot {
+        stage,
+        primaries: vec![(0, 0)],
+        lags: [false; CLIENTS],
+        snapshot: None,
+        may_relapse: true,
+        relapses_until: 0,
+        epoch: 0,
+        bystanders: Vec::new(),
+        rests: Default::default(),
+        workers: Vec::new(),
+        resource,
+        holds,
+    };
     let skews = steps.iter().map(|(_, step)| *step).filter(|step| matches!(step, Ahead(_)));
     skews.chain([Detach(3), Leave(1), Leave(2)]).for_each(|step| plot.take(step));
     steps.retain(|(_, step)| !matches!(step, Ahead(_)));
@@ -179,10 +230,16 @@ fn draw(rng: &mut SeededRng) -> Vec<(Ms, Step)> {
             Detach(server),
             Follow(server, other),
             Snapshot,
-            Restart,
+            Restore,
+            Restart(server, rng.pick(&[Keeps::Nothing, Keeps::Keys])),
+            Hang(server, ticks),
+            Relapse,
+            Rename(server),
         ];
         let for_clients = [
             Start(client),
+            Ticket(client),
+            Misaddress(server),
             Rest(client),
             Leave(client),
             Abandon(client),
@@ -212,11 +269,17 @@ impl Plot<'_> {
         let attached = truth.lock().unwrap().attached.clone();
         let is_replica =
             |it: ServerId| network.state().fleet.servers[it].replication.primary.is_some();
+        let has_sentinels = self.stage.setup.topology == Some(Topology::Sentinel);
+        let is_settled = |ticks| {
+            self.primaries.len() == 1 || self.primaries[self.primaries.len() - 1].1 + ticks <= now
+        };
+        let is_listed =
+            |it| network.state().fleet.servers[0].replication.replicas.contains_key(&it);
         match step {
             Promote(server) => {
                 // Only sentinels return to a server that has stayed a primary.
-                let may_return =
-                    server != primary && self.stage.setup.topology == Some(Topology::Sentinel);
+                let may_return = server != primary && has_sentinels;
+                self.may_relapse &= primary != 0 || is_listed(server);
                 if is_replica(server) && attached.get(&server).is_none_or(|it| it + ATTACHED <= now)
                 {
                     network.change(|state| state.fleet.promote(server));
@@ -225,6 +288,41 @@ impl Plot<'_> {
                 }
                 count(PLOTTED);
                 self.primaries.push((server, now));
+                self.epoch += 1;
+            }
+            Restart(server, keeps) if has_sentinels || self.may_restart(server, keeps) => {
+                self.may_relapse &= server != 0;
+                network.change(|state| events::restart(state, server, keeps));
+            }
+            Hang(server, ticks) => sim.with(|world| events::hang(world, server, ticks * TICK)),
+            // No look-up has led to server 0 for a takeover delay.
+            Relapse
+                if self.may_relapse
+                    && primary != 0
+                    && is_settled(self.stage.setup.lag + LONGEST_DELAY) =>
+            {
+                (self.may_relapse, self.relapses_until) = (false, now + 8 * TICK);
+            }
+            Rename(server) if has_sentinels && server != primary && is_settled(LONGEST_DELAY) => {
+                self.primaries.push((server, now));
+                network.change(|state| {
+                    events::restart(state, server, Keeps::Nothing);
+                    let [old, new] =
+                        state.fleet.servers.get_disjoint_mut([primary, server]).unwrap();
+                    std::mem::swap(&mut old.announced_as, &mut new.announced_as);
+                    let names = [(old.announced_as, primary), (new.announced_as, server)];
+                    for host in &mut state.hosts {
+                        host.names.extend(names.map(|(name, it)| (host_name(name), [it].into())));
+                    }
+                });
+            }
+            Ticket(client) => self.ticket(client),
+            Misaddress(server) => {
+                // This breaks assumption 3. The other clients stay safe, unless their own address
+                // also fails them.
+                self.may_relapse = false;
+                let builder = self.stage.builder(&[format!("redis://{}", host_name(server))]);
+                self.bystanders.push(run::start_client(&sim, CLIENTS - 1, builder));
             }
             Stall(server) | Detach(server) => network.change(|state| {
                 let replica = &mut state.fleet.servers[server].replication;
@@ -245,13 +343,16 @@ impl Plot<'_> {
                 });
             }
             Snapshot => self.snapshot = Some(network.state().fleet.servers[0].store.clone()),
-            Restart if primary == 0 => network.change(|state| {
-                let Some(snapshot) = self.snapshot.take() else { return };
-                count(PLOTTED);
-                state.stop(0);
-                state.fleet.start_from(0, snapshot);
-            }),
-            Follow(..) | Restart => {}
+            Restore if primary == 0 && self.may_restart(0, Keeps::Keys) => {
+                network.change(|state| {
+                    let Some(snapshot) = self.snapshot.take() else { return };
+                    self.may_relapse = false;
+                    count(PLOTTED);
+                    state.stop(0);
+                    state.fleet.start_from(0, snapshot);
+                })
+            }
+            Follow(..) | Restore | Restart(..) | Relapse | Rename(_) => {}
             Ahead(server) => network.state().fleet.servers[server].step = 5000 * TICK as i64,
             Start(client) => self.start(client),
             Rest(client) => self.rests[client].store(true, Ordering::Relaxed),
@@ -284,19 +385,45 @@ impl Plot<'_> {
         }
     }
 
+    /// Whether a restart of a server behind an address stays within the assumptions.
+    fn may_restart(&self, server: ServerId, keeps: Keeps) -> bool {
+        let (now, network) = (self.stage.sim.now(), self.stage.network());
+        let is_new = |(it, since): &(ServerId, Ms)| *it == server && now < since + LONGEST_DELAY;
+        let has_record =
+            network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"));
+        // Without `cold_start_grace`, only the term record shows that a server has restarted.
+        let is_noticed = self.stage.setup.cold != Some(false) || keeps == Keeps::Keys && has_record;
+        is_noticed && !self.primaries[1..].iter().any(is_new) && self.relapses_until <= now
+    }
+
+    /// See [`Ticket`].
+    fn ticket(&self, client: usize) {
+        let Process { redlock, life } = &self.stage.processes[client];
+        let request = redlock.lock(format!("own{client}"), Duration::from_millis(10 * TICK));
+        let work = async move {
+            let Ok(mut ticket) = request.enqueue().await else { return };
+            sleep(Duration::from_millis(3 * TICK)).await;
+            let _guard = ticket.acquire().await;
+            sleep(Duration::from_millis(15 * TICK)).await;
+        };
+        tokio::spawn(life.gate(Part::Callers, Box::pin(work)));
+    }
+
     /// Tells the sentinels of the primary, and each host of the server that its DNS may name now.
-    fn resolve(&self) {
+    fn resolve(&mut self) {
         let (now, lag) = (self.stage.sim.now(), self.stage.setup.lag - MOMENT);
-        let (epoch, primary) =
-            (self.primaries.len() - 1, self.primaries[self.primaries.len() - 1].0);
+        let primary = self.primaries[self.primaries.len() - 1].0;
+        // A load balancer takes turns between the servers that call themselves primaries.
+        let is_astray = now < self.relapses_until && self.stage.rng.is(50);
         let oldest = self.primaries.iter().rfind(|(_, since)| since + lag <= now).unwrap().0;
         let network = self.stage.network();
         let state = &mut *network.state();
         for (host, lags) in state.hosts.iter_mut().zip(self.lags) {
-            host.names.insert(ENDPOINT.to_owned(), [if lags { oldest } else { primary }].into());
+            let server = if lags { oldest } else { primary };
+            host.names.insert(ENDPOINT.to_owned(), [if is_astray { 0 } else { server }].into());
         }
         for sentinel in state.fleet.servers.iter_mut().skip(4) {
-            sentinel.view[0] = Shard { primary, epoch: epoch as u64, slots: 0..0 };
+            sentinel.view[0] = Shard { primary, epoch: self.epoch, slots: 0..0 };
         }
     }
 
