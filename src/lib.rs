@@ -69,8 +69,7 @@
 //! in a failover, they [pause](docs::which_redis) for 30 to 38 s.
 //!
 //! A process that is paused between a check and a write can write after its lease has ended, so let
-//! the store compare fencing tokens. If a majority of the nodes restarts at once, it forgets who
-//! holds the lock. Not supported: re-entrance, upgrading a reader to a writer, priorities, and
+//! the store compare fencing tokens. Not supported: re-entrance, upgrading a reader to a writer, priorities, and
 //! blocking calls.
 //!
 //! # Features

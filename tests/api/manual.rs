@@ -131,10 +131,12 @@ fn the_readme_shows_the_handler_of_its_program() {
 #[test]
 fn the_readme_and_the_manual_stay_short() {
     let words = |text: String| text.split_whitespace().count();
-    let manual: usize = files("src/docs", ".md").into_iter().map(|(_, text)| words(text)).sum();
+    // An argument takes as many words as it needs.
+    let for_users = files("src/docs", ".md").into_iter().filter(|(name, _)| name != "protocol");
+    let manual: usize = for_users.map(|(_, text)| words(text)).sum();
     let (readme, guarantees) = (words(read("README.md")), words(read("src/docs/guarantees.md")));
     assert!(
-        readme <= 900 && guarantees <= 1500 && manual <= 18_000,
+        readme <= 900 && guarantees <= 1500 && manual <= 14_250,
         "{readme}, {guarantees}, {manual}"
     );
 }
