@@ -529,7 +529,7 @@ impl Asked {
     async fn ask<T>(self, call: Invocation, parse: codec::Parse<T>) -> Result<T, NodeError> {
         let Table { nodes, settings, clock, limits, .. } = &*self.table;
         let (node, deadline) = (&nodes[self.index], clock.now().plus(settings.timing.node_timeout));
-        let answer = node.call(node.status().link?.epoch, call, deadline).await;
+        let answer = node.call(node.status().session?.id, call, deadline).await;
         let answer = answer.and_then(|answers| parse(&answers));
         answer.inspect_err(|error| telemetry::call_failed(node.name(), error, limits, clock.now()))
     }

@@ -13,7 +13,7 @@ use crate::{
     driver::{Driver, partitions::Client},
     error::{BuildError, NodeError},
     node::{
-        Context, Inbox, Node, Pushed, Roster, label,
+        Context, Inbox, KnownServers, Node, Pushed, label,
         url::{self, Target},
     },
     proto::{
@@ -368,9 +368,9 @@ impl Builder {
     /// If polled outside a Tokio runtime. The runtime needs time enabled, and I/O for real servers.
     pub async fn connect(self) -> Result<FifoRedlock, BuildError> {
         self.validate()?;
-        let roster = Arc::default();
-        let first = self.open(0, &roster).greet().await?;
-        Ok(self.client(first, roster))
+        let known_servers = Arc::default();
+        let first = self.open(0, &known_servers).greet().await?;
+        Ok(self.client(first, known_servers))
     }
 
     /// Returns a client at once, which connects in the background and keeps trying. A service can
@@ -468,19 +468,19 @@ impl Builder {
 
     /// Creates the client, whatever the state of the nodes.
     pub(crate) fn start(self) -> FifoRedlock {
-        let roster = Arc::default();
-        let first = self.open(0, &roster).start_lazily();
-        self.client(first, roster)
+        let known_servers = Arc::default();
+        let first = self.open(0, &known_servers).start_lazily();
+        self.client(first, known_servers)
     }
 
-    /// Creates the client from the driver and the roster of its first partition.
-    fn client(self, first: Driver, roster: Arc<Roster>) -> FifoRedlock {
+    /// Creates the client from the driver and the known_servers of its first partition.
+    fn client(self, first: Driver, known_servers: Arc<KnownServers>) -> FifoRedlock {
         let first_table = first.table.clone();
         // A new partition inherits what the first one knows. Otherwise it could mistake a server
         // that this client has seen restart for a new deployment (S5).
         let open = move |partition| {
             let mut known = first_table.known();
-            let opened = self.open(partition, &Arc::new(roster.for_another_partition()));
+            let opened = self.open(partition, &Arc::new(known_servers.for_another_partition()));
             known.update(opened.status(), first_table.clock.now(), &first_table.settings.timing);
             opened.start(known)
         };
@@ -488,7 +488,7 @@ impl Builder {
     }
 
     /// Begins to connect to the nodes of a partition.
-    fn open(&self, partition: usize, roster: &Arc<Roster>) -> Opened {
+    fn open(&self, partition: usize, known_servers: &Arc<KnownServers>) -> Opened {
         let mut opened = Opened::new(&self.settings(), partition, &self.label());
         #[cfg(feature = "test-util")]
         if let Some(transport) = self.transport() {
@@ -498,7 +498,7 @@ impl Builder {
         let now = opened.context.clock.now();
         for (index, source) in self.sources.iter().cloned().enumerate() {
             let context = Context { index, ..opened.context.clone() };
-            opened.nodes.push(Node::open(source, context, roster.clone(), now));
+            opened.nodes.push(Node::open(source, context, known_servers.clone(), now));
         }
         opened
     }
@@ -589,7 +589,7 @@ impl Opened {
             let (status, now) = (self.status(), clock.now());
             let mut failures = Vec::new();
             for (node, status) in self.nodes.iter().zip(&status) {
-                match (node.name().to_owned(), status.link.clone()) {
+                match (node.name().to_owned(), status.session.clone()) {
                     (_, Ok(_)) => {}
                     _ if status.resumes.is_some() => {}
                     (node, Err(NodeError::WrongServer(problem))) => {

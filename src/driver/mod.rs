@@ -127,7 +127,7 @@ impl Drop for StopOnDrop {
 struct Batch {
     node: NodeIndex,
     lane: Lane,
-    epoch: u64,
+    session_id: u64,
     /// The deadline on the client's clock, and in milliseconds of the node's.
     deadline: Time,
     node_deadline: u64,
@@ -184,7 +184,8 @@ fn send(table: &Table, batch: Batch) -> BoxFuture<'static, Replies> {
     );
     // If Tokio's cooperative budget ran out between two calls, a new request could overtake a
     // release.
-    let call = unconstrained(table.nodes[batch.node].call(batch.epoch, invocation, batch.deadline));
+    let call =
+        unconstrained(table.nodes[batch.node].call(batch.session_id, invocation, batch.deadline));
     call.map(|answers| (batch, answers.map(|answers| codec::replies(&answers)))).boxed()
 }
 

@@ -309,14 +309,15 @@ impl Table {
         self.with_state(|state| {
             (state.driver_ran, state.asleep_until) = (state.now, None);
             state.apply_reports(&self.inbox);
-            for (node, epoch, push) in pushes {
+            for (node, session_id, push) in pushes {
                 // After a check-in, nothing from the old primary may count (R14).
-                if !state.known.link(node).is_ok_and(|link| link.epoch == epoch) {
+                if !state.known.session(node).is_ok_and(|session| session.id == session_id) {
                     continue;
                 }
                 state.counters[node] = state.counters[node].max(push.counter);
                 if let Some(key) = state.keys.get(&push.request).copied() {
-                    state.change(key, |request, cx| request.handle_push(node, epoch, push, cx));
+                    state
+                        .change(key, |request, cx| request.handle_push(node, session_id, push, cx));
                 }
             }
         });
@@ -400,7 +401,7 @@ impl Table {
             return Ok(());
         }
         let cause =
-            |node| Some((node, known.link(node).err().cloned().or(known.grace(node, now))?));
+            |node| Some((node, known.session(node).err().cloned().or(known.grace(node, now))?));
         let failures = Vec::from_iter(known.indices().filter_map(cause));
         Err(self.no_quorum(Tally {
             agreed: self.nodes.len() - failures.len(),
@@ -428,13 +429,13 @@ impl Table {
                 name: node.name().to_owned(),
                 problem: (state
                     .known
-                    .link(index)
+                    .session(index)
                     .err()
                     .or(state.known.clock_error(index))
                     .cloned())
                 .or_else(|| state.known.grace(index, state.now))
                 .or_else(|| node.refusal()),
-                is_polled: state.known.link(index).is_ok_and(|link| !link.pushes),
+                is_polled: state.known.session(index).is_ok_and(|session| !session.pushes),
                 recovery: node.recovery(),
             };
             self.nodes.iter().enumerate().map(node).collect()
@@ -600,11 +601,11 @@ impl Table {
 }
 
 impl Reclaim for Table {
-    fn reclaimed(&self, node: NodeIndex, epoch: u64) -> Option<u64> {
+    fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
         self.with_state(|state| {
             let mut requests = state.rows.values().map(|row| &row.request);
             let is_done = state.abandoned_until <= state.now
-                && requests.all(|request| request.is_reclaimed(node, epoch, state.now));
+                && requests.all(|request| request.is_reclaimed(node, session_id, state.now));
             is_done.then_some(state.counters[node])
         })
     }
@@ -740,11 +741,11 @@ impl State {
             return;
         }
         let state = |nodes: &Nodes| -> PerNode<_> {
-            let link = |node| Some((nodes.link(node).ok()?.epoch, nodes.grace_end(node)));
-            nodes.indices().map(link).collect()
+            let session = |node| Some((nodes.session(node).ok()?.id, nodes.grace_end(node)));
+            nodes.indices().map(session).collect()
         };
         let outages = |nodes: &Nodes| -> PerNode<_> {
-            let is_lasting = |node| nodes.link(node).is_err_and(NodeError::is_lasting);
+            let is_lasting = |node| nodes.session(node).is_err_and(NodeError::is_lasting);
             nodes.indices().map(|node| (is_lasting(node), nodes.is_connecting(node))).collect()
         };
         let (before, outages_before) = (state(&self.known), outages(&self.known));
@@ -763,9 +764,9 @@ impl State {
         {
             return;
         }
-        let epoch = |link: Option<(u64, Time)>| link.map(|(epoch, _)| epoch);
+        let session_id = |session: Option<(u64, Time)>| session.map(|(session_id, _)| session_id);
         let is_new = |node: &NodeIndex| {
-            after[*node].is_some() && epoch(after[*node]) != epoch(before[*node])
+            after[*node].is_some() && session_id(after[*node]) != session_id(before[*node])
         };
         let reconnected: PerNode<_> = self.known.indices().filter(is_new).collect();
         self.update_all(|request, _| {
@@ -795,7 +796,9 @@ impl State {
                 continue;
             }
             let command = self.change(key, |request, cx| request.poll_transmit(node, cx)).flatten();
-            let (Some(command), Ok(link)) = (command, self.known.link(node)) else { continue };
+            let (Some(command), Ok(session)) = (command, self.known.session(node)) else {
+                continue;
+            };
             *self.queues[node].in_flight(lane) += 1;
             let deadline = self.now.plus(command.timeout);
             match batches[first..].last_mut().filter(|batch| batch.deadline == deadline) {
@@ -804,14 +807,14 @@ impl State {
                     batch.commands.push(command);
                 }
                 None => {
-                    let node_now = link.millis_at(self.now, &self.settings.timing);
-                    let (epoch, node_deadline) =
-                        (link.epoch, node_now + as_millis(command.timeout));
+                    let node_now = session.millis_at(self.now, &self.settings.timing);
+                    let (session_id, node_deadline) =
+                        (session.id, node_now + as_millis(command.timeout));
                     let (keys, commands) = (SmallVec::from([key]), SmallVec::from([command]));
                     batches.push(Batch {
                         node,
                         lane,
-                        epoch,
+                        session_id,
                         deadline,
                         node_deadline,
                         keys,

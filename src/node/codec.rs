@@ -12,7 +12,6 @@ use redis::{Arg, Cmd, ToRedisArgs, Value, cmd};
 use super::error;
 use crate::{
     error::NodeError,
-    health::Recovery,
     proto::{
         id::{Kind, digest, uuid_of},
         message::{Command, List, Listed, Op, Push, Reply},
@@ -46,7 +45,7 @@ impl Script {
     pub(crate) const ALL: [Self; 6] =
         [Self::Batch, Self::Inspect, Self::Revoke, Self::List, Self::Handshake, Self::Term];
 
-    /// The scripts that a handshake loads as they are. The others are loaded as [`Edition`]s.
+    /// The scripts that a handshake loads as they are. The others are loaded as [`PinnedScript`]s.
     pub(super) const PRELOADED: [Self; 4] =
         [Self::Inspect, Self::Revoke, Self::List, Self::Handshake];
 
@@ -82,7 +81,7 @@ impl Script {
             }
             Self::List => &[include_str!("../scripts/list.lua")],
             Self::Handshake => &[include_str!("../scripts/handshake.lua")],
-            Self::Term => &[include_str!("../scripts/term.lua")],
+            Self::Term => &[include_str!("failover/term.lua")],
         };
         let lines = files.iter().flat_map(|file| file.lines()).map(str::trim_start);
         lines.filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n")
@@ -104,13 +103,13 @@ impl Script {
 /// A copy of a script, with a comment that names one incarnation of a server. No other server knows
 /// its hash, so a proxy cannot pass a call on to another server unnoticed.
 #[derive(Debug)]
-pub(super) struct Edition {
+pub(super) struct PinnedScript {
     script: Script,
     incarnation: u64,
     hash: String,
 }
 
-impl Edition {
+impl PinnedScript {
     pub(super) fn of(script: Script, incarnation: u64) -> Self {
         Self { script, incarnation, hash: sha1(&Self::code(script, incarnation)) }
     }
@@ -209,7 +208,7 @@ impl Invocation {
         call
     }
 
-    /// See `scripts/term.lua`. The action's arguments follow through [`with`](Self::with).
+    /// See `failover/term.lua`. The action's arguments follow through [`with`](Self::with).
     pub(crate) fn term(prefix: &str, action: &str) -> Self {
         let mut call =
             Self::new(Script::Term, &term_keys(prefix).each_ref().map(String::as_str), 1);
@@ -334,7 +333,7 @@ pub(super) fn failure(answer: &Value) -> Option<NodeError> {
 }
 
 /// Parses one command's reply with `parse`, unless the command has failed.
-fn read<T>(
+pub(super) fn read<T>(
     answer: &Value,
     parse: impl FnOnce(&str, &[Value]) -> Option<T>,
 ) -> Result<T, NodeError> {
@@ -476,105 +475,6 @@ pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
     answers.first().and_then(flag).ok_or(NodeError::Garbled)
 }
 
-/// The term record; see `term.lua`. Times are in milliseconds of the server's clock.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TermRecord {
-    pub(crate) now: u64,
-    /// Empty if `inspect` describes a term that no client has begun yet.
-    pub(crate) id: String,
-    pub(crate) cause: TermCause,
-    pub(crate) begins: u64,
-    pub(crate) opens: u64,
-    pub(crate) confirmed: u64,
-    pub(crate) serial: u64,
-    pub(crate) inherited: u64,
-    pub(crate) entry: MemberEntry,
-    pub(crate) stamp: u64,
-    pub(crate) steady_links: String,
-    pub(crate) recovery: Recovery,
-}
-
-/// Why a term began.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TermCause {
-    /// Nothing shows a predecessor.
-    Start,
-    Failover,
-    /// The server stayed a primary, but a replica may have been promoted unnoticed.
-    Doubt,
-}
-
-/// What a refresh has found of the client's entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MemberEntry {
-    /// The script did not look, because no look-up has confirmed the primary lately.
-    Unknown,
-    Missing,
-    Registered,
-    Admitted,
-}
-
-/// The reply of `term.lua`; `None` if the term is over.
-pub(crate) fn record(reply: Value) -> Result<Option<TermRecord>, NodeError> {
-    let (now, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
-    let client_name = |member: &Value| Some(shown(member)?.split_once(':')?.1.to_owned());
-    let parse = |word: &str, values: &[Value]| match (word, values) {
-        ("over", []) => Some(None),
-        (
-            "term",
-            [
-                id,
-                cause,
-                begins,
-                opens,
-                confirmed,
-                serial,
-                inherited,
-                entry,
-                stamp,
-                links,
-                recovery,
-                awaited,
-            ],
-        ) => Some(Some(TermRecord {
-            now,
-            id: shown(id)?,
-            cause: match text(cause)? {
-                "start" => TermCause::Start,
-                "failover" => TermCause::Failover,
-                "doubt" => TermCause::Doubt,
-                _ => return None,
-            },
-            begins: number(begins)?,
-            opens: number(opens)?,
-            confirmed: number(confirmed)?,
-            serial: number(serial)?,
-            inherited: number(inherited)?,
-            entry: match text(entry)? {
-                "unknown" => MemberEntry::Unknown,
-                "missing" => MemberEntry::Missing,
-                "registered" => MemberEntry::Registered,
-                "admitted" => MemberEntry::Admitted,
-                _ => return None,
-            },
-            stamp: number(stamp)?,
-            steady_links: shown(links)?,
-            recovery: match text(recovery)? {
-                "early" => Recovery::Early,
-                "awaiting" => Recovery::Awaiting(
-                    array(awaited)?.iter().map(client_name).collect::<Option<_>>()?,
-                ),
-                "empty" => Recovery::NoClients,
-                "unknown" => Recovery::UnknownClients,
-                "late" => Recovery::LongOutage,
-                _ => return None,
-            },
-        })),
-        _ => None,
-    };
-    read(answers.first().ok_or(NodeError::Garbled)?, parse)
-}
-
 /// A sentinel's reply that names a primary.
 pub(super) fn host_and_port(reply: &Value) -> Option<(&str, u16)> {
     let [host, port] = array(reply)? else { return None };
@@ -662,7 +562,7 @@ pub(crate) fn text(value: &Value) -> Option<&str> {
 }
 
 /// A string that another program may have written, and that need not be UTF-8.
-fn shown(value: &Value) -> Option<String> {
+pub(super) fn shown(value: &Value) -> Option<String> {
     match value {
         Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
         _ => None,
@@ -675,14 +575,14 @@ fn split(answer: &Value) -> Option<(&str, &[Value])> {
     Some((text(word)?, values))
 }
 
-fn array(value: &Value) -> Option<&[Value]> {
+pub(super) fn array(value: &Value) -> Option<&[Value]> {
     match value {
         Value::Array(values) => Some(values),
         _ => None,
     }
 }
 
-fn number(value: &Value) -> Option<u64> {
+pub(super) fn number(value: &Value) -> Option<u64> {
     match value {
         Value::Int(value) => u64::try_from(*value).ok().filter(|value| *value < EXACT),
         _ => None,
@@ -709,6 +609,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+    use crate::node::failover::record;
 
     const TOO_MUCH: i64 = 1 << 53;
     const ID: &str = "00000000-0000-0000-0000-000000000007:0a:100:c:0:2/3";
@@ -841,33 +742,6 @@ mod tests {
     }
 
     #[test]
-    fn a_term_record_is_read_strictly() {
-        let read = |answer| record(Value::Array(vec![Value::Int(9), answer]));
-        let term = |words: &str| {
-            let Value::Array(values) = answer(words) else { unreachable!() };
-            read(Value::Array([values, vec![answer("id:web-1")]].concat()))
-        };
-        let record_of = |words| term(words).expect("a reply").expect("a record");
-        let awaiting = record_of("term t failover 12 42 8 2 1 admitted 7 l awaiting");
-        assert_eq!((awaiting.begins, awaiting.entry), (12, MemberEntry::Admitted));
-        assert_eq!(awaiting.recovery, Recovery::Awaiting(vec!["web-1".to_owned()]));
-        assert_eq!(read(answer("over")), Ok(None));
-        assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
-        for words in [
-            "over",
-            "term t failover 12 42 8 2 1 admitted 7 early",
-            "term t failover -1 42 8 2 1 admitted 7 l early",
-            "term t failover 12 42 8 2 1 welcome 7 l early",
-            "term t failover 12 42 8 2 1 admitted 7 l soon",
-        ] {
-            assert_eq!(term(words), Err(NodeError::Garbled), "{words}");
-        }
-        for reply in [answer("9"), Value::Nil] {
-            assert_eq!(record(reply), Err(NodeError::Garbled));
-        }
-    }
-
-    #[test]
     fn a_sentinel_gives_a_run_id_only_for_the_server_that_it_describes() {
         let details =
             |run_id| Value::Array(["ip", "a", "port", "1", "runid", run_id].map(bulk).into());
@@ -959,7 +833,7 @@ mod tests {
             values in prop::collection::vec(any_value(), 0..8),
         ) {
             let whole = Value::Array(values.clone());
-            let _ = (shards(&whole, 0).is_some(), host_and_port(&whole), record(whole.clone()));
+            let _ = (shards(&whole, 0).is_some(), host_and_port(&whole), record::parse(whole.clone()));
             let _ = (time(&whole), answers(whole), values.iter().filter_map(text).find_map(push));
             let answer = [Value::Array([bulk(&word)].into_iter().chain(values).collect())];
             let _ = (report(&answer), page(&answer), revoked(&answer));

@@ -48,14 +48,14 @@ pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<DuplexStream>>;
 }
 
-/// A push, with the node and the epoch of the session that it came from.
+/// A push, with the node and the id of the session that it came from.
 pub(crate) type Pushed = (NodeIndex, u64, Push);
 
 /// What a node asks the driver before it checks in with a new primary.
 pub(crate) trait Reclaim: Send + Sync {
-    /// If all votes and places have been restored over the node's session `epoch`, returns the
+    /// If all votes and places have been restored over the node's session `session_id`, returns the
     /// highest counter that the node has ever shown.
-    fn reclaimed(&self, node: NodeIndex, epoch: u64) -> Option<u64>;
+    fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64>;
 }
 
 /// How the nodes reach the client's driver.
@@ -93,8 +93,8 @@ impl Inbox {
     }
 
     /// See [`Reclaim`].
-    pub(super) fn reclaimed(&self, node: NodeIndex, epoch: u64) -> Option<u64> {
-        self.requests.get()?.upgrade()?.reclaimed(node, epoch)
+    pub(super) fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
+        self.requests.get()?.upgrade()?.reclaimed(node, session_id)
     }
 
     pub(crate) fn take_reports(&self) -> BTreeMap<NodeIndex, Status> {

@@ -6,7 +6,7 @@ use futures::future::join3;
 use redis::{Cmd, RedisResult, Value, cmd};
 
 use super::{
-    codec::{self, Edition, Invocation, Script},
+    codec::{self, Invocation, PinnedScript, Script},
     context::Context,
     error,
     info::{self, Eviction, Identity, Replication},
@@ -33,9 +33,9 @@ pub(super) struct ServerInfo {
     pub(super) incarnation: Incarnation,
     pub(super) clock: NodeClock,
     /// The script for requests, which the handshake has loaded.
-    pub(super) batch: Edition,
+    pub(super) batch: PinnedScript,
     /// The script for the term record, which is loaded at its first call.
-    pub(super) term: Edition,
+    pub(super) term: PinnedScript,
     /// `None` if the server hides its run id or its replication, so that no failover can be noticed.
     pub(super) replication: Option<Replication>,
     /// Whether the server has a term record, and so has been in a replicated group.
@@ -101,7 +101,8 @@ pub(super) async fn handshake(
         latest_start: identity.up_since(received, into),
         has_uptime: identity.has_uptime(),
     };
-    let [batch, term] = [Script::Batch, Script::Term].map(|it| Edition::of(it, incarnation.id));
+    let [batch, term] =
+        [Script::Batch, Script::Term].map(|it| PinnedScript::of(it, incarnation.id));
     // The probe follows the subscription, which it must see (R4).
     let (subscribe, probe) = (subscribe(connection, context, listen), probe(connection, context));
     let (loaded, is_subscribed, is_heard) =

@@ -14,7 +14,7 @@ use crate::{
 
 /// The servers that the nodes of one partition have reached.
 #[derive(Default)]
-pub(crate) struct Roster {
+pub(crate) struct KnownServers {
     /// Two addresses can lead to one server, and then one failure would take two votes. Each node
     /// therefore claims the run id of its server, and a second claim is refused.
     claims: Mutex<BTreeMap<NodeIndex, Claim>>,
@@ -35,9 +35,9 @@ struct Claim {
 #[derive(Default)]
 struct History {
     former: Option<Former>,
-    /// Whether the node has had replicas. A primary that has restarted shows no trace of them,
+    /// Whether the node has had terms. A primary that has restarted shows no trace of its replicas,
     /// although one of them may have been promoted.
-    is_replicated: bool,
+    had_terms: bool,
 }
 
 /// The incarnation that the latest session was connected to.
@@ -61,7 +61,7 @@ impl Former {
     }
 }
 
-impl Roster {
+impl KnownServers {
     pub(crate) fn for_another_partition(&self) -> Self {
         Self { claims: Mutex::default(), histories: self.histories.clone() }
     }
@@ -119,15 +119,13 @@ impl Roster {
         self.with_history(index, session, |history| history.former = Some(former));
     }
 
-    /// Whether the server of a session has replicas, or this or an earlier server of the node had
-    /// some.
-    pub(super) fn is_replicated(&self, index: NodeIndex, session: &Session) -> bool {
-        let has_replicas =
-            session.found.replication.as_ref().is_some_and(|it| session.is_replicated(it));
-        self.with_history(index, session, |history| {
-            history.is_replicated |= has_replicas && !session.is_supplied();
-            history.is_replicated || has_replicas
-        })
+    /// Whether this or an earlier server of the node has had terms.
+    pub(super) fn had_terms(&self, index: NodeIndex, session: &Session) -> bool {
+        self.with_history(index, session, |history| history.had_terms)
+    }
+
+    pub(super) fn remember_terms(&self, index: NodeIndex, session: &Session) {
+        self.with_history(index, session, |history| history.had_terms = true);
     }
 
     fn with_history<T>(
@@ -148,21 +146,21 @@ mod tests {
 
     #[test]
     fn a_server_is_claimed_by_one_node_only() {
-        let roster = Roster::default();
-        assert_eq!(roster.claim(0, "a", Some("x")), Ok(()));
-        assert_eq!(roster.claim(1, "b", Some("x")), Err("a".to_owned()));
-        assert_eq!(roster.claim(0, "a", Some("x")), Ok(()));
-        assert_eq!(roster.claim(0, "a", Some("y")), Ok(()));
-        assert_eq!(roster.claim(1, "b", Some("x")), Ok(()));
+        let known = KnownServers::default();
+        assert_eq!(known.claim(0, "a", Some("x")), Ok(()));
+        assert_eq!(known.claim(1, "b", Some("x")), Err("a".to_owned()));
+        assert_eq!(known.claim(0, "a", Some("x")), Ok(()));
+        assert_eq!(known.claim(0, "a", Some("y")), Ok(()));
+        assert_eq!(known.claim(1, "b", Some("x")), Ok(()));
     }
 
     #[test]
     fn nodes_that_swapped_their_addresses_find_each_other_again() {
-        let roster = Roster::default();
-        assert_eq!(roster.claim(0, "a", Some("x")), Ok(()));
-        assert_eq!(roster.claim(1, "b", Some("y")), Ok(()));
-        assert!(roster.claim(0, "a", Some("y")).is_err());
-        assert_eq!(roster.claim(1, "b", Some("x")), Ok(()));
-        assert_eq!(roster.claim(0, "a", Some("y")), Ok(()));
+        let known = KnownServers::default();
+        assert_eq!(known.claim(0, "a", Some("x")), Ok(()));
+        assert_eq!(known.claim(1, "b", Some("y")), Ok(()));
+        assert!(known.claim(0, "a", Some("y")).is_err());
+        assert_eq!(known.claim(1, "b", Some("x")), Ok(()));
+        assert_eq!(known.claim(0, "a", Some("y")), Ok(()));
     }
 }

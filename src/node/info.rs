@@ -28,6 +28,8 @@ pub(crate) struct Replication {
     pub(crate) replicas: Vec<Replica>,
     /// Whether the server has had a replica lately, or a backup.
     pub(crate) has_backlog: bool,
+    /// See [`attachments`]; `None` if they were not read, or are hidden.
+    pub(crate) attachments: Option<String>,
 }
 
 /// A replica, as its primary sees it.
@@ -179,12 +181,13 @@ pub(super) fn replication(reply: &Value) -> Option<Replication> {
         offset: field(&info, "master_repl_offset")?.parse().ok()?,
         replicas: info.lines().filter_map(replica).collect(),
         has_backlog: field(&info, "repl_backlog_active") == Some("1"),
+        attachments: None,
     })
 }
 
 /// A word that changes whenever a replica attaches or leaves: how many replicas there are, and how
 /// often one has attached. `None` if this reply to `INFO stats` lacks the counts.
-pub(super) fn links(replication: &Replication, stats: &Value) -> Option<String> {
+pub(super) fn attachments(replication: &Replication, stats: &Value) -> Option<String> {
     let stats = info_text(stats).ok()?;
     let count = |key| field(&stats, key)?.parse::<u64>().ok();
     Some(format!(

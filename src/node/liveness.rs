@@ -1,5 +1,4 @@
-//! Whether a session's replies still count: is the connection alive, and is its server still the
-//! primary?
+//! Whether a session is alive, and if not, why it has ended.
 
 use std::{
     sync::{
@@ -9,16 +8,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
-use super::{
-    error,
-    timing::{CALL_SETUP, IDLE, IDLE_LOOK_UP_AGE, PRIMARY_LEASE, REFRESH},
-};
+use super::timing::CALL_SETUP;
 use crate::{
     error::{NodeError, WrongServer},
     proto::time::Time,
-    runtime::{Clock, lock},
+    runtime::lock,
 };
 
 /// After this many timeouts in a row, the connection counts as dead. One timeout may be a fluke,
@@ -90,11 +86,9 @@ pub(super) struct Liveness {
     lost: OnceLock<SessionEnd>,
     notify: Notify,
     /// Asks the supervisor for a heartbeat.
-    pub(super) doubts: Notify,
+    pub(super) wants_heartbeat: Notify,
     timeouts: AtomicU32,
     last: Mutex<Time>,
-    /// Set if the server is the primary of a group, or may be one that has restarted.
-    pub(super) lease: OnceLock<PrimaryLease>,
 }
 
 impl Liveness {
@@ -146,138 +140,6 @@ impl Liveness {
         let earlier = self.timeouts.fetch_add(1, Ordering::Relaxed);
         if earlier >= MAX_TIMEOUTS - 1 && waited + CALL_SETUP >= node_timeout {
             self.lose(SessionEnd::Silent);
-        }
-    }
-}
-
-/// The time until which a client treats the server of a session as the primary. A look-up extends
-/// it.
-#[derive(Debug)]
-pub(super) struct PrimaryLease {
-    clock: Clock,
-    state: watch::Sender<Confirmations>,
-}
-
-#[derive(Clone, Debug)]
-struct Confirmations {
-    /// The last moments at which the server had no successor, and at which this client was a
-    /// member of its term.
-    confirmed: Time,
-    refreshed: Time,
-    /// When the last call was made.
-    used: Time,
-    /// Why the last look-up failed.
-    failure: Option<NodeError>,
-}
-
-impl Confirmations {
-    fn as_of(&self) -> Time {
-        self.confirmed.min(self.refreshed)
-    }
-}
-
-impl PrimaryLease {
-    /// Creates the primary lease for a server. A look-up begun at `asked` reached that server. The
-    /// lease covers nothing before the first [`refresh`](Self::refresh).
-    pub(super) fn new(clock: Clock, asked: Time) -> Self {
-        Self {
-            clock,
-            state: watch::Sender::new(Confirmations {
-                confirmed: asked,
-                refreshed: Time::ORIGIN,
-                used: clock.now(),
-                failure: None,
-            }),
-        }
-    }
-
-    /// Like [`new`](Self::new), for a server that seems to be alone. It needs no refreshes.
-    pub(super) fn without_term(clock: Clock, asked: Time) -> Self {
-        let lease = Self::new(clock, asked);
-        lease.refresh(Time::NEVER);
-        lease
-    }
-
-    pub(super) fn has_term(&self) -> bool {
-        self.state.borrow().refreshed != Time::NEVER
-    }
-
-    /// Notes that a call is being made, so that the lease is kept fresh.
-    pub(super) fn need(&self) {
-        let now = self.clock.now();
-        self.state
-            .send_if_modified(|state| now.since(std::mem::replace(&mut state.used, now)) >= IDLE);
-    }
-
-    /// Whether a message that has arrived at `received` counts.
-    pub(super) fn covers(&self, received: Time) -> bool {
-        received < self.state.borrow().as_of().plus(PRIMARY_LEASE)
-    }
-
-    pub(super) fn covers_now(&self) -> bool {
-        self.covers(self.clock.now())
-    }
-
-    /// Waits until a message that has arrived at `received` counts. A later confirmation covers it
-    /// as well.
-    pub(super) async fn wait_for(&self, received: Time) {
-        let mut changes = self.state.subscribe();
-        while !self.covers(received) {
-            // This cannot fail, since `self` has the sender.
-            let _ = changes.changed().await;
-        }
-    }
-
-    /// Whether the attempts to confirm the primary are failing.
-    pub(super) fn is_stale(&self) -> bool {
-        self.clock.now().since(self.state.borrow().as_of()) > IDLE_LOOK_UP_AGE + REFRESH * 2
-    }
-
-    /// The error for a reply that no confirmation covers.
-    pub(super) fn error(&self) -> NodeError {
-        let doubt = "no look-up confirms that the server is still the primary";
-        error::down(doubt, self.state.borrow().failure.as_ref())
-    }
-
-    /// The last moment at which the server is known to have had no successor.
-    pub(super) fn confirmed(&self) -> Time {
-        self.state.borrow().confirmed
-    }
-
-    /// Notes that a refresh of the term record, sent at `sent`, has found the client's entry.
-    pub(super) fn refresh(&self, sent: Time) {
-        self.state.send_modify(|state| state.refreshed = sent);
-    }
-
-    /// Notes why a look-up has failed.
-    pub(super) fn fail(&self, error: NodeError) {
-        self.state.send_modify(|state| state.failure = Some(error));
-    }
-
-    /// Notes that a look-up begun at `as_of` has reached the server.
-    pub(super) fn confirm(&self, as_of: Time) {
-        self.state.send_modify(|state| {
-            if as_of > state.confirmed {
-                (state.confirmed, state.failure) = (as_of, None);
-            }
-        });
-    }
-
-    pub(super) fn is_idle(&self) -> bool {
-        self.clock.now().since(self.state.borrow().used) >= IDLE
-    }
-
-    /// Sleeps until `from() + busy`, or until `from() + idle` while the client is idle.
-    pub(super) async fn sleep(&self, from: impl Fn() -> Time, busy: Duration, idle: Duration) {
-        let mut changes = self.state.subscribe();
-        loop {
-            changes.mark_unchanged();
-            let until = from().plus(if self.is_idle() { idle } else { busy });
-            tokio::select! {
-                biased;
-                () = self.clock.sleep_until(until) => return,
-                _ = changes.changed() => {}
-            }
         }
     }
 }

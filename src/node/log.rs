@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::{
+    failover::{TermState, member::Objection},
     liveness::SessionEnd,
     session::Session,
-    term::{Member, Objection},
     timing::CONNECT,
 };
 use crate::{
@@ -55,16 +55,16 @@ impl NodeLog {
         now: Time,
     ) -> Connected {
         let found = &session.found;
-        let must_poll = !found.listens && (session.endpoint.can_push() || session.is_supplied());
+        let must_poll =
+            !found.listens && (session.endpoint.can_push() || session.connection.is_supplied());
         if must_poll && !std::mem::replace(&mut self.is_polled, true) {
-            telemetry::polled(&self.name, session.is_supplied());
+            telemetry::polled(&self.name, session.connection.is_supplied());
         }
         if found.replication.is_none() && !std::mem::replace(&mut self.hides_replication, true) {
             telemetry::replication_unknown(&self.name);
         }
         let away = self.down_since.take().map(|down| now.since(down));
-        let connected =
-            Connected::new(self.name.clone(), session.epoch, away, is_news(short_lived));
+        let connected = Connected::new(self.name.clone(), session.id, away, is_news(short_lived));
         if let Some(eviction) = &found.eviction {
             telemetry::may_evict(&self.name, &eviction.policy, eviction.maxmemory);
         }
@@ -96,18 +96,18 @@ impl NodeLog {
         }
     }
 
-    /// Logs the failover that began a member's term, and the end of its pause.
-    pub(super) fn term(&mut self, member: &Member, now: Time) {
-        let previous = self.term.replace(member.term_id().to_owned());
-        let Some((takeover, recovery)) = member.takeover.zip(member.recovery()) else { return };
+    /// Logs the failover that began a term, and the end of its pause.
+    pub(super) fn term(&mut self, term: &TermState, now: Time) {
+        let previous = self.term.replace(term.id.clone());
+        let Some((takeover, recovery)) = term.takeover.zip(term.recovery.as_ref()) else { return };
         let left = takeover.opens.since(now);
         // A failover that was over before this client first connected is no news.
         if previous != self.term && (previous.is_some() || !left.is_zero()) {
-            telemetry::failover(&self.name, left, recovery, member.objection.map(Objection::text));
+            telemetry::failover(&self.name, left, recovery, term.objection.map(Objection::text));
             self.is_paused = true;
         }
         if left.is_zero() && std::mem::take(&mut self.is_paused) {
-            telemetry::recovered(&self.name, now.since(member.joined), recovery);
+            telemetry::recovered(&self.name, now.since(term.joined), recovery);
         }
     }
 }

@@ -10,10 +10,10 @@
 //! | [`transport`] | Opens a connection, and sends commands. |
 //! | [`discovery`] | Finds the primary, through sentinels or in a cluster. |
 //! | [`handshake`] | Finds out which server a connection leads to, and whether it can be a node. |
-//! | [`liveness`], [`session`] | Run calls on one connection, for as long as its replies count. |
-//! | [`failover`] | Confirms that the server is still the primary. |
-//! | [`term`] | Keeps the client a member of the primary's term, and ends a failover's pause. |
-//! | [`history`], [`log`] | Remember earlier servers, and what has been logged. |
+//! | [`liveness`], [`session`] | Run calls on one connection, for as long as it is alive. |
+//! | [`history`] | Remembers the earlier servers of a node. |
+//! | [`failover`] | Decides when a session's replies count, and ends a failover's pause. |
+//! | [`log`] | Remembers what has been logged. |
 //! | [`supervisor`] | Drives all of these, and reports changes to the driver. |
 //!
 //! Only this module and the fake server in `testing` know the types of redis-rs.
@@ -22,7 +22,7 @@ pub(crate) mod codec;
 mod context;
 mod discovery;
 mod error;
-mod failover;
+pub(crate) mod failover;
 mod handshake;
 mod history;
 pub(crate) mod info;
@@ -32,7 +32,6 @@ mod log;
 pub mod probe;
 mod session;
 pub(crate) mod supervisor;
-mod term;
 mod timing;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
@@ -47,6 +46,6 @@ pub(crate) use self::{
 pub(crate) use self::{
     context::{Context, Inbox, Pushed, Reclaim},
     handshake::label,
-    history::Roster,
+    history::KnownServers,
     supervisor::Node,
 };

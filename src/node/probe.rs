@@ -13,11 +13,11 @@ use super::{
     context::Context,
     discovery::Discovery,
     error,
-    failover::Primary,
+    failover::{Primary, Task},
     handshake,
+    history::KnownServers,
     info::{self, Replica},
     session::Session,
-    timing::PRIMARY_LEASE,
     transport::{Connection, Endpoint},
     url::Target,
 };
@@ -69,7 +69,7 @@ pub struct ProbedServer {
     /// What has become of the last failover that clients have seen.
     pub recovery: Option<Recovery>,
     /// Whether the server hides how often replicas have attached.
-    pub hides_links: bool,
+    pub hides_attachments: bool,
     /// How many shards the server's cluster has; zero outside a cluster.
     pub shards: usize,
     /// Whether sentinels or a cluster name the primary, rather than a plain address.
@@ -99,16 +99,20 @@ pub(crate) async fn probe(target: Target, context: Context) -> Probe {
 async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, NodeError> {
     let mut endpoint = discovery.find().await?;
     endpoint.resolve(context).await?;
-    let session = Session::open(&endpoint, 0, context).await?;
-    let has_terms = (session.found.replication.as_ref())
-        .is_some_and(|it| session.is_replicated(it) || discovery.is_group());
-    let primary = Primary { discovery, context, session: &session };
-    let term =
-        primary.inspect(session.found.incarnation.latest_start).await.ok().filter(|_| has_terms);
-    let Session { found, connection, .. } = session;
+    let known = KnownServers::default();
+    let primary =
+        Primary::open(&endpoint, context.clock.now(), 0, discovery, &known, context).await?;
+    let delay = primary.takeover_delay();
+    let term = Task { primary: &primary, discovery, context }
+        .inspect()
+        .await
+        .ok()
+        .filter(|_| delay.is_some());
+    let Session { found, connection, .. } = primary.session;
     let stats = info::command("stats");
     let stats = timeout(endpoint.connect_timeout(context), connection.request(&stats)).await;
-    let links = found.replication.as_ref().and_then(|it| info::links(it, &stats.ok()?.ok()?));
+    let attachments =
+        found.replication.as_ref().and_then(|it| info::attachments(it, &stats.ok()?.ok()?));
     let (Connection::Own { own, tag, .. }, Some(address)) = (connection, endpoint.address()) else {
         return Err(error::unsupported("a supplied connection cannot be examined"));
     };
@@ -135,10 +139,10 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,
-        terms: has_terms.then(|| (term_keys(&context.settings.key_prefix), PRIMARY_LEASE)),
+        terms: delay.map(|delay| (term_keys(&context.settings.key_prefix), delay)),
         shared_counter: shared_counter(&context.settings.key_prefix),
-        recovery: term.and_then(|(is_begun, _, recovery)| recovery.filter(|_| is_begun)),
-        hides_links: links.is_none(),
+        recovery: term.filter(|it| !it.id.is_empty()).and_then(|it| it.recovery),
+        hides_attachments: attachments.is_none(),
         shards: discovery.shards().len(),
         is_group: discovery.is_group(),
         has_lag: !discovery.has_sentinels(),

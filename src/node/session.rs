@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt, future::join};
 use redis::{Cmd, PushInfo, PushKind, RedisError, Value, cmd};
 use tokio::time::timeout;
 
@@ -18,9 +17,9 @@ use super::{
     context::Context,
     error,
     handshake::{self, ServerInfo},
-    info::{self, Replication},
+    info,
     liveness::{Liveness, SessionEnd},
-    timing::{LONE_CHECK_AGE, TIMER_SLACK, timeout_at},
+    timing::TIMER_SLACK,
     transport::{Connection, Endpoint, OnPush},
 };
 use crate::{
@@ -36,7 +35,8 @@ use crate::{
 pub(super) struct Session {
     pub(super) endpoint: Endpoint,
     pub(super) connection: Connection,
-    pub(super) epoch: u64,
+    /// Rises with every new session of the node.
+    pub(super) id: u64,
     pub(super) found: ServerInfo,
     pub(super) liveness: Arc<Liveness>,
     /// The best reading of the server's clock.
@@ -44,8 +44,6 @@ pub(super) struct Session {
     /// The write that a heartbeat sends, and why the server refused the last one.
     write: Cmd,
     refusal: Mutex<Option<NodeError>>,
-    /// When the last heartbeat began that found a lone server unchanged.
-    checked: Mutex<Time>,
     clock: Clock,
     node_timeout: Duration,
     drift: f64,
@@ -53,14 +51,15 @@ pub(super) struct Session {
 
 impl Session {
     /// Connects to a resolved `endpoint` and performs the handshake. The session has pushes, unless
-    /// the server does not let the client subscribe.
+    /// the server does not let the client subscribe. A push is dropped unless `counts_push` then.
     pub(super) async fn open(
         endpoint: &Endpoint,
-        epoch: u64,
+        id: u64,
         context: &Context,
+        counts_push: impl Fn() -> bool + Clone + Send + Sync + 'static,
     ) -> Result<Self, NodeError> {
         for listens in [true, false].into_iter().filter(|listens| !listens || endpoint.can_push()) {
-            let open = Self::try_open(endpoint, epoch, context, listens);
+            let open = Self::try_open(endpoint, id, context, listens, counts_push.clone());
             let opened = timeout(endpoint.connect_timeout(context), open).await;
             if let Some(session) = opened.unwrap_or(Err(NodeError::TimedOut))? {
                 return Ok(session);
@@ -72,12 +71,13 @@ impl Session {
     /// Returns `None` if `listens` is set, but the client may not subscribe.
     async fn try_open(
         endpoint: &Endpoint,
-        epoch: u64,
+        id: u64,
         context: &Context,
         listens: bool,
+        counts_push: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<Option<Self>, NodeError> {
-        let (liveness, began) = (Arc::<Liveness>::default(), context.clock.now());
-        let on_push = listens.then(|| on_push(context.clone(), epoch, liveness.clone()));
+        let liveness = Arc::<Liveness>::default();
+        let on_push = listens.then(|| on_push(context.clone(), id, liveness.clone(), counts_push));
         let Some(mut connection) = endpoint.connect(context, on_push).await? else {
             return Ok(None);
         };
@@ -87,10 +87,9 @@ impl Session {
             write: handshake::empty_write(&connection, context),
             endpoint: endpoint.clone(),
             connection,
-            epoch,
+            id,
             node_clock: Mutex::new(found.clock),
             refusal: Mutex::new(found.refusal.clone()),
-            checked: Mutex::new(began),
             found,
             liveness,
             clock: context.clock,
@@ -99,107 +98,51 @@ impl Session {
         }))
     }
 
-    /// Whether the user supplied the connection.
-    pub(super) fn is_supplied(&self) -> bool {
-        self.connection.is_supplied()
-    }
-
-    /// Whether the server may have a successor, or be one. A replica leaves a replication backlog,
-    /// and a term record outlasts a restart. A backup leaves both as well, so they are no reason to
-    /// refuse a supplied connection.
-    pub(super) fn is_replicated(&self, replication: &Replication) -> bool {
-        replication.has_peers()
-            || (replication.has_backlog || self.found.has_record) && !self.is_supplied()
-    }
-
     /// The connection as the protocol sees it.
-    pub(super) fn link(&self, takeover: Option<Takeover>) -> SessionInfo {
+    pub(super) fn info(&self, takeover: Option<Takeover>) -> SessionInfo {
         let ServerInfo { incarnation, listens: pushes, .. } = self.found;
-        SessionInfo {
-            epoch: self.epoch,
-            incarnation,
-            clock: *lock(&self.node_clock),
-            pushes,
-            takeover,
-        }
+        SessionInfo { id: self.id, incarnation, clock: *lock(&self.node_clock), pushes, takeover }
     }
 
-    /// Runs a script, and returns its replies.
-    pub(super) async fn call(
+    /// Takes the outcome of a script that was called at `sent`, and returns its replies.
+    pub(super) fn replies(
         &self,
         invocation: &Invocation,
-        deadline: Time,
+        outcome: Result<Value, NodeError>,
+        sent: Time,
+        received: Time,
     ) -> Result<Vec<Value>, NodeError> {
-        let (sent, lease) = (self.clock.now(), self.liveness.lease.get());
-        lease.inspect(|lease| lease.need());
-        let call = async {
-            if self.needs_check(sent) {
-                // Box this rare path, so that it does not enlarge the future of every call.
-                return Box::pin(self.invoke_and_check(invocation, sent)).await;
-            }
-            self.invoke(invocation).await
-        };
-        let reply = timeout_at(self.clock, deadline, call).await.inspect_err(|error| {
+        let reply = outcome.inspect_err(|error| {
             if *error == NodeError::TimedOut {
                 self.unanswered(sent);
             }
         })?;
-        let received = self.clock.now();
         self.liveness.heard(received);
         // A reply of the wrong shape may be another call's, so later replies may be shifted too.
         let answers = invocation.replies(reply, |millis| self.learn_clock(millis, sent, received));
         let answers = answers.inspect_err(|error| self.judge(error))?;
         answers.iter().filter_map(codec::failure).for_each(|error| self.judge(&error));
-        if let Some(lease) = lease.filter(|lease| !lease.covers(received)) {
-            // The commands have run, but on a server that may have been replaced.
-            let covered = timeout_at(self.clock, deadline, lease.wait_for(received).map(Ok));
-            Box::pin(covered).await.map_err(|_| lease.error())?;
-        }
         Ok(answers)
     }
 
-    /// Whether the last check of a lone server is too old. The server may have got a replica, so
-    /// that the client must join a term. If it hides its replication, it may have been
-    /// replaced (S9).
-    fn needs_check(&self, now: Time) -> bool {
-        self.is_checked() && now.since(*lock(&self.checked)) > LONE_CHECK_AGE
-    }
-
-    fn is_checked(&self) -> bool {
-        self.found.run_id.is_some() && !self.liveness.lease.get().is_some_and(|it| it.has_term())
-    }
-
-    /// Runs a script, and checks the server in the same round trip.
-    async fn invoke_and_check(
-        &self,
-        invocation: &Invocation,
-        sent: Time,
-    ) -> Result<Value, NodeError> {
-        let (reply, ()) = join(self.invoke(invocation), self.heartbeat()).await;
-        if self.needs_check(sent) {
-            return reply.and(Err(self.liveness.cause().map_or(NodeError::TimedOut, Into::into)));
-        }
-        reply
-    }
-
-    /// Runs a script. Requests and the term record use a [copy](codec::Edition) of their script
+    /// Runs a script. Requests and the term record use a [copy](codec::PinnedScript) of their script
     /// that only this server has, so `NOSCRIPT` means that either the scripts were flushed, or
     /// another server has replied (S9).
     pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
         let failed = |error| self.failed(&error);
-        let edition = match invocation.script {
+        let pinned = match invocation.script {
             Script::Batch => &self.found.batch,
             Script::Term => &self.found.term,
             _ => return self.connection.invoke(invocation).await.map_err(failed),
         };
-        let call = invocation.encode(edition.hash(), self.connection.tag());
+        let call = invocation.encode(pinned.hash(), self.connection.tag());
         match self.connection.request(&call).await {
             // Box this rare path, so that it does not enlarge the future of every call.
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 Box::pin(async {
                     let server = self.connection.request(&info::command("server")).await;
                     self.expect_same_incarnation(&server.map_err(failed)?)?;
-                    self.connection.load_and_run(edition.load(), call).await.map_err(failed)
+                    self.connection.load_and_run(pinned.load(), call).await.map_err(failed)
                 })
                 .await
             }
@@ -209,7 +152,7 @@ impl Session {
 
     /// Ends the session unless this reply to `INFO server` proves that the server is still the
     /// same.
-    fn expect_same_incarnation(&self, reply: &Value) -> Result<(), NodeError> {
+    pub(super) fn expect_same_incarnation(&self, reply: &Value) -> Result<(), NodeError> {
         if self.found.run_id.as_ref().is_some_and(|run_id| info::has_run_id(reply, run_id)) {
             return Ok(());
         }
@@ -218,20 +161,23 @@ impl Session {
     }
 
     /// Sends a heartbeat, which reads the server's clock and finds out whether the server accepts
-    /// writes. It also checks a lone server; see [`needs_check`](Self::needs_check).
-    pub(super) async fn heartbeat(&self) {
+    /// writes. Returns a `section` of `INFO`, if one is asked for.
+    pub(super) async fn heartbeat(&self, section: Option<&str>) -> Option<Value> {
         let (sent, mut cmds) = (self.clock.now(), vec![cmd("TIME"), self.write.clone()]);
-        let section = if self.found.replication.is_some() { "replication" } else { "server" };
-        cmds.extend(self.is_checked().then(|| info::command(section)));
+        cmds.extend(section.map(info::command));
         let mut replies = match timeout(self.node_timeout, self.connection.requests(cmds)).await {
             Ok(Ok(replies)) => replies.into_iter(),
             // A user-supplied connection may time out sooner, and then no call can wait for longer.
             Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
-                self.liveness.doubts.notify_one();
-                return self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
+                self.liveness.wants_heartbeat.notify_one();
+                self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
+                return None;
             }
-            Ok(Err(_)) => return,
-            Err(_) => return self.unanswered(sent),
+            Ok(Err(_)) => return None,
+            Err(_) => {
+                self.unanswered(sent);
+                return None;
+            }
         };
         let now = self.clock.now();
         self.liveness.heard(now);
@@ -241,18 +187,12 @@ impl Session {
         let refusal = replies.next().and_then(handshake::refusal);
         refusal.iter().for_each(|refusal| self.judge(refusal));
         *lock(&self.refusal) = refusal;
-        let Some(Ok(info)) = replies.next() else { return };
-        if info::replication(&info).is_some_and(|it| self.is_replicated(&it)) {
-            self.liveness.lose(SessionEnd::Replicated);
-        } else if self.found.replication.is_some() || self.expect_same_incarnation(&info).is_ok() {
-            *lock(&self.checked) = sent;
-        }
+        replies.next()?.ok()
     }
 
-    /// Why the server refused the last heartbeat's write, or why its replies do not count.
+    /// Why the server refused the last heartbeat's write.
     pub(super) fn refusal(&self) -> Option<NodeError> {
-        let refusal = lock(&self.refusal).clone();
-        refusal.or_else(|| Some(self.liveness.lease.get().filter(|it| it.is_stale())?.error()))
+        lock(&self.refusal).clone()
     }
 
     fn failed(&self, error: &RedisError) -> NodeError {
@@ -271,7 +211,7 @@ impl Session {
     }
 
     fn judge(&self, failure: &NodeError) {
-        self.liveness.doubts.notify_one();
+        self.liveness.wants_heartbeat.notify_one();
         SessionEnd::after(failure).inspect(|end| self.liveness.lose(*end));
     }
 
@@ -284,23 +224,26 @@ impl Session {
         // A timeout that fires late means that this process was busy, so the connection's task may
         // not have run either.
         let waited = self.clock.now().since(started);
-        self.liveness.doubts.notify_one();
+        self.liveness.wants_heartbeat.notify_one();
         if waited <= self.node_timeout + TIMER_SLACK {
             self.liveness.unanswered(started, waited, self.node_timeout);
         }
     }
 }
 
-/// Returns the handler that passes the pushes of the session `epoch` on to the driver.
-fn on_push(context: Context, epoch: u64, liveness: Arc<Liveness>) -> OnPush {
+/// Returns the handler that passes the pushes of the session `id` on to the driver.
+fn on_push(
+    context: Context,
+    id: u64,
+    liveness: Arc<Liveness>,
+    counts: impl Fn() -> bool + Send + Sync + 'static,
+) -> OnPush {
     Box::new(move |push| {
         match push.kind {
             PushKind::Disconnection => liveness.lose(SessionEnd::Broken),
-            // A push from a primary that may have been replaced is dropped. The next poll finds its
-            // vote.
-            PushKind::Message if liveness.lease.get().is_none_or(|it| it.covers_now()) => {
+            PushKind::Message if counts() => {
                 if let Some(push) = message(&context.channel, &push).and_then(codec::push) {
-                    context.inbox.push((context.index, epoch, push));
+                    context.inbox.push((context.index, id, push));
                 }
             }
             _ => {}

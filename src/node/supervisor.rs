@@ -4,13 +4,13 @@
 //! A call uses the current session and never waits for a connection. We avoid redis-rs's
 //! reconnecting manager, which keeps a hung connection forever and lets its commands run late.
 
-use std::{future::pending, pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc};
 
 use futures::future::BoxFuture;
 use redis::Value;
 use tokio::{
     sync::{Notify, watch},
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use super::{
@@ -18,16 +18,13 @@ use super::{
     context::Context,
     discovery::Discovery,
     error,
-    failover::Primary,
-    history::Roster,
-    liveness::{PrimaryLease, SessionEnd},
+    failover::{Primary, Task, TermState, member::Member},
+    history::KnownServers,
+    liveness::SessionEnd,
     log::NodeLog,
-    session::Session,
-    term::Member,
     timing::{
-        ADDRESS_CHECK_UNIT, FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD,
-        LONGEST_BACKOFF, OUTAGE_BACKOFF, PRIMARY_LEASE, REFRESH, SLOW_ADMISSION, STEADY_AFTER,
-        USEFUL_AFTER, YOUNG, backoff,
+        FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD, LONGEST_BACKOFF, OUTAGE_BACKOFF,
+        STEADY_AFTER, USEFUL_AFTER, backoff,
     },
     transport::Endpoint,
     url::Target,
@@ -35,11 +32,8 @@ use super::{
 use crate::{
     error::{NodeError, WrongServer},
     health::Recovery,
-    proto::{
-        nodes::{Status, Takeover},
-        time::Time,
-    },
-    runtime::{Owned, Rng, spawn},
+    proto::{nodes::Status, time::Time},
+    runtime::{Owned, spawn},
 };
 
 /// A call in flight, which yields one reply for each command. A dropped call sends nothing more,
@@ -56,16 +50,12 @@ pub(crate) struct Node {
     _supervisor: Owned,
 }
 
-#[derive(Clone)]
 struct NodeState {
     /// The session, or why there is none.
-    session: Result<Arc<Session>, NodeError>,
+    primary: Result<Arc<Primary>, NodeError>,
     /// See [`Status`].
     attempt: Option<Time>,
-    resumes: Option<Time>,
-    takeover: Option<Takeover>,
-    /// Set if the session's term began with a failover.
-    recovery: Option<Recovery>,
+    term: TermState,
 }
 
 impl Node {
@@ -74,7 +64,7 @@ impl Node {
     pub(crate) fn open(
         target: Target,
         context: Context,
-        roster: Arc<Roster>,
+        known: Arc<KnownServers>,
         started: Time,
     ) -> Self {
         let partition = if context.settings.partitions > 1 {
@@ -91,12 +81,12 @@ impl Node {
             name: name.clone(),
             context,
             discovery,
-            roster,
+            known,
             state: sender,
             leaves: leaves.clone(),
             is_member: membership,
             attempt: started,
-            epoch: 0,
+            sessions: 0,
         };
         Self { name, state, leaves, is_member, _supervisor: Owned(spawn(supervisor.run())) }
     }
@@ -114,28 +104,31 @@ impl Node {
     /// Why a connected node does not accept writes, as its last heartbeat found. Also asks for
     /// another heartbeat, so that the next answer is fresh.
     pub(crate) fn refusal(&self) -> Option<NodeError> {
-        let session = self.state.borrow().live().ok()?.clone();
-        session.liveness.doubts.notify_one();
-        session.refusal()
+        let primary = self.state.borrow().live().ok()?.clone();
+        primary.session.liveness.wants_heartbeat.notify_one();
+        primary.refusal()
     }
 
     /// What has become of the last failover of a connected node.
     pub(crate) fn recovery(&self) -> Option<Recovery> {
-        self.state.borrow().recovery.clone()
+        self.state.borrow().term.recovery.clone()
     }
 
     /// The run id of the server whose replies would count now, and the prefix of its keys.
     #[cfg(test)]
     pub(crate) fn trusted(&self) -> Option<(String, String)> {
-        let session = self.state.borrow().live().ok()?.clone();
-        let is_covered = session.liveness.lease.get().is_none_or(|it| it.covers_now());
-        Some((session.found.run_id.clone().filter(|_| is_covered)?, session.connection.key("")))
+        let primary = self.state.borrow().live().ok().filter(|it| it.is_confirmed())?.clone();
+        Some((primary.session.found.run_id.clone()?, primary.session.connection.key("")))
     }
 
     /// Closes the connection, as a network could.
     #[cfg(feature = "cli")]
     pub(crate) fn disconnect(&self) {
-        self.state.borrow().session.iter().for_each(|it| it.liveness.lose(SessionEnd::Broken));
+        self.state
+            .borrow()
+            .primary
+            .iter()
+            .for_each(|it| it.session.liveness.lose(SessionEnd::Broken));
     }
 
     /// Leaves the primary's term for good, so that a failover does not wait for this client. The
@@ -145,13 +138,20 @@ impl Node {
         let _ = self.is_member.clone().wait_for(|is_member| !is_member).await;
     }
 
-    /// Runs a script over the connection `epoch`, and over no other (R6). The call is sent when it
+    /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when it
     /// is first polled, and fails with [`NodeError::TimedOut`] at `deadline`.
-    pub(crate) fn call(&self, epoch: u64, invocation: Invocation, deadline: Time) -> PendingCall {
-        let session = self.state.borrow().live().cloned();
+    pub(crate) fn call(
+        &self,
+        session_id: u64,
+        invocation: Invocation,
+        deadline: Time,
+    ) -> PendingCall {
+        let primary = self.state.borrow().live().cloned();
         Box::pin(async move {
-            match session? {
-                session if session.epoch == epoch => session.call(&invocation, deadline).await,
+            match primary? {
+                primary if primary.session.id == session_id => {
+                    primary.call(&invocation, deadline).await
+                }
                 _ => Err(NodeError::Broken),
             }
         })
@@ -160,20 +160,20 @@ impl Node {
 
 impl NodeState {
     fn connecting(cause: NodeError) -> Self {
-        Self { session: Err(cause), attempt: None, resumes: None, takeover: None, recovery: None }
+        Self { primary: Err(cause), attempt: None, term: TermState::default() }
     }
 
     /// The session, unless it has just ended.
-    fn live(&self) -> Result<&Arc<Session>, NodeError> {
-        let session = self.session.as_ref().map_err(Clone::clone)?;
-        session.liveness.cause().map_or(Ok(session), |end| Err(end.into()))
+    fn live(&self) -> Result<&Arc<Primary>, NodeError> {
+        let primary = self.primary.as_ref().map_err(Clone::clone)?;
+        primary.session.liveness.cause().map_or(Ok(primary), |end| Err(end.into()))
     }
 
     fn status(&self) -> Status {
         Status {
-            link: self.live().map(|session| session.link(self.takeover)),
+            session: self.live().map(|primary| primary.session.info(self.term.takeover)),
             attempt: self.attempt,
-            resumes: self.resumes,
+            resumes: self.term.admitted_by,
         }
     }
 }
@@ -182,7 +182,7 @@ struct Supervisor {
     name: Arc<str>,
     context: Context,
     discovery: Discovery,
-    roster: Arc<Roster>,
+    known: Arc<KnownServers>,
     state: watch::Sender<NodeState>,
     leaves: Arc<Notify>,
     /// Whether a session is open in which the client is a member of a term.
@@ -190,7 +190,7 @@ struct Supervisor {
     /// When the present connection attempt began.
     attempt: Time,
     /// How many sessions there have been.
-    epoch: u64,
+    sessions: u64,
 }
 
 impl Supervisor {
@@ -201,11 +201,11 @@ impl Supervisor {
         let (mut member, mut down_since) = (None, clock.now());
         loop {
             match self.connect(&mut member).await {
-                Ok(session) => {
-                    (failures, self.epoch) = (0, session.epoch);
+                Ok(primary) => {
+                    (failures, self.sessions) = (0, primary.session.id);
                     let since = clock.now();
-                    let connected = log.connected(&session, short_lived, since);
-                    let (end, last_reply) = self.serve(session, &mut member, &mut log).await;
+                    let connected = log.connected(&primary.session, short_lived, since);
+                    let (end, last_reply) = self.serve(primary, &mut member, &mut log).await;
                     if end == SessionEnd::Left {
                         return;
                     }
@@ -241,7 +241,7 @@ impl Supervisor {
                         let [least, most] = OUTAGE_BACKOFF;
                         (failures, (clock.now().since(down_since) / 10).clamp(least, most))
                     };
-                    self.publish(Err(error));
+                    self.publish(Err(error), TermState::default());
                     backoff(failures, longest).await;
                 }
             }
@@ -253,49 +253,33 @@ impl Supervisor {
     /// a little late, but one that has never worked is probably wrong.
     fn may_get_password(&self, down_since: Time) -> bool {
         let is_new = self.context.clock.now().since(down_since) < LATE_PASSWORD;
-        self.context.settings.credentials.is_some() && (self.epoch > 0 || is_new)
+        self.context.settings.credentials.is_some() && (self.sessions > 0 || is_new)
     }
 
     /// Finds the server, opens a session, and joins the server's term if it has one.
-    async fn connect(&self, member: &mut Option<Member>) -> Result<Session, NodeError> {
-        let (&Context { index, clock, ref settings, .. }, began) =
-            (&self.context, self.context.clock.now());
-        let mut endpoint = self.discovery.find().await?;
+    async fn connect(&self, member: &mut Option<Member>) -> Result<Primary, NodeError> {
+        let (Self { discovery, known, context, .. }, asked) = (self, self.context.clock.now());
+        let mut endpoint = discovery.find().await?;
         self.resolve(&mut endpoint).await?;
-        let opened = Session::open(&endpoint, self.epoch + 1, &self.context).await;
-        let mut session = opened.map_err(|error| match endpoint.address() {
+        let opened =
+            Primary::open(&endpoint, asked, self.sessions + 1, discovery, known, context).await;
+        let primary = opened.map_err(|error| match endpoint.address() {
             // The node's name does not show which server of a group has failed.
-            Some(address) if self.discovery.is_group() && !error.is_lasting() => {
+            Some(address) if discovery.is_group() && !error.is_lasting() => {
                 error::at("primary", address.server(), error)
             }
             _ => error,
         })?;
-        self.roster.claim(index, &self.name, session.found.run_id.as_deref()).map_err(|other| {
-            error::unsupported(format!(
-                "the server is the same as node {other}, at a different address"
-            ))
-        })?;
-        if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
-            let cause = "its address leads to another process than the sentinels or shards know";
-            return Err(NodeError::Down(cause.to_owned()));
-        }
-        let start = self.roster.start_of(index, &session, clock.now());
-        if self.has_terms(&session)? {
-            // Another server of the group may be older, so this is never a new deployment (R5).
-            session.found.incarnation.earliest_start = Time::ORIGIN;
-            if !settings.is_observer {
-                Member::join(member, &self.primary(&session), start).await?;
-                session.liveness.lease.get_or_init(|| PrimaryLease::new(clock, began));
-            }
-        } else {
-            *member = None;
-        }
-        session.found.incarnation.latest_start = start;
-        if clock.now() < self.watches_until(&session) {
-            session.liveness.lease.get_or_init(|| PrimaryLease::without_term(clock, began));
-        }
-        session.liveness.heard(clock.now());
-        Ok(session)
+        known.claim(context.index, &self.name, primary.session.found.run_id.as_deref()).map_err(
+            |other| {
+                error::unsupported(format!(
+                    "the server is the same as node {other}, at a different address"
+                ))
+            },
+        )?;
+        Task { primary: &primary, discovery, context }.join(member).await?;
+        primary.session.liveness.heard(context.clock.now());
+        Ok(primary)
     }
 
     /// Looks the host name up. If that is slow, reports DNS as the reason why the node is down.
@@ -305,107 +289,48 @@ impl Supervisor {
             return found;
         }
         let cause = NodeError::Down("DNS: the lookup is slow".to_owned());
-        self.state.send_modify(|state| state.session = Err(cause));
+        self.state.send_modify(|state| state.primary = Err(cause));
         self.report();
         lookup.await
-    }
-
-    /// Whether the server is the primary of a group.
-    fn has_terms(&self, session: &Session) -> Result<bool, NodeError> {
-        let is_group =
-            self.roster.is_replicated(self.context.index, session) || self.discovery.is_group();
-        if is_group && session.is_supplied() {
-            return Err(error::unsupported(
-                "the server has replicas, and a supplied connection cannot follow a failover safely (pass its URL instead)",
-            ));
-        }
-        Ok(is_group && session.found.replication.is_some())
-    }
-
-    /// Until when a client that is no member needs look-ups. A primary that has restarted looks
-    /// like a lone server until a replica is back, and may be replaced.
-    fn watches_until(&self, session: &Session) -> Time {
-        let (timing, incarnation) = (&self.context.settings.timing, session.found.incarnation);
-        let is_cautious = incarnation.may_have_restarted(timing) && !timing.restart_grace.is_zero();
-        match session.found.run_id.is_some() && !session.is_supplied() {
-            true if self.context.settings.is_observer => Time::NEVER,
-            true if is_cautious => incarnation.latest_start.plus(YOUNG),
-            _ => Time::ORIGIN,
-        }
-    }
-
-    /// Looks the server up until [`watches_until`](Self::watches_until). Returns if a look-up leads
-    /// to another server.
-    async fn watch(&self, primary: &Primary<'_>) {
-        if let Some(lease) = primary.session.liveness.lease.get() {
-            let (is_due, is_done, until) =
-                (Notify::new(), Notify::new(), self.watches_until(primary.session));
-            tokio::select! {
-                biased;
-                () = primary.confirm(lease, &is_due, &is_done) => return,
-                // The address may have moved while look-ups failed, so only a look-up ends the watch.
-                () = lease.wait_for(until.plus(PRIMARY_LEASE)) => lease.confirm(Time::NEVER),
-            }
-        }
-        pending().await
-    }
-
-    /// Offers a session in which the client joins no term. An observer reports the term's pause.
-    async fn offer(&self, session: &Arc<Session>) -> SessionEnd {
-        if !self.context.settings.is_observer || self.has_terms(session) != Ok(true) {
-            self.publish(Ok(session.clone()));
-            return pending().await;
-        }
-        loop {
-            match self.primary(session).inspect(session.found.incarnation.latest_start).await {
-                Ok((true, takeover, recovery)) => {
-                    self.publish_state(Ok(session.clone()), None, takeover, recovery)
-                }
-                // No pause runs until a client begins the term.
-                Ok(_) => self.publish(Ok(session.clone())),
-                Err(error) if error.is_deposed() => return SessionEnd::Deposed,
-                Err(error) => self.publish(Err(error)),
-            }
-            sleep(REFRESH).await;
-        }
     }
 
     /// Offers the session to callers until it ends. Returns the cause, and the time of the server's
     /// last reply.
     async fn serve(
         &self,
-        session: Session,
+        primary: Primary,
         member: &mut Option<Member>,
         log: &mut NodeLog,
     ) -> (SessionEnd, Time) {
-        let (session, &Context { index, clock, .. }) = (Arc::new(session), &self.context);
-        self.roster.remember_server(index, &session, Time::NEVER);
-        let (primary, is_member) = (self.primary(&session), member.is_some());
-        self.is_member.send_replace(is_member);
-        let membership_ends = async {
-            let Some((member, lease)) = member.as_mut().zip(session.liveness.lease.get()) else {
-                return tokio::select! {
-                    biased;
-                    end = self.offer(&session) => end,
-                    () = self.watch(&primary) => SessionEnd::Moved,
-                };
-            };
-            let report = |member: &Member| {
-                log.term(member, clock.now());
-                self.publish_membership(&session, member);
-            };
-            member.keep(&primary, lease, report).await
+        let (primary, &Context { index, clock, .. }) = (Arc::new(primary), &self.context);
+        let (session, task) = (
+            &primary.session,
+            Task { primary: &primary, discovery: &self.discovery, context: &self.context },
+        );
+        self.known.remember_server(index, session, Time::NEVER);
+        self.is_member.send_replace(primary.is_member());
+        let report = |term: TermState| {
+            log.term(&term, clock.now());
+            let cause = "neither the replicas nor another client has acknowledged this client yet";
+            let is_admitted = term.admitted_by.is_none();
+            self.publish(
+                if is_admitted {
+                    Ok(primary.clone())
+                } else {
+                    Err(NodeError::Down(cause.to_owned()))
+                },
+                term,
+            );
         };
         let end = tokio::select! {
             biased;
             end = session.liveness.lost() => end,
-            never = self.send_heartbeats(&session) => never,
-            () = self.leaves.notified(), if is_member => SessionEnd::Left,
-            end = membership_ends => end,
-            () = self.address_moves(&primary), if !session.is_supplied() => SessionEnd::Moved,
+            never = self.send_heartbeats(&primary) => never,
+            () = self.leaves.notified(), if primary.is_member() => SessionEnd::Left,
+            end = task.run(member.as_mut(), report) => end,
         };
         match member.take_if(|_| matches!(end, SessionEnd::Left | SessionEnd::Expelled)) {
-            Some(member) if end == SessionEnd::Left => member.leave(&primary).await,
+            Some(member) if end == SessionEnd::Left => task.leave(member).await,
             _ => {}
         }
         self.is_member.send_replace(false);
@@ -415,83 +340,35 @@ impl Supervisor {
             self.state.send_replace(NodeState::connecting(end.into()));
             self.report();
         } else {
-            self.publish(Err(end.into()));
+            self.publish(Err(end.into()), TermState::default());
         }
-        self.roster.remember_server(index, &session, clock.now());
+        self.known.remember_server(index, session, clock.now());
         (end, session.liveness.last())
     }
 
     /// Never returns. A heartbeat that finds trouble ends the session.
-    async fn send_heartbeats(&self, session: &Session) -> SessionEnd {
-        let clock = self.context.clock;
-        let mut sent = session.liveness.last();
+    async fn send_heartbeats(&self, primary: &Primary) -> SessionEnd {
+        let (clock, liveness) = (self.context.clock, &primary.session.liveness);
+        let mut sent = liveness.last();
         loop {
-            let is_silent = session.liveness.last() < sent;
+            let is_silent = liveness.last() < sent;
             clock.sleep_until(sent.plus(if is_silent { FAST_HEARTBEAT } else { HEARTBEAT })).await;
-            if session.refusal().is_none() {
+            if primary.refusal().is_none() {
                 tokio::select! {
                     biased;
-                    () = session.liveness.doubts.notified() => {}
+                    () = liveness.wants_heartbeat.notified() => {}
                     () = clock.sleep_until(sent.plus(IDLE_HEARTBEAT)) => {}
                 }
             }
             sent = clock.now();
-            session.heartbeat().await;
+            primary.heartbeat().await;
             // The heartbeat may have read the server's clock.
             self.report();
         }
     }
 
-    /// Completes when a new connection reaches a different usable server. New clients use that
-    /// server, so staying with the old one would give the node two votes (S1).
-    async fn address_moves(&self, primary: &Primary<'_>) {
-        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
-        loop {
-            sleep(least + Rng.up_to(least)).await;
-            if primary.is_current().await == Ok(false) {
-                return;
-            }
-        }
-    }
-
-    fn primary<'a>(&'a self, session: &'a Session) -> Primary<'a> {
-        Primary { discovery: &self.discovery, context: &self.context, session }
-    }
-
-    /// Offers the session to callers once the client is admitted to the term.
-    fn publish_membership(&self, session: &Arc<Session>, member: &Member) {
-        if member.is_admitted() {
-            self.publish_state(
-                Ok(session.clone()),
-                None,
-                member.takeover,
-                member.recovery().cloned(),
-            );
-        } else if self.context.clock.now().since(member.joined) >= SLOW_ADMISSION {
-            let cause = "neither the replicas nor another client has acknowledged this client yet";
-            let resumes = member.joined.plus(self.primary(session).life());
-            self.publish_state(Err(NodeError::Down(cause.to_owned())), Some(resumes), None, None);
-        }
-    }
-
-    fn publish(&self, session: Result<Arc<Session>, NodeError>) {
-        self.publish_state(session, None, None, None);
-    }
-
-    fn publish_state(
-        &self,
-        session: Result<Arc<Session>, NodeError>,
-        resumes: Option<Time>,
-        takeover: Option<Takeover>,
-        recovery: Option<Recovery>,
-    ) {
-        self.state.send_replace(NodeState {
-            session,
-            attempt: Some(self.attempt),
-            resumes,
-            takeover,
-            recovery,
-        });
+    fn publish(&self, primary: Result<Arc<Primary>, NodeError>, term: TermState) {
+        self.state.send_replace(NodeState { primary, attempt: Some(self.attempt), term });
         self.report();
     }
 
@@ -504,6 +381,9 @@ impl Supervisor {
 /// However the supervisor ends, its node is down from then on.
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        self.publish(Err(NodeError::Down("its background task has ended".to_owned())));
+        self.publish(
+            Err(NodeError::Down("its background task has ended".to_owned())),
+            TermState::default(),
+        );
     }
 }

@@ -73,50 +73,8 @@ const CATCH_UP: Duration = Duration::from_millis(10);
 /// connection's task.
 const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
-// ---- Failovers
-
-/// How long the primary lease lasts after a look-up has confirmed the primary.
-pub(super) const PRIMARY_LEASE: Duration = Duration::from_secs(3);
-
-/// How often the term record is refreshed, and the least interval between two look-ups.
-pub(super) const REFRESH: Duration = Duration::from_millis(500);
-
-/// A client looks the primary up if the shared confirmation is older than this plus a random part
-/// of [`REFRESH`]. Of many clients, only the first few to notice then do so.
-pub(super) const SHARED_LOOK_UP_AGE: Duration = Duration::from_secs(1);
-
-/// A client looks the primary up if its own confirmation is this old, whatever the term record
-/// says.
-pub(super) const LOOK_UP_AGE: Duration = Duration::from_secs(2);
-
-/// After this long without a call, a client is idle. It then refreshes the term record and looks
-/// the primary up less often. Its next call may have to wait for a look-up.
-pub(super) const IDLE: Duration = Duration::from_secs(30);
-pub(super) const IDLE_REFRESH: Duration = Duration::from_secs(2);
-pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);
-
-/// How often a client refreshes the term record while a new term may be about to open.
-pub(super) const RECHECK: Duration = Duration::from_millis(200);
-
-/// A member's entry lasts at least this long, which covers an idle client's interval between
-/// look-ups.
-pub(super) const LEAST_LIFE: Duration = Duration::from_secs(8);
-
-/// How long a new member waits for the replicas to acknowledge its entry, before it asks again.
-pub(super) const ACKNOWLEDGEMENT: Duration = Duration::from_millis(100);
-
-/// A new member that waits longer than this for its admission reports its node as down.
-pub(super) const SLOW_ADMISSION: Duration = Duration::from_secs(4);
-
 /// A replica acknowledges once a second. After this long without that, it may have been promoted.
 pub(super) const SILENT_REPLICA: Duration = Duration::from_secs(3);
-
-/// For this much of its uptime, a server that seems to be alone may be a primary that has restarted
-/// and is about to lose its address. Failovers take a minute or two at worst.
-pub(super) const YOUNG: Duration = Duration::from_secs(600);
-
-/// A lone server's reply counts only if the server had no replica this long before the call.
-pub(super) const LONE_CHECK_AGE: Duration = Duration::from_secs(5);
 
 /// Sleeps before the next connection attempt, after this many `failures` in a row. The time is
 /// random, so that clients do not reconnect in lockstep.

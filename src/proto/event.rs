@@ -50,7 +50,6 @@ pub(crate) enum EventKind {
     /// There is no quorum because these nodes restarted. Each entry is a node's index and its
     /// remaining grace.
     InGrace { nodes: Vec<(usize, Duration)> },
-    /// The request stands aside, because no quorum has replied in time for a whole waiter ttl
-    /// (`place`).
-    CutOff { timeout: Duration, place: Duration },
+    /// The request stands aside, because no quorum has replied in time for a whole waiter ttl.
+    CutOff { timeout: Duration, waiter_ttl: Duration },
 }

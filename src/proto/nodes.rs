@@ -77,7 +77,7 @@ impl NodeClock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SessionInfo {
     /// Rises with every new connection to the node.
-    pub(crate) epoch: u64,
+    pub(crate) id: u64,
     pub(crate) incarnation: Incarnation,
     pub(crate) clock: NodeClock,
     /// Whether the node pushes to this client. If not, the client polls.
@@ -97,8 +97,8 @@ impl SessionInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Status {
     /// The connection, or why there is none.
-    pub(crate) link: Result<SessionInfo, NodeError>,
-    /// The start of the connection attempt that produced `link`. `None` if no attempt has ended
+    pub(crate) session: Result<SessionInfo, NodeError>,
+    /// The start of the connection attempt that produced `session`. `None` if no attempt has ended
     /// since the client started, or since the last connection broke.
     pub(crate) attempt: Option<Time>,
     /// If the node is down on purpose, when it will be back and past its grace.
@@ -144,10 +144,10 @@ impl Nodes {
         self.clocks_ahead = self.find_clocks_ahead(timing);
         for (first, status) in self.first.iter_mut().zip(&self.status) {
             *first = first.or(status
-                .link
+                .session
                 .as_ref()
                 .ok()
-                .map(|link| link.incarnation)
+                .map(|session| session.incarnation)
                 .zip(status.attempt));
         }
         if self.deployed.is_none() && self.has_heard_all() {
@@ -160,7 +160,7 @@ impl Nodes {
         };
         self.deployed = self.deployed.filter(is_oldest);
         for index in self.indices() {
-            let Ok(SessionInfo { incarnation, takeover, .. }) = self.status[index].link else {
+            let Ok(SessionInfo { incarnation, takeover, .. }) = self.status[index].session else {
                 continue;
             };
             let is_exempt =
@@ -176,10 +176,10 @@ impl Nodes {
     /// Takes the reading of a node's clock from `status`. Returns whether nothing else has changed.
     pub(crate) fn read_clock(&mut self, index: NodeIndex, status: &Status) -> bool {
         let known = &mut self.status[index];
-        if let (Ok(known), Ok(link)) = (&mut known.link, &status.link)
-            && known.epoch == link.epoch
+        if let (Ok(known), Ok(session)) = (&mut known.session, &status.session)
+            && known.id == session.id
         {
-            known.clock = link.clock;
+            known.clock = session.clock;
         }
         known == status
     }
@@ -197,7 +197,7 @@ impl Nodes {
     /// clock, and tokens follow the highest counter, so they would fall when such a node is
     /// replaced (S2). A holder already has its token, so it may still use such a node.
     fn find_clocks_ahead(&self, timing: &Timing) -> PerNode<NodeIndex> {
-        let clock = |index: NodeIndex| Some(self.status[index].link.as_ref().ok()?.clock);
+        let clock = |index: NodeIndex| Some(self.status[index].session.as_ref().ok()?.clock);
         let latest = self.indices().filter_map(clock).map(|clock| clock.at).max();
         let reading = |index| Some(Duration::from_micros(clock(index)?.at(latest?, 0.0)));
         let Some(quorum) = self.quorum().earliest(self.indices().filter_map(reading)) else {
@@ -226,8 +226,8 @@ impl Nodes {
     }
 
     /// The connection to a node, or why there is none.
-    pub(crate) fn link(&self, index: NodeIndex) -> Result<&SessionInfo, &NodeError> {
-        self.status[index].link.as_ref()
+    pub(crate) fn session(&self, index: NodeIndex) -> Result<&SessionInfo, &NodeError> {
+        self.status[index].session.as_ref()
     }
 
     /// Whether a node is down, but no attempt to connect has failed yet.
@@ -242,7 +242,7 @@ impl Nodes {
 
     /// From when a connected node can prolong a valid vote.
     pub(crate) fn renews_from(&self, index: NodeIndex) -> Time {
-        let takeover = self.link(index).ok().and_then(|link| link.takeover);
+        let takeover = self.session(index).ok().and_then(|session| session.takeover);
         takeover.map_or(Time::ORIGIN, |takeover| takeover.renews_from.min(takeover.opens))
     }
 
@@ -253,14 +253,14 @@ impl Nodes {
     }
 
     fn has_failed_over(&self, index: NodeIndex) -> bool {
-        self.link(index).is_ok_and(|link| link.takeover.is_some_and(|it| it.is_failover))
+        self.session(index).is_ok_and(|session| session.takeover.is_some_and(|it| it.is_failover))
     }
 
     /// When a quorum of the nodes is past its grace; `None` if that is unknown, because too many
     /// are down.
     pub(crate) fn quorum_grace_end(&self) -> Option<Time> {
         let end = |index| {
-            self.link(index).map(|_| self.grace_ends[index]).ok().or(self.status[index].resumes)
+            self.session(index).map(|_| self.grace_ends[index]).ok().or(self.status[index].resumes)
         };
         self.quorum().earliest(self.indices().filter_map(end))
     }
@@ -281,7 +281,7 @@ impl Nodes {
     /// Whether a new client has yet to learn if a quorum can vote.
     pub(crate) fn is_starting(&self, now: Time, timing: &Timing) -> bool {
         let failed =
-            self.status.iter().filter(|it| it.attempt.is_some() && it.link.is_err()).count();
+            self.status.iter().filter(|it| it.attempt.is_some() && it.session.is_err()).count();
         let is_open = self.quorum_grace_end().is_none() && self.quorum().possible_without(failed);
         is_open || self.may_leave_grace(now, timing)
     }
@@ -289,7 +289,7 @@ impl Nodes {
     /// The error for a connected node that is in its grace.
     pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
         let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
-        self.link(index).is_ok().then(|| match self.has_failed_over(index) {
+        self.session(index).is_ok().then(|| match self.has_failed_over(index) {
             true => NodeError::Failover { left },
             false => NodeError::RestartGrace { left },
         })
@@ -297,7 +297,7 @@ impl Nodes {
 
     /// Whether a quorum of the nodes pushes to this client.
     pub(crate) fn pushes(&self) -> bool {
-        self.links().filter(|link| link.pushes).count() >= self.quorum().size()
+        self.sessions().filter(|session| session.pushes).count() >= self.quorum().size()
     }
 
     /// The hint for commands that are sent now: a little above the most advanced clock, in
@@ -307,13 +307,14 @@ impl Nodes {
             return 0;
         }
         let ahead = now.plus(HINT_LEAD);
-        let clocks = self.links().map(|link| link.clock.at(ahead, timing.clock_drift_factor));
+        let clocks =
+            self.sessions().map(|session| session.clock.at(ahead, timing.clock_drift_factor));
         clocks.max().unwrap_or(0)
     }
 
     /// The connections that waiters use.
-    fn links(&self) -> impl Iterator<Item = &SessionInfo> {
-        self.indices().filter(|it| self.clock_error(*it).is_none()).flat_map(|it| self.link(it))
+    fn sessions(&self) -> impl Iterator<Item = &SessionInfo> {
+        self.indices().filter(|it| self.clock_error(*it).is_none()).flat_map(|it| self.session(it))
     }
 
     fn first_incarnations(&self) -> impl Iterator<Item = Incarnation> {
@@ -374,14 +375,14 @@ mod tests {
         };
         let clock = NodeClock { micros: 0, at: Time::ORIGIN };
         Status {
-            link: Ok(SessionInfo { epoch: id, incarnation, clock, pushes: true, takeover: None }),
+            session: Ok(SessionInfo { id, incarnation, clock, pushes: true, takeover: None }),
             attempt: Some(at(100)),
             resumes: None,
         }
     }
 
     fn down(attempt: Option<u64>) -> Status {
-        Status { link: Err(NodeError::TimedOut), attempt: attempt.map(at), resumes: None }
+        Status { session: Err(NodeError::TimedOut), attempt: attempt.map(at), resumes: None }
     }
 
     /// Which of the nodes are exempt from the grace after a client has seen these states.
@@ -389,7 +390,8 @@ mod tests {
         let timing = Timing { cold_start_grace: Some(false), ..Timing::default() };
         let mut nodes = Nodes::new(vec![down(None); 3], &timing);
         states.iter().for_each(|state| nodes.update(state.to_vec(), at(100), &timing));
-        let is_exempt = |i: &usize| nodes.link(*i).is_ok() && nodes.grace_end(*i) == Time::ORIGIN;
+        let is_exempt =
+            |i: &usize| nodes.session(*i).is_ok() && nodes.grace_end(*i) == Time::ORIGIN;
         nodes.indices().filter(is_exempt).collect()
     }
 
@@ -425,7 +427,7 @@ mod tests {
     fn s5_a_first_server_that_returns_to_its_address_gets_the_grace() {
         let first = || [up(1, 99), up(1, 99), up(1, 99)];
         let mut back = first();
-        back[1].link.as_mut().expect("up").incarnation.latest_start = at(200);
+        back[1].session.as_mut().expect("up").incarnation.latest_start = at(200);
         assert_eq!(exempt(&[first(), back]), [0, 2]);
     }
 

@@ -74,9 +74,9 @@ pub(crate) const BURST: Duration = millis(32);
 pub(crate) const FRONT: u64 = 64;
 
 /// Behind the front, a place lasts this long for each further waiter ahead, up to
-/// [`LONGEST_FAR_PLACE`]. The keep-alives of a long queue then cost the same for any ttl (R13).
-const PLACE_PER_WAITER: Duration = millis(25);
-const LONGEST_FAR_PLACE: Duration = millis(60_000);
+/// [`LONGEST_FAR_TTL`]. The keep-alives of a long queue then cost the same for any ttl (R13).
+const TTL_PER_WAITER: Duration = millis(25);
+const LONGEST_FAR_TTL: Duration = millis(60_000);
 
 /// The settings that the protocol depends on. The builder documents them for users.
 #[derive(Clone, Debug, PartialEq)]
@@ -118,8 +118,8 @@ impl Timing {
     }
 
     /// The waiter ttl of a waiter that has `ahead` waiters in front of it (R13).
-    pub(crate) fn place_behind(&self, ttl: Duration, ahead: u64) -> Duration {
-        self.waiter_ttl(ttl).max(far_place(ahead))
+    pub(crate) fn waiter_ttl_behind(&self, ttl: Duration, ahead: u64) -> Duration {
+        self.waiter_ttl(ttl).max(far_waiter_ttl(ahead))
     }
 
     /// How long a node has to reply to a command. A reply that takes much more than a third of the
@@ -150,9 +150,9 @@ impl Timing {
         self.keep_alive(self.period(ttl))
     }
 
-    /// How often a waiter refreshes a place that lasts for `place`.
-    pub(crate) fn keep_alive(&self, place: Duration) -> Duration {
-        place.saturating_sub(self.drift(place)) / 3
+    /// How often a waiter refreshes a place that lasts for `waiter_ttl`.
+    pub(crate) fn keep_alive(&self, waiter_ttl: Duration) -> Duration {
+        waiter_ttl.saturating_sub(self.drift(waiter_ttl)) / 3
     }
 
     /// How often a waiter polls when it cannot rely on a push.
@@ -170,12 +170,12 @@ impl Timing {
     ) -> Duration {
         let turns = u32::try_from(position).unwrap_or(u32::MAX).saturating_add(1);
         let near = (LEAST_INTERVAL * turns).max(stood / 4).min(self.poll(ttl));
-        near.max(self.keep_alive(far_place(position)))
+        near.max(self.keep_alive(far_waiter_ttl(position)))
     }
 
-    /// How long a request waits to retry a failed node, if its place lasts for `place`.
-    pub(crate) fn retry(&self, place: Duration) -> Duration {
-        self.retry_delay.max(LEAST_RETRY).min(self.keep_alive(place) / 2)
+    /// How long a request waits to retry a failed node, if its place lasts for `waiter_ttl`.
+    pub(crate) fn retry(&self, waiter_ttl: Duration) -> Duration {
+        self.retry_delay.max(LEAST_RETRY).min(self.keep_alive(waiter_ttl) / 2)
     }
 
     /// The time limit of a try when the nodes disagree (R11).
@@ -209,9 +209,9 @@ impl Timing {
     }
 }
 
-fn far_place(ahead: u64) -> Duration {
+fn far_waiter_ttl(ahead: u64) -> Duration {
     let behind_front = u32::try_from(ahead.saturating_sub(FRONT)).unwrap_or(u32::MAX);
-    (PLACE_PER_WAITER * behind_front).min(LONGEST_FAR_PLACE)
+    (TTL_PER_WAITER * behind_front).min(LONGEST_FAR_TTL)
 }
 
 /// `duration * factor`. `Duration::mul_f64` is several times slower, and every reply comes through

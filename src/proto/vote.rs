@@ -55,12 +55,12 @@ pub(crate) struct Sent {
     /// The requested duration of the vote.
     pub(crate) ttl: Duration,
     /// The requested waiter ttl, and the place's expiry on the node's clock.
-    pub(crate) place: Duration,
+    pub(crate) waiter_ttl: Duration,
     pub(crate) expiry: u64,
     /// The request's round at that time.
     pub(crate) round: u32,
     /// The connection that carried the command, and the end of that server's grace.
-    pub(crate) epoch: u64,
+    pub(crate) session_id: u64,
     pub(crate) grace_end: Time,
     /// Whether the server is a successor, and whether it could prolong a valid vote then (R14).
     pub(crate) is_to_successor: bool,
@@ -130,11 +130,11 @@ impl Vote {
         matches!(self.call, Call::Open | Call::Pushed)
     }
 
-    /// Whether the server of the connection `epoch` has everything that the request had on this
+    /// Whether the server of the session `session_id` has everything that the request had on this
     /// node: its place, and its vote for as long as that is valid, up to `limit` (R14).
-    pub(crate) fn is_restored(&self, epoch: u64, limit: Time, now: Time) -> bool {
+    pub(crate) fn is_restored(&self, session_id: u64, limit: Time, now: Time) -> bool {
         let relied_on = self.validity(now).map_or(Time::ORIGIN, |it| it.until.min(limit));
-        self.backing.is_none_or(|(on, until)| on == epoch && until >= relied_on)
+        self.backing.is_none_or(|(on, until)| on == session_id && until >= relied_on)
     }
 
     /// Whether the request neither counts this node, nor can have anything on it.
@@ -236,7 +236,7 @@ impl Vote {
             _ => {}
         }
         (self.last, self.call, self.is_prompted) = (Some(sent), Call::Open, false);
-        self.backing.get_or_insert((sent.epoch, Time::ORIGIN));
+        self.backing.get_or_insert((sent.session_id, Time::ORIGIN));
         self.expires = self.expires.max(expires);
         self.pace = self.pace.max(sent.at).plus(PAUSE);
     }
@@ -275,7 +275,7 @@ impl Vote {
             validity.until = validity.until.min(last.grace_end);
         }
         if self.is_denied() {
-            self.backing = Some((last.epoch, Time::ORIGIN));
+            self.backing = Some((last.session_id, Time::ORIGIN));
         }
     }
 
@@ -309,12 +309,12 @@ impl Vote {
         }
     }
 
-    /// Handles a push that came over the connection `epoch`. A vote from a handoff lasts for
+    /// Handles a push that came over the session `session_id`. A vote from a handoff lasts for
     /// `period` (R3).
     pub(crate) fn on_push(
         &mut self,
         push: Push,
-        epoch: u64,
+        session_id: u64,
         period: Duration,
         now: Time,
         timing: &Timing,
@@ -328,7 +328,7 @@ impl Vote {
         }
         // Any other push concerns an earlier command, and the reply to the last command supersedes
         // it.
-        let is_reply = |last: &Sent| (last.expiry, last.epoch) == (push.expiry, epoch);
+        let is_reply = |last: &Sent| (last.expiry, last.session_id) == (push.expiry, session_id);
         let Some(last) = self.last.filter(is_reply) else { return };
         if self.call == Call::Open {
             self.call = Call::Pushed;
@@ -347,7 +347,7 @@ impl Vote {
         };
         (self.standing, self.known_as_of) = (Standing::Voted { counter, since, ttl }, last.at);
         let (until, old) = (last.at.plus(timing.validity(ttl)), self.validity(now));
-        self.backing = self.backing.max(Some((last.epoch, until)));
+        self.backing = self.backing.max(Some((last.session_id, until)));
         // A vote is valid if it continues a valid one, or if it was requested after the grace (R6).
         self.has_counted = if old.is_some() { last.renews } else { last.at >= last.grace_end };
         self.validity = match old {
@@ -372,10 +372,10 @@ mod tests {
             op: Op::Enqueue,
             at,
             ttl: second,
-            place: second,
+            waiter_ttl: second,
             expiry: 0,
             round: 1,
-            epoch: 1,
+            session_id: 1,
             grace_end: at,
             is_to_successor: false,
             renews: true,

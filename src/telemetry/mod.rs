@@ -263,13 +263,13 @@ pub(crate) fn emit<'a>(
                 warn!(target: TARGET, node, left_ms, help, "server started recently, locks are paused");
             }
         }
-        EventKind::CutOff { timeout, place } => {
+        EventKind::CutOff { timeout, waiter_ttl } => {
             let Some(suppressed) = limits.cut_off.pass(now) else {
                 return;
             };
             let help = "the waiter lets others go first until Redis replies in time: check the servers, or use a \
                         ttl and a node_timeout of several round trips";
-            let (timeout_ms, waiter_ttl_ms) = (millis(timeout), millis(place));
+            let (timeout_ms, waiter_ttl_ms) = (millis(timeout), millis(waiter_ttl));
             log!(warn, subject, timeout_ms, waiter_ttl_ms, suppressed, help, "waiter stands aside");
         }
     }
@@ -399,13 +399,13 @@ pub(crate) struct Connected(Arc<str>);
 impl Connected {
     /// `after` is the length of the preceding outage, if any, and is logged at INFO if `news` is
     /// set.
-    pub(crate) fn new(node: Arc<str>, epoch: u64, after: Option<Duration>, news: bool) -> Self {
+    pub(crate) fn new(node: Arc<str>, session: u64, after: Option<Duration>, news: bool) -> Self {
         Meter::Node(&node).change(meter::NODES_UP, 1);
         match after.map(millis) {
             Some(away_ms) if news => {
-                info!(target: TARGET, node = &*node, epoch, away_ms, "node is back")
+                info!(target: TARGET, node = &*node, session, away_ms, "node is back")
             }
-            _ => debug!(target: TARGET, node = &*node, epoch, "connected"),
+            _ => debug!(target: TARGET, node = &*node, session, "connected"),
         }
         Self(node)
     }

@@ -85,10 +85,10 @@ impl Deployment {
             let join = join
                 .with("run", format!("{:040x}", server.run_id))
                 .with("replid", format!("{:040x}", server.replication.id));
-            let join = ["delay", "grace", "uptime", "unlisted", "replicas"]
+            let join = ["delay", "grace", "uptime", "lone_votes", "replicas"]
                 .into_iter()
                 .fold(join, |it, name| it.with(name, 0));
-            let join = join.with("links", format!("1/{}/0", server.replication.syncs));
+            let join = join.with("attachments", format!("1/{}/0", server.replication.syncs));
             for command in [Script::Term.load(), join.encode(Script::Term.hash(), None)] {
                 let words =
                     Vec::from_iter(codec::words(&command).into_iter().flat_map(str::from_utf8));

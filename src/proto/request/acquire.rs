@@ -225,7 +225,7 @@ impl Request {
     /// Whether a node's connection has just closed, and nothing suggests that the next one will
     /// fail. Servers close idle connections, and a frozen process notices that only with a call.
     pub(super) fn may_reconnect(&self, node: NodeIndex, cx: Cx<'_>) -> bool {
-        match cx.nodes.link(node) {
+        match cx.nodes.session(node) {
             Ok(_) => {
                 matches!(self.votes[node].failure, Some(NodeError::Broken | NodeError::Down(_)))
             }

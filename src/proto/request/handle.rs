@@ -33,10 +33,10 @@ impl Request {
         self.handle_timeout(cx);
     }
 
-    /// Handles a push that came over the connection `epoch`.
-    pub(crate) fn handle_push(&mut self, node: NodeIndex, epoch: u64, push: Push, cx: Cx<'_>) {
+    /// Handles a push that came over the session `session_id`.
+    pub(crate) fn handle_push(&mut self, node: NodeIndex, session_id: u64, push: Push, cx: Cx<'_>) {
         self.handle_timeout(cx);
-        self.votes[node].on_push(push, epoch, self.id.period(), cx.now, cx.timing);
+        self.votes[node].on_push(push, session_id, self.id.period(), cx.now, cx.timing);
         self.handle_timeout(cx);
     }
 
@@ -143,14 +143,15 @@ impl Request {
         self.agree(cx);
         self.move_up(cx.now);
         self.advance_scan(cx);
-        let (is_granted, place) = (self.grant(cx.now).is_some(), cx.timing.waiter_ttl(self.ttl));
+        let (is_granted, waiter_ttl) =
+            (self.grant(cx.now).is_some(), cx.timing.waiter_ttl(self.ttl));
         let Phase::Waiting { granted, .. } = &mut self.phase else { return };
         *granted = is_granted.then(|| granted.unwrap_or(cx.now));
-        if let Some(since) = granted.filter(|since| since.plus(place) <= cx.now) {
+        if let Some(since) = granted.filter(|since| since.plus(waiter_ttl) <= cx.now) {
             self.stand_aside(Aside::Unpolled, EventKind::Unpolled { granted: cx.now.since(since) });
         } else if self.cut_off_at(cx).is_some_and(|at| at <= cx.now) {
             let timeout = cx.timing.timeout(self.ttl);
-            self.stand_aside(Aside::CutOff, EventKind::CutOff { timeout, place });
+            self.stand_aside(Aside::CutOff, EventKind::CutOff { timeout, waiter_ttl });
         }
     }
 
@@ -256,7 +257,7 @@ impl Request {
         }
         let heard = self.quorum().reached(self.votes.iter().map(|vote| vote.replied_at))?;
         let ahead = self.votes.iter().filter_map(Vote::ahead).min().unwrap_or(0);
-        Some(heard.max(self.moved).plus(cx.timing.place_behind(self.ttl, ahead)))
+        Some(heard.max(self.moved).plus(cx.timing.waiter_ttl_behind(self.ttl, ahead)))
     }
 
     fn stand_aside(&mut self, why: Aside, event: EventKind) {

@@ -332,15 +332,15 @@ impl Request {
         self.valid(now).map(|validity| validity.until).max()
     }
 
-    /// Whether the request has nothing left to restore on a node's connection `epoch` (R14). A
+    /// Whether the request has nothing left to restore on a node's session `session_id` (R14). A
     /// waiter that was cut off must first return to the queue, or later waiters would pass it.
-    pub(crate) fn is_reclaimed(&self, node: NodeIndex, epoch: u64, now: Time) -> bool {
+    pub(crate) fn is_reclaimed(&self, node: NodeIndex, session_id: u64, now: Time) -> bool {
         let vote = &self.votes[node];
         let (limit, needs_place) = match &self.phase {
             Phase::Held(lease) => (lease.max_hold_end, false),
             phase => (None, matches!(phase, Phase::Waiting { .. } | Phase::Aside(Aside::CutOff))),
         };
-        vote.is_restored(epoch, limit.unwrap_or(Time::NEVER), now)
+        vote.is_restored(session_id, limit.unwrap_or(Time::NEVER), now)
             || !needs_place && vote.is_void(now)
             || self.is_newcomer(node, now) && !vote.is_open()
     }
@@ -422,7 +422,7 @@ impl Request {
     /// last call failed.
     fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a NodeError> {
         let clock = cx.nodes.clock_error(node).filter(|_| self.waits());
-        cx.nodes.link(node).err().or(clock).or(self.votes[node].failure.as_ref())
+        cx.nodes.session(node).err().or(clock).or(self.votes[node].failure.as_ref())
     }
 
     fn failing(&self, cx: Cx<'_>) -> usize {

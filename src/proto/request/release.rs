@@ -31,7 +31,7 @@ impl Request {
             (Phase::Held(lease), End::Lost(why)) => {
                 let fault = |node: NodeIndex| {
                     let denial = self.votes[node].is_denied().then_some(NodeError::NoLease);
-                    let pause = cx.nodes.link(node).ok().and_then(|_| cx.nodes.grace(node, now));
+                    let pause = cx.nodes.session(node).ok().and_then(|_| cx.nodes.grace(node, now));
                     Some((node, self.failure(node, cx).cloned().or(denial).or(pause)?))
                 };
                 // This includes the votes that have run out.
@@ -98,7 +98,7 @@ impl Request {
     }
 
     fn release_tally(&self, cx: Cx<'_>) -> Tally {
-        self.tally(cx, |node, vote| match (cx.nodes.link(node), &vote.failure) {
+        self.tally(cx, |node, vote| match (cx.nodes.session(node), &vote.failure) {
             _ if vote.is_released() => Verdict::Agrees,
             (Err(error), _) => Verdict::Fails(error.clone()),
             _ if vote.expires <= cx.now => Verdict::Agrees,

@@ -30,8 +30,8 @@ impl Request {
         self.handle_timeout(cx);
         let Cx { now, nodes, timing, .. } = cx;
         self.due(node, cx).filter(|due| *due <= now)?;
-        let (link, op) = (nodes.link(node).ok()?, self.op(node));
-        let (grace_end, place) = (nodes.grace_end(node), self.place(node, cx));
+        let (session, op) = (nodes.session(node).ok()?, self.op(node));
+        let (grace_end, waiter_ttl) = (nodes.grace_end(node), self.waiter_ttl_on(node, cx));
 
         let (mut ttl, mut timeout, mut since) = (self.id.period(), timing.timeout(self.ttl), None);
         match &mut self.phase {
@@ -44,7 +44,7 @@ impl Request {
             Phase::Aside(_) | Phase::Ended(_) => ttl = whole_millis_up(self.taken_until.since(now)),
             // A node in its grace may have forgotten a holder, so its list would prove nothing.
             Phase::Waiting { scan: Some(scan), granted: None } if grace_end <= scan.began => {
-                since = Some(link.millis_at(scan.began, timing));
+                since = Some(session.millis_at(scan.began, timing));
             }
             _ => {}
         }
@@ -55,31 +55,33 @@ impl Request {
         let (floor, vote) = (self.floor(now), &mut self.votes[node]);
         // No drift allowance here: after an idle time, it could use up a short place before the
         // command arrives (F2).
-        let place_end = link.clock.at(now.plus(place), 0.0) / 1000;
-        let expiry = vote.next_expiry(place_end, link.pushes, place > timing.waiter_ttl(self.ttl));
+        let place_end = session.clock.at(now.plus(waiter_ttl), 0.0) / 1000;
+        let expiry =
+            vote.next_expiry(place_end, session.pushes, waiter_ttl > timing.waiter_ttl(self.ttl));
         let ends = now.plus(timing.by_a_slow_clock(timeout));
         let lasts = match op {
             Op::Release => None,
             Op::Confirm => Some(ttl),
             // A place may turn into a vote at its last moment.
-            _ => Some(ttl.max(place + self.id.period())),
+            _ => Some(ttl.max(waiter_ttl + self.id.period())),
         };
         let expires = lasts.map_or(Time::ORIGIN, |it| ends.plus(timing.by_a_slow_clock(it)));
         // A caller may be waiting for the release, which gets an attempt of its own.
         if matches!(self.phase, Phase::Ended(_)) && !vote.is_releasing() {
             vote.failure = None;
         }
-        let (round, epoch, expires_before) = (self.round, link.epoch, vote.expires);
-        let (is_to_successor, renews) = (link.takeover.is_some(), now >= nodes.renews_from(node));
+        let (round, session_id, expires_before) = (self.round, session.id, vote.expires);
+        let (is_to_successor, renews) =
+            (session.takeover.is_some(), now >= nodes.renews_from(node));
         vote.send(
             Sent {
                 op,
                 at: now,
                 ttl,
-                place,
+                waiter_ttl,
                 expiry,
                 round,
-                epoch,
+                session_id,
                 grace_end,
                 is_to_successor,
                 renews,
@@ -112,7 +114,7 @@ impl Request {
             (Phase::Held(_), _) => Purpose::Renewal(self.valid_until(cx.now).unwrap_or(AT_ONCE)),
             (Phase::Aside(_) | Phase::Ended(_), _) => Purpose::Release,
             (Phase::Waiting { .. }, Some(last)) if self.ticket.is_some() => {
-                Purpose::KeepAlive(last.at.plus(self.shorter_place(last, node, cx)))
+                Purpose::KeepAlive(last.at.plus(self.shorter_waiter_ttl(last, node, cx)))
             }
             (Phase::Waiting { .. }, _) => Purpose::FirstRound,
         }
@@ -121,7 +123,7 @@ impl Request {
     /// When to send the next command to a node; `None` if nothing is to be sent, or nothing can be.
     pub(crate) fn due(&self, node: NodeIndex, cx: Cx<'_>) -> Option<Time> {
         let vote = &self.votes[node];
-        let free_from = vote.free_from().filter(|_| cx.nodes.link(node).is_ok())?;
+        let free_from = vote.free_from().filter(|_| cx.nodes.session(node).is_ok())?;
         let routine = match &self.phase {
             Phase::Waiting { .. } if cx.nodes.clock_error(node).is_some() => None,
             Phase::Waiting { .. } => Some(self.waiter_due(node, cx)),
@@ -137,7 +139,7 @@ impl Request {
             let backoff = self
                 .ended()
                 .map_or(Duration::ZERO, |_| last.at.since(self.moved).min(LONGEST_RETRY));
-            last.at.plus(cx.timing.retry(self.place(node, cx)).max(backoff))
+            last.at.plus(cx.timing.retry(self.waiter_ttl_on(node, cx)).max(backoff))
         });
         let due = if vote.is_prompted { AT_ONCE } else { retry.unwrap_or(routine) };
         let opens =
@@ -157,7 +159,8 @@ impl Request {
     fn waiter_due(&self, node: NodeIndex, cx: Cx<'_>) -> Time {
         let (vote, timing) = (&self.votes[node], cx.timing);
         let Some(last) = vote.last() else { return AT_ONCE };
-        let keep_alive = coalesce(last.at, timing.keep_alive(self.shorter_place(last, node, cx)));
+        let keep_alive =
+            coalesce(last.at, timing.keep_alive(self.shorter_waiter_ttl(last, node, cx)));
         let poll = match cx.nodes.pushes() {
             true => timing.poll(self.ttl),
             false => {
@@ -255,15 +258,15 @@ impl Request {
 
     /// How long the request's place on a node lasts. A waiter far from the front has a longer
     /// waiter ttl (R13).
-    fn place(&self, node: NodeIndex, cx: Cx<'_>) -> Duration {
+    fn waiter_ttl_on(&self, node: NodeIndex, cx: Cx<'_>) -> Duration {
         let ahead = self.votes[node].ahead().filter(|_| self.waits());
-        cx.timing.place_behind(self.ttl, ahead.unwrap_or(0))
+        cx.timing.waiter_ttl_behind(self.ttl, ahead.unwrap_or(0))
     }
 
     /// The waiter ttl that times the next keep-alive. It shrinks if the waiter has moved up since
     /// its `last` command.
-    fn shorter_place(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
-        last.place.min(self.place(node, cx))
+    fn shorter_waiter_ttl(&self, last: &Sent, node: NodeIndex, cx: Cx<'_>) -> Duration {
+        last.waiter_ttl.min(self.waiter_ttl_on(node, cx))
     }
 
     /// Whether the request has ended, but its release to a node has to wait for an open call. A

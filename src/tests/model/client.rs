@@ -42,7 +42,7 @@ pub(super) struct Client {
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(super) struct Channel {
     pub(super) status: Status,
-    pub(super) epoch: u64,
+    pub(super) session_id: u64,
     pub(super) fault: Option<Fault>,
     /// The open call, and when the client stops waiting for it.
     pub(super) open: Option<(Open, Time)>,
@@ -68,10 +68,16 @@ pub(super) enum Open {
 
 impl Client {
     pub(super) fn new(servers: usize) -> Self {
-        let status = Status { link: Err(NodeError::TimedOut), attempt: None, resumes: None };
+        let status = Status { session: Err(NodeError::TimedOut), attempt: None, resumes: None };
         let nodes = Nodes::new(vec![status.clone(); servers], &TIMING);
-        let channel =
-            Channel { status, epoch: 0, fault: None, open: None, expiry: 0, pushes: Vec::new() };
+        let channel = Channel {
+            status,
+            session_id: 0,
+            fault: None,
+            open: None,
+            expiry: 0,
+            pushes: Vec::new(),
+        };
         let channels = vec![channel; servers];
         let (is_running, is_paused) = (false, false);
         Self { request: None, nodes, channels, is_running, is_paused, mishaps: 0, give_backs: 0 }
@@ -101,16 +107,16 @@ impl Client {
     pub(super) fn connect(
         &mut self,
         node: usize,
-        link: Option<SessionInfo>,
+        session: Option<SessionInfo>,
         cold: bool,
         now: Time,
     ) {
         let channel = &mut self.channels[node];
         channel.status =
-            Status { link: link.ok_or(NodeError::Broken), attempt: Some(now), resumes: None };
-        channel.epoch = link.map_or(channel.epoch, |link| link.epoch);
+            Status { session: session.ok_or(NodeError::Broken), attempt: Some(now), resumes: None };
+        channel.session_id = session.map_or(channel.session_id, |session| session.id);
         self.update_nodes(cold);
-        if link.is_some() {
+        if session.is_some() {
             self.with(now, |request, _| request.handle_reconnect(node));
         }
     }
@@ -154,7 +160,7 @@ impl Client {
             assert!(channel.open.is_none(), "R1: a second call to one node");
             self.give_backs = self.give_backs.saturating_add((command.op == Op::GiveBack).into());
             let until = now.plus(command.timeout);
-            let clock = self.nodes.link(node).expect("a connection").clock;
+            let clock = self.nodes.session(node).expect("a connection").clock;
             let deadline =
                 clock.at(now, TIMING.clock_drift_factor) / 1000 + as_millis(command.timeout);
             channel.expiry = command.expiry;

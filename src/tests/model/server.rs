@@ -98,7 +98,7 @@ impl Server {
     }
 
     /// The result of a handshake.
-    pub(super) fn link(&self, epoch: u64, now: Time, lie: Lie) -> SessionInfo {
+    pub(super) fn session(&self, session_id: u64, now: Time, lie: Lie) -> SessionInfo {
         let start = if lie == Lie::HidesItsRestart { self.deployed } else { self.started };
         let incarnation = Incarnation {
             id: self.restarts + 1,
@@ -106,7 +106,13 @@ impl Server {
             latest_start: start,
             has_uptime: true,
         };
-        SessionInfo { epoch, incarnation, clock: self.clock(now), pushes: true, takeover: None }
+        SessionInfo {
+            id: session_id,
+            incarnation,
+            clock: self.clock(now),
+            pushes: true,
+            takeover: None,
+        }
     }
 
     /// Restarts without its last change if it keeps a backup, or else with no data.

@@ -131,7 +131,7 @@ impl World {
             Action::Hear(me, node) => self.hear(me, node),
             Action::Push(me, node, nth) | Action::Repeat(me, node, nth) => {
                 let channel = &mut self.clients[me].channels[node];
-                let (mut push, epoch) = (channel.pushes[nth], channel.epoch);
+                let (mut push, session_id) = (channel.pushes[nth], channel.session_id);
                 if matches!(action, Action::Push(..)) {
                     channel.pushes.remove(nth);
                 }
@@ -139,7 +139,7 @@ impl World {
                     push.expiry = channel.expiry;
                 }
                 self.clients[me]
-                    .with(now, |request, cx| request.handle_push(node, epoch, push, cx));
+                    .with(now, |request, cx| request.handle_push(node, session_id, push, cx));
                 self.go_on(me);
             }
             Action::Stray(nth) => {
@@ -172,7 +172,7 @@ impl World {
                 self.strays.retain(|(other, _)| *other != node);
                 let strays = self.strays.clone();
                 for me in 0..self.clients.len() {
-                    if self.clients[me].channels[node].status.link.is_ok() {
+                    if self.clients[me].channels[node].status.session.is_ok() {
                         self.reconnect(me, node);
                     }
                 }
@@ -199,9 +199,9 @@ impl World {
         self.strays.extend(client.fail(node, NodeError::Broken, now).map(|call| (node, call)));
         let channel = &mut client.channels[node];
         channel.pushes.clear();
-        let link = self.servers[node].link(channel.epoch + 1, now, self.scenario.lie);
-        let link = Some(link).filter(|_| channel.fault != Some(Fault::Cut));
-        client.connect(node, link, self.scenario.cold_start_grace, now);
+        let session = self.servers[node].session(channel.session_id + 1, now, self.scenario.lie);
+        let session = Some(session).filter(|_| channel.fault != Some(Fault::Cut));
+        client.connect(node, session, self.scenario.cold_start_grace, now);
         self.go_on(me);
     }
 
@@ -214,7 +214,7 @@ impl World {
     }
 
     fn execute(&mut self, node: usize, call: &Call) -> Open {
-        let listens = |me: &usize| self.clients[*me].channels[node].status.link.is_ok();
+        let listens = |me: &usize| self.clients[*me].channels[node].status.session.is_ok();
         let listeners = (0..self.clients.len()).filter(listens).map(|me| 1 << me).sum();
         let (reply, pushes) = self.servers[node].run(call, self.now, listeners, self.scenario.lie);
         for push in pushes.into_iter().filter(|push| listeners >> addressee(push) & 1 == 1) {
@@ -264,7 +264,11 @@ impl World {
             let client = &mut *self.clients[me];
             // Replies and heartbeats keep the clock readings fresh.
             for (channel, server) in client.channels.iter_mut().zip(&self.servers) {
-                channel.status.link.iter_mut().for_each(|link| link.clock = server.clock(now));
+                channel
+                    .status
+                    .session
+                    .iter_mut()
+                    .for_each(|session| session.clock = server.clock(now));
             }
             client.update_nodes(self.scenario.cold_start_grace);
             for node in 0..self.servers.len() {

@@ -55,13 +55,13 @@ async fn a_connection_reports_its_incarnation_its_start_and_its_clock() {
     let server = Server::start();
     let before = Clock::Boot.now();
     let rig = Rig::open(&server.url()).up().await;
-    let link = rig.link().expect("up");
-    assert!(link.pushes && link.incarnation.id != 0);
+    let session = rig.session().expect("up");
+    assert!(session.pushes && session.incarnation.id != 0);
     // The server has just started, and may seem older only by a small margin.
-    assert!(link.incarnation.latest_start.since(before) < Duration::from_secs(20));
-    assert!(before.since(link.incarnation.latest_start) < Duration::from_secs(3));
-    assert!(link.incarnation.earliest_start <= before);
-    let theirs = link.clock.at(Clock::Boot.now(), 0.01) / 1000;
+    assert!(session.incarnation.latest_start.since(before) < Duration::from_secs(20));
+    assert!(before.since(session.incarnation.latest_start) < Duration::from_secs(3));
+    assert!(session.incarnation.earliest_start <= before);
+    let theirs = session.clock.at(Clock::Boot.now(), 0.01) / 1000;
     assert!((0..5000).contains(&(Clock::Boot.unix_millis() - theirs)), "a lower bound");
     let channels = server.command(&["PUBSUB", "CHANNELS", "*"]);
     let channels: Vec<String> = redis::from_redis_value(channels).expect("channels");
@@ -72,7 +72,7 @@ async fn a_connection_reports_its_incarnation_its_start_and_its_clock() {
 async fn a_connection_that_speaks_resp2_is_polled() {
     let server = Server::start();
     let rig = Rig::open(&format!("{}?protocol=resp2", server.url())).up().await;
-    assert!(!rig.link().expect("up").pushes);
+    assert!(!rig.session().expect("up").pushes);
     assert!(rig.lock("r").await.is_ok());
 }
 
@@ -83,7 +83,7 @@ async fn rights_to_some_keys_only_suffice_for_those() {
     rig.lock("app:r").await.expect("answered");
     let refused = rig.lock("other").await.expect_err("out of reach");
     assert_eq!(refused, NodeError::Refused("NOPERM".to_owned()));
-    assert!(rig.link().is_ok(), "the other names are not affected");
+    assert!(rig.session().is_ok(), "the other names are not affected");
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn a_client_polls_if_it_may_not_listen_or_scripts_do_not_see_it_listen() {
     let (_three, no_publish) = with_user("~* &* +@all -publish");
     for url in proxies.iter().map(Proxy::url).chain([no_channel, no_subscribe, no_publish]) {
         let rig = Rig::open(&url).up().await;
-        assert!(!rig.link().expect("up").pushes, "{url}");
+        assert!(!rig.session().expect("up").pushes, "{url}");
         rig.lock("r").await.expect("answered");
     }
 }
@@ -149,7 +149,7 @@ async fn a_replica_is_down_and_waits_for_its_term_once_promoted() {
     assert_eq!(rig.greeted().await, Err(replica.clone()));
     assert_eq!(rig.lock("r").await, Err(replica));
     server.command(&["REPLICAOF", "NO", "ONE"]);
-    until(|| rig.link().is_ok_and(|link| link.takeover.is_some())).await;
+    until(|| rig.session().is_ok_and(|session| session.takeover.is_some())).await;
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn a_server_that_becomes_a_replica_is_down() {
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     rig.lock("r").await.expect_err("a replica");
     let replica = NodeError::Down("the server is a replica, not the primary".to_owned());
-    until(|| rig.link() == Err(replica.clone())).await;
+    until(|| rig.session() == Err(replica.clone())).await;
 }
 
 #[tokio::test]
@@ -181,9 +181,9 @@ async fn a_lone_server_gets_no_term_record_and_no_script_for_one() {
 #[tokio::test]
 async fn one_server_behind_two_addresses_is_one_node() {
     let server = Server::start_tcp(&[]);
-    let roster = Arc::default();
+    let known = Arc::default();
     let open = |place, url: String| {
-        Rig::new(place, address(&url), Settings::default(), Arc::clone(&roster))
+        Rig::new(place, address(&url), Settings::default(), Arc::clone(&known))
     };
     let first = open(0, server.url()).up().await;
     let second = open(1, server.socket_url());

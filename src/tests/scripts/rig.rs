@@ -8,7 +8,7 @@ use super::subject::{client_of, id, resource_of};
 use crate::{
     error::{NodeError, WrongServer},
     node::{
-        Context, Inbox, Node, Roster,
+        Context, Inbox, KnownServers, Node,
         codec::{self, Invocation},
         supervisor::PendingCall,
         url::{Address, Target},
@@ -50,7 +50,7 @@ impl Rig {
         index: usize,
         source: Target,
         settings: Settings,
-        roster: Arc<Roster>,
+        known: Arc<KnownServers>,
     ) -> Self {
         let ((inbox, _), clock) = (Inbox::new(), Clock::Boot);
         let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
@@ -64,17 +64,17 @@ impl Rig {
             inbox,
             transport: None,
         };
-        Self { node: Node::open(source, context.clone(), roster, clock.now()), context }
+        Self { node: Node::open(source, context.clone(), known, clock.now()), context }
     }
 
-    pub(super) fn link(&self) -> Result<SessionInfo, NodeError> {
-        self.node.status().link
+    pub(super) fn session(&self) -> Result<SessionInfo, NodeError> {
+        self.node.status().session
     }
 
     /// The outcome of the first connection attempt.
     pub(super) async fn greeted(&self) -> Result<SessionInfo, NodeError> {
         until(|| self.node.status().attempt.is_some()).await;
-        self.link()
+        self.session()
     }
 
     /// The same rig, once connected.
@@ -83,9 +83,9 @@ impl Rig {
         self
     }
 
-    /// Waits for a connection that is later than `epoch`.
-    pub(super) async fn back_after(&self, epoch: u64) {
-        until(|| self.link().is_ok_and(|link| link.epoch > epoch)).await;
+    /// Waits for a connection that is later than `session_id`.
+    pub(super) async fn back_after(&self, session_id: u64) {
+        until(|| self.session().is_ok_and(|session| session.id > session_id)).await;
     }
 
     /// Why the server behind `url` cannot be a node.
@@ -98,14 +98,14 @@ impl Rig {
 
     /// Sends a command of `request` for the lock `name` over the current connection.
     pub(super) fn call(&self, op: Op, request: &str, name: &str, timeout: Duration) -> PendingCall {
-        let (id, now, link) = (id(request), self.context.clock.now(), self.link().ok());
-        let millis = link.map_or(0, |link| link.clock.at(now, 0.0) / 1000);
+        let (id, now, session) = (id(request), self.context.clock.now(), self.session().ok());
+        let millis = session.map_or(0, |session| session.clock.at(now, 0.0) / 1000);
         let (resource, ttl, expiry) = (resource_of(&id, name), id.period(), (millis + 600_000) | 1);
         let (ticket, since) = (None, None);
         let command =
             Command { op, resource, id, ticket, floor: 0, hint: 0, ttl, expiry, since, timeout };
         let batch = Invocation::batch(&[command], millis + as_millis(timeout), 3, "");
-        self.node.call(link.map_or(0, |link| link.epoch), batch, now.plus(timeout))
+        self.node.call(session.map_or(0, |session| session.id), batch, now.plus(timeout))
     }
 
     pub(super) async fn run(&self, op: Op, request: &str, name: &str) -> Result<Reply, NodeError> {

@@ -7,17 +7,20 @@ use super::subject::{MINUTE, Subject};
 use crate::{
     Recovery,
     error::NodeError,
-    node::codec::{self, Invocation, MemberEntry, TermCause, TermRecord},
+    node::{
+        codec::{self, Invocation},
+        failover::record::{self, MemberEntry, TermCause, TermRecord},
+    },
     proto::resource::term_keys,
     testing::store::Store,
     tests::invoke,
 };
 
 /// Minutes, so that a slow machine changes nothing.
-const LEASE: u64 = 3 * MINUTE;
+const PRIMARY_LEASE: u64 = 3 * MINUTE;
 const DELAY: u64 = 8 * MINUTE;
 const GRACE: u64 = 30 * MINUTE;
-const LIFE: u64 = GRACE + LEASE;
+const ENTRY_TTL: u64 = GRACE + PRIMARY_LEASE;
 
 /// A join on the server `run`, whose stream of writes is `replid`. A new term is named after both.
 fn join(run: &str, replid: &str) -> Invocation {
@@ -29,12 +32,12 @@ fn action(name: &str, run: &str, replid: &str) -> Invocation {
     let times = server.with("delay", DELAY).with("grace", GRACE).with("uptime", 2 * GRACE);
     with_a_replica(times)
         .with("term", format!("{run}{replid}"))
-        .with("unlisted", 0)
+        .with("lone_votes", 0)
         .with("member", "")
 }
 
 fn with_a_replica(call: Invocation) -> Invocation {
-    call.with("links", "1/1/0").with("replicas", 1).with("unattended", DELAY)
+    call.with("attachments", "1/1/0").with("replicas", 1).with("unattended", DELAY)
 }
 
 /// The keys that the primaries of a group pass on to each other.
@@ -65,10 +68,13 @@ impl Group {
     /// A refresh of `member`, just after a look-up.
     fn refresh(&self, member: &str) -> Invocation {
         let call = Invocation::term("", "refresh").with("term", &self.record.id);
-        let times = call.with("confirmed", self.record.now).with("lease", LEASE).with("life", LIFE);
+        let times = call
+            .with("confirmed", self.record.now)
+            .with("primary_lease", PRIMARY_LEASE)
+            .with("entry_ttl", ENTRY_TTL);
         with_a_replica(times)
             .with("member", format!("id:{member}"))
-            .with("stamp", 7)
+            .with("sent", 7)
             .with("route", "r")
     }
 
@@ -80,10 +86,10 @@ impl Group {
         self.entry(self.refresh(member).with("register", 1))
     }
 
-    fn check_in(&mut self, member: &str, top: u64) -> Recovery {
+    fn check_in(&mut self, member: &str, max_counter: u64) -> Recovery {
         let call =
             self.refresh(member).with("register", 1).with("check_in", format!("id:{member}"));
-        self.run(call.with("top", top)).expect("its term").recovery
+        self.run(call.with("max_counter", max_counter)).expect("its term").recovery
     }
 
     fn promote(&mut self) -> TermRecord {
@@ -134,7 +140,7 @@ fn run(real: &mut Subject, fake: &mut Store, call: &Invocation) -> Option<TermRe
         let words = ["ZRANGE", &set, "0", "-1", "WITHSCORES"];
         assert_eq!(real.redis(&words).ok(), fake.command(0, &words).ok());
     }
-    codec::record(reply).expect("a reply")
+    record::parse(reply).expect("a reply")
 }
 
 fn awaiting(names: &[&str]) -> Recovery {
@@ -165,10 +171,7 @@ fn s9_a_term_without_a_record_runs_from_now_if_anything_shows_a_predecessor() {
     ] {
         let record = run(&mut Subject::new(), &mut Store::default(), &call).expect("a term");
         assert_eq!((record.cause, record.begins), (cause, record.now - age + DELAY), "{call:?}");
-        assert_eq!(
-            (record.opens, record.recovery),
-            (record.begins + GRACE, Recovery::UnknownClients)
-        );
+        assert_eq!(record.recovery, Recovery::UnknownClients);
     }
 }
 
@@ -177,7 +180,7 @@ fn s9_a_term_ends_if_its_replicas_changed_while_no_look_up_confirmed_it() {
     type Change = fn(Invocation) -> Invocation;
     let cases: [(u64, Change, bool); 5] = [
         (DELAY + MINUTE, |it| it, false),
-        (DELAY + MINUTE, |it| it.with("links", "1/2/0"), true),
+        (DELAY + MINUTE, |it| it.with("attachments", "1/2/0"), true),
         (DELAY + MINUTE, |it| it.with("replicas", 0), true),
         (DELAY + MINUTE, |it| it.with("replicas", 0).with("epoch", "-"), false),
         (DELAY - MINUTE, |it| it.with("replicas", 0), false),
@@ -227,7 +230,7 @@ fn an_inspection_begins_no_term_and_reports_an_objection() {
 #[test]
 fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
     let mut group = Group::with(&["x", "y"]);
-    group.later(LIFE + MINUTE);
+    group.later(ENTRY_TTL + MINUTE);
     assert_eq!(group.entry(group.refresh("y").with("confirmed", 0)), MemberEntry::Unknown);
     assert_eq!(group.entry(group.refresh("x")), MemberEntry::Admitted);
     assert_eq!(group.entry(group.refresh("y")), MemberEntry::Missing);
@@ -237,9 +240,9 @@ fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
 fn s9_a_newcomer_is_admitted_by_a_member_that_has_seen_it_or_as_the_oldest() {
     let mut group = Group::with(&["x"]);
     assert_eq!(["y", "z"].map(|it| group.register(it)), [MemberEntry::Registered; 2]);
-    assert_eq!(group.record.steady_links, "1/1/0");
-    group.run(group.refresh("z").with("links", "1/2/0"));
-    assert_eq!(group.record.steady_links, "");
+    assert_eq!(group.record.steady_attachments, "1/1/0");
+    group.run(group.refresh("z").with("attachments", "1/2/0"));
+    assert_eq!(group.record.steady_attachments, "");
 
     group.run(group.refresh("x").with("seen", 2));
     assert_eq!(
@@ -256,7 +259,10 @@ fn s9_a_newcomer_is_admitted_by_a_member_that_has_seen_it_or_as_the_oldest() {
 fn s9_a_term_opens_early_when_all_have_checked_in_and_the_clock_is_above_their_tokens() {
     let mut group = Group::with(&["x", "y"]);
     let record = group.promote();
-    assert_eq!((record.inherited, record.stamp, record.recovery), (2, 7, awaiting(&["x", "y"])));
+    assert_eq!(
+        (record.inherited, record.refreshed, record.recovery),
+        (2, 7, awaiting(&["x", "y"]))
+    );
     assert_eq!(group.check_in("x", 1), awaiting(&["y"]));
     assert_eq!(group.check_in("y", 1), Recovery::Early);
 
@@ -274,7 +280,7 @@ fn s9_a_term_does_not_open_early_without_a_complete_list_of_members() {
     // The predecessor is closed, has just got its first replica, or was copied by other means.
     for (first, former) in [
         (join("c", "1").with("former", "0"), "1"),
-        (join("a", "3").with("unlisted", LIFE), "3"),
+        (join("a", "3").with("lone_votes", ENTRY_TTL), "3"),
         (join("a", "1"), "0"),
     ] {
         let mut group = Group::with(&["x"]);
@@ -296,5 +302,19 @@ fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let (now, replies) = group.real.call(&join("b", "2"));
     let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(replies).collect());
-    assert_eq!(codec::record(reply), Err(NodeError::deposed()));
+    assert_eq!(record::parse(reply), Err(NodeError::deposed()));
+}
+
+#[test]
+fn a_record_of_another_version_is_refused_and_left_as_it_is() {
+    let (mut group, [key, ..]) = (Group::with(&["x"]), term_keys(""));
+    group.real.redis(&["SET", &key, "2 in a new format"]).expect("written");
+    let leave = Invocation::term("", "leave").with("term", "a1").with("member", "id:x");
+    for call in [join("b", "2"), action("inspect", "a", "1"), group.refresh("x"), leave] {
+        let (now, replies) = group.real.call(&call);
+        let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(replies).collect());
+        let refused = record::parse(reply).expect_err("another version");
+        assert!(refused.is_lasting() && refused.to_string().contains("upgrade this client"));
+    }
+    assert_eq!(group.real.server.text(&["GET", &key]), "2 in a new format");
 }

@@ -62,12 +62,12 @@ impl Sim {
             for (server, node) in servers.zip(&redlock.client.table.nodes) {
                 let (status, now) = (node.status(), world.now());
                 let route = &mut world.routes[client][server];
-                let connection = status.link.as_ref().ok().map(|link| link.epoch);
+                let connection = status.session.as_ref().ok().map(|it| it.id);
                 let is_down = world.servers[server].condition() != Condition::Running;
                 if route.connection == connection && !(route.is_new && is_down) {
                     continue;
                 }
-                if status.link == Err(NodeError::Down("no reply in time".to_owned())) {
+                if status.session == Err(NodeError::Down("no reply in time".to_owned())) {
                     count("connection replaced after timeouts");
                 }
                 (route.connection, route.connected, route.healthy) = (connection, now, None);

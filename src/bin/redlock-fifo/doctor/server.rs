@@ -134,7 +134,7 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
             "Attach a replica. Until then, locks work, but nothing can take over from this server.";
         report.warning("replication", problem, advice);
     }
-    if server.terms.is_some() && server.hides_links {
+    if server.terms.is_some() && server.hides_attachments {
         let problem =
             "INFO stats lacks sync_full, so a new client waits until another one admits it";
         report.note(

@@ -101,7 +101,7 @@ fn lacks(vote: &Vote, clients: &[Arc<Client>], fleet: &mut Fleet) -> Option<(Str
         }
         let known = table.known();
         let is_open =
-            known.link(vote.node).is_ok() && known.grace_end(vote.node) <= table.clock.now();
+            known.session(vote.node).is_ok() && known.grace_end(vote.node) <= table.clock.now();
         is_open.then(|| (table.settings.client_name.clone().unwrap(), server))
     })
 }

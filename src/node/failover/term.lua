@@ -1,33 +1,37 @@
 -- Maintains the term record of a replicated server: when the primary's term begins, when a look-up
--- last confirmed the primary, and which clients are members of the term. See node/term.rs.
+-- last confirmed the primary, and which clients are members of the term. See member.rs.
 --
 -- The keys are replicated like any others and never expire, so a successor finds its predecessor's.
 --
--- KEYS    record   a line of words; see TEXTS and NUMBERS
---         ends     sorted set: member -> when its entry ends
---         serials  sorted set: member -> its serial, which counts the registrations of the term
---         stamps   sorted set: member -> when it sent its last refresh, on its own clock
---         awaited  sorted set: the predecessor's `stamps`, less the members that have checked in
+-- KEYS    record     a line of words: the VERSION, the TEXTS and the NUMBERS
+--         ends       sorted set: member -> when its entry ends
+--         serials    sorted set: member -> its serial, which counts the registrations of the term
+--         refreshes  sorted set: member -> when it sent its last refresh, on its own clock
+--         awaited    sorted set: the predecessor's `refreshes`, less the members that have checked in
 -- ARGV    an action, and then pairs of a name and a value; see each action. Times are in ms.
--- reply   {clock, {'term', id, cause, begins, opens, confirmed, serial, inherited, entry, stamp, links,
---                  recovery, {the first awaited members}}}
---           confirmed  the latest look-up along the caller's route
---           entry  'admitted', 'registered' or 'missing'; 'unknown' except after a full refresh
---           stamp  the stamp of `member` in `awaited`, or 0
---           links  the recorded `links` if they have not changed for `life`, or else ''
+-- reply   {clock, {'term', id, cause, begins, confirmed, serial, inherited, entry, refreshed,
+--                  attachments, recovery, {the first awaited members}}}
+--           confirmed    the latest look-up along the caller's route
+--           entry        'admitted', 'registered' or 'missing'; 'unknown' except after a full refresh
+--           refreshed    after a join, the score of `member` in `awaited`; or 0
+--           attachments  the recorded ones if they have not changed for `entry_ttl`, or else ''
 --         {clock, {'over'}} if the record belongs to another term
 --         {clock, {'error', message}} if the server refuses writes
+--         {clock, 'version'} if the record has another version; nothing is changed then
 --
 -- Upholds S9.
 
-local RECORD, ENDS, SERIALS, STAMPS, AWAITED = unpack(KEYS)
+local RECORD, ENDS, SERIALS, REFRESHES, AWAITED = unpack(KEYS)
+
+-- Raise this whenever the format or the meaning of any of the keys changes.
+local VERSION = '1'
 
 local TEXTS = {
   'id',       -- random, because a server can serve in several terms
   'run', 'replid', 'epoch', -- the primary: its run id, its replication id, and Sentinel's epoch
   'cause',    -- why the term began: 'start', 'failover' or 'doubt'
   'route',    -- how the client that made the latest look-up names the node
-  'links',    -- changes whenever a replica attaches or leaves
+  'attachments',    -- changes whenever a replica attaches or leaves
   'recovery', -- 'awaiting' or 'early'; or why the term cannot open early: 'empty', 'unknown' or 'late'
 }
 local NUMBERS = {
@@ -38,8 +42,8 @@ local NUMBERS = {
   'confirmed', -- the start of the latest look-up that led a client to this primary
   'serial', 'admitted', -- the highest serial given, and the highest admitted
   'inherited', -- the predecessor's `serial`, in the copy that this server has
-  'top',       -- the highest counter that a member has seen in earlier terms, in microseconds
-  'relinked',  -- when `links` last changed in a complete term
+  'max_counter',       -- the highest counter that a member has seen in earlier terms, in microseconds
+  'reattached',  -- when `attachments` last changed in a complete term
   'replicas',  -- the most replicas that the primary has heard from at one time
 }
 
@@ -55,29 +59,31 @@ local function digits(number) return string.format('%.0f', number) end
 local function read()
   local text = redis.call('GET', RECORD)
   if not text then return nil end
-  local term, word = {}, string.gmatch(text, '%S+')
+  local word = string.gmatch(text, '%S+')
+  local term = { version = word() }
+  if term.version ~= VERSION then return term end
   for _, field in ipairs(TEXTS) do term[field] = word() end
   for _, field in ipairs(NUMBERS) do term[field] = tonumber(word()) end
   return term
 end
 
 local function write(term)
-  local words = {}
+  local words = { VERSION }
   for _, field in ipairs(TEXTS) do words[#words + 1] = term[field] end
   for _, field in ipairs(NUMBERS) do words[#words + 1] = digits(term[field]) end
   redis.call('SET', RECORD, table.concat(words, ' '))
 end
 
 local function remove(member)
-  for _, set in ipairs({ ENDS, SERIALS, STAMPS }) do redis.call('ZREM', set, member) end
+  for _, set in ipairs({ ENDS, SERIALS, REFRESHES }) do redis.call('ZREM', set, member) end
 end
 
 -- Whether a replica may have been promoted, and the address led there, while no look-up led here.
 -- A load balancer can lead back to such a primary. Sentinels cannot, without a new epoch.
 --   unattended       for how long no look-up must have been recorded
---   links, replicas  the caller's latest reading of the links, and of the replicas that are heard
+--   attachments, replicas  the caller's latest reading of the attachments, and of the replicas that are heard
 local function is_in_doubt(term)
-  local has_changed = term.links ~= arg.links or tonumber(arg.replicas) < term.replicas
+  local has_changed = term.attachments ~= arg.attachments or tonumber(arg.replicas) < term.replicas
   return has_changed and not arg.epoch and now > term.confirmed + arg.unattended
 end
 
@@ -95,7 +101,7 @@ local function recovery_from(previous)
   -- The rules of admission cover only copies made by replication or by moving a hash slot.
   local is_heir = previous and (previous.replid == arg.former or previous.replid == arg.replid or arg.cluster)
   if not is_heir or previous.complete == 0 then return 'unknown' end
-  return redis.call('ZCARD', STAMPS) > 0 and 'awaiting' or 'empty'
+  return redis.call('ZCARD', REFRESHES) > 0 and 'awaiting' or 'empty'
 end
 
 -- inspect: the primary's term, or the one that a join would begin now. Changes nothing.
@@ -106,7 +112,7 @@ end
 --   cluster            present if the server is in a cluster
 --   delay, grace       the takeover delay and the restart grace
 --   uptime             a lower bound
---   unlisted           how long clients that took the server for a lone one may have valid votes
+--   lone_votes         how long clients that took the server for a lone one may have valid votes
 local function inspect(previous)
   local cause = cause_of_term(previous)
   if not cause then return previous end
@@ -115,9 +121,9 @@ local function inspect(previous)
   return {
     id = arg.term, run = arg.run, replid = arg.replid, epoch = arg.epoch or '-', cause = cause,
     recovery = recovery_from(previous), begins = begins, opens = begins + arg.grace,
-    listed = cause == 'start' and now + arg.unlisted or 0, complete = 0, serial = 0, admitted = 0,
-    inherited = previous and previous.serial or 0, top = previous and previous.top or 0,
-    route = '-', confirmed = now, links = arg.links, relinked = 0, replicas = tonumber(arg.replicas),
+    listed = cause == 'start' and now + arg.lone_votes or 0, complete = 0, serial = 0, admitted = 0,
+    inherited = previous and previous.serial or 0, max_counter = previous and previous.max_counter or 0,
+    route = '-', confirmed = now, attachments = arg.attachments, reattached = 0, replicas = tonumber(arg.replicas),
   }
 end
 
@@ -126,11 +132,11 @@ end
 local function join(previous)
   local term = inspect(previous)
   if term ~= previous then
-    local stamps = term.recovery == 'awaiting' and redis.call('ZRANGE', STAMPS, 0, -1, 'WITHSCORES') or {}
-    for _, set in ipairs({ ENDS, SERIALS, STAMPS, AWAITED }) do redis.call('DEL', set) end
-    for i = 1, #stamps, 2 do redis.call('ZADD', AWAITED, stamps[i + 1], stamps[i]) end
+    local refreshes = term.recovery == 'awaiting' and redis.call('ZRANGE', REFRESHES, 0, -1, 'WITHSCORES') or {}
+    for _, set in ipairs({ ENDS, SERIALS, REFRESHES, AWAITED }) do redis.call('DEL', set) end
+    for i = 1, #refreshes, 2 do redis.call('ZADD', AWAITED, refreshes[i + 1], refreshes[i]) end
   elseif term.replid ~= arg.replid then
-    term.replid, term.listed, term.complete = arg.replid, now + arg.unlisted, 0
+    term.replid, term.listed, term.complete = arg.replid, now + arg.lone_votes, 0
   end
   return term
 end
@@ -143,8 +149,8 @@ local function prolong(term)
     redis.call('ZADD', SERIALS, serial, arg.member)
   end
   if serial then
-    redis.call('ZADD', ENDS, digits(now + arg.life), arg.member)
-    redis.call('ZADD', STAMPS, arg.stamp, arg.member)
+    redis.call('ZADD', ENDS, digits(now + arg.entry_ttl), arg.member)
+    redis.call('ZADD', REFRESHES, arg.sent, arg.member)
   end
   for _, member in ipairs(redis.call('ZRANGEBYSCORE', ENDS, '-inf', now - 1, 'LIMIT', 0, -1)) do remove(member) end
   return serial
@@ -163,11 +169,11 @@ end
 local function open(term)
   if arg.check_in then
     redis.call('ZREM', AWAITED, arg.check_in)
-    term.top = math.max(term.top, tonumber(arg.top))
+    term.max_counter = math.max(term.max_counter, tonumber(arg.max_counter))
   end
   if arg.objection and term.recovery == 'awaiting' then term.recovery = arg.objection end
   -- New counters begin at the clock, so the clock must be above the old tokens (S2).
-  if term.recovery == 'awaiting' and now < term.opens and micros > term.top and redis.call('ZCARD', AWAITED) == 0 then
+  if term.recovery == 'awaiting' and now < term.opens and micros > term.max_counter and redis.call('ZCARD', AWAITED) == 0 then
     term.recovery, term.opens = 'early', now
   end
   if now >= term.opens and now >= term.listed then term.complete = 1 end
@@ -187,20 +193,20 @@ end
 --   term, member     their ids
 --   route            how the caller names the node
 --   confirmed        a look-up along that route led to this server, and began at this time or later
---   lease, life      how long the primary lease and an entry last
---   stamp            the caller's clock
+--   primary_lease, entry_ttl      how long the primary lease and an entry last
+--   sent             the caller's clock
 --   register         present until the caller has seen its entry
 --   seen             the highest serial that the caller has seen, if the caller is admitted
---   check_in, top    the caller's id in the last term, once it has restored its votes
+--   check_in, max_counter    the caller's id in the last term, once it has restored its votes
 --   objection        the term's `recovery`, if the caller will not check in
 local function refresh(term)
   local latest = confirmed(term)
   -- A primary that may have been replaced must not change its members.
-  if now >= latest + arg.lease then return 'unknown' end
+  if now >= latest + arg.primary_lease then return 'unknown' end
   if is_in_doubt(term) then return 'over' end
   if latest > unless_future(term.confirmed) then term.confirmed, term.route = latest, arg.route end
-  if term.links ~= arg.links and term.complete == 1 then term.relinked = now end
-  term.links, term.replicas = arg.links, math.max(term.replicas, tonumber(arg.replicas))
+  if term.attachments ~= arg.attachments and term.complete == 1 then term.reattached = now end
+  term.attachments, term.replicas = arg.attachments, math.max(term.replicas, tonumber(arg.replicas))
   local serial = prolong(term)
   admit(term, serial)
   open(term)
@@ -208,6 +214,7 @@ local function refresh(term)
 end
 
 local term, entry = read(), 'unknown'
+if term and term.version ~= VERSION then return { now, 'version' } end
 if action == 'inspect' then
   term = inspect(term)
 else
@@ -222,13 +229,13 @@ else
   if action == 'leave' then remove(arg.member) end
   write(term)
 end
-local stamp = action == 'join' and tonumber(redis.call('ZSCORE', AWAITED, arg.member)) or 0
-local links = entry == 'registered' and now > term.relinked + arg.life and term.links or ''
-local awaited = term.recovery == 'awaiting' and redis.call('ZRANGE', term.id == '' and STAMPS or AWAITED, 0, 4) or {}
+local refreshed = action == 'join' and tonumber(redis.call('ZSCORE', AWAITED, arg.member)) or 0
+local attachments = entry == 'registered' and now > term.reattached + arg.entry_ttl and term.attachments or ''
+local awaited = term.recovery == 'awaiting' and redis.call('ZRANGE', term.id == '' and REFRESHES or AWAITED, 0, 4) or {}
 return {
   now,
   {
-    'term', term.id, term.cause, term.begins, term.opens, confirmed(term), term.serial, term.inherited, entry, stamp,
-    links, term.recovery, awaited,
+    'term', term.id, term.cause, term.begins, confirmed(term), term.serial, term.inherited, entry, refreshed,
+    attachments, term.recovery, awaited,
   },
 }

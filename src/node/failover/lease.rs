@@ -1,0 +1,139 @@
+//! The primary lease: until when a client counts the replies of a server.
+//!
+//! An old primary may go on replying after a failover, and cannot tell that it has been replaced.
+//! Its replicas prove nothing, because one of them may have been promoted. So only a
+//! [look-up](super::look_up) confirms a primary, and a reply or a push counts only for a short
+//! while after one.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::timing::{IDLE, IDLE_LOOK_UP_AGE, PRIMARY_LEASE, REFRESH};
+use crate::{error::NodeError, node::error, proto::time::Time, runtime::Clock};
+
+/// What a primary lease rests on.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Confirmation {
+    /// The last moment at which the server is known to have had no successor.
+    pub(super) confirmed: Time,
+    /// For a member, when it sent the last refresh that found its entry.
+    refreshed: Option<Time>,
+    /// When the last call was made.
+    used: Time,
+    /// Why the last look-up failed.
+    failure: Option<NodeError>,
+}
+
+impl Confirmation {
+    /// Whether a message that has arrived at `received` counts.
+    pub(super) fn covers(&self, received: Time) -> bool {
+        received < self.as_of().plus(PRIMARY_LEASE)
+    }
+
+    pub(super) fn is_idle(&self, now: Time) -> bool {
+        now.since(self.used) >= IDLE
+    }
+
+    fn as_of(&self) -> Time {
+        self.refreshed.map_or(self.confirmed, |refreshed| refreshed.min(self.confirmed))
+    }
+}
+
+/// A [`Confirmation`] that calls can wait for.
+#[derive(Debug)]
+pub(super) struct PrimaryLease {
+    clock: Clock,
+    state: watch::Sender<Confirmation>,
+}
+
+impl PrimaryLease {
+    /// A primary lease that covers nothing yet.
+    pub(super) fn new(clock: Clock) -> Self {
+        Self { clock, state: watch::Sender::default() }
+    }
+
+    pub(super) fn get(&self) -> watch::Ref<'_, Confirmation> {
+        self.state.borrow()
+    }
+
+    /// Notes that a call is being made, so that the primary lease is kept fresh.
+    pub(super) fn need(&self) {
+        let now = self.clock.now();
+        self.state
+            .send_if_modified(|state| now.since(std::mem::replace(&mut state.used, now)) >= IDLE);
+    }
+
+    /// Notes that a look-up begun at `as_of` has reached the server.
+    pub(super) fn confirm(&self, as_of: Time) {
+        self.state.send_modify(|state| {
+            if as_of > state.confirmed {
+                (state.confirmed, state.failure) = (as_of, None);
+            }
+        });
+    }
+
+    /// Notes that a refresh of the term record, sent at `sent`, has found the client's entry.
+    pub(super) fn refresh(&self, sent: Time) {
+        self.state.send_modify(|state| state.refreshed = Some(sent));
+    }
+
+    /// Notes why a look-up has failed.
+    pub(super) fn fail(&self, error: NodeError) {
+        self.state.send_modify(|state| state.failure = Some(error));
+    }
+
+    /// Waits until `is_met`.
+    pub(super) async fn until(&self, is_met: impl Fn(&Confirmation) -> bool) {
+        let mut changes = self.state.subscribe();
+        while !is_met(&self.get()) {
+            // This cannot fail, since `self` has the sender.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Sleeps until the time that `due` gives, which may change meanwhile.
+    pub(super) async fn sleep(&self, due: impl Fn(&Confirmation, Time) -> Time) {
+        let mut changes = self.state.subscribe();
+        loop {
+            changes.mark_unchanged();
+            let until = due(&self.get(), self.clock.now());
+            tokio::select! {
+                biased;
+                () = self.clock.sleep_until(until) => return,
+                _ = changes.changed() => {}
+            }
+        }
+    }
+
+    /// Whether the attempts to confirm the primary are failing.
+    pub(super) fn is_stale(&self) -> bool {
+        let age: Duration = self.clock.now().since(self.get().as_of());
+        age > IDLE_LOOK_UP_AGE + REFRESH * 2
+    }
+
+    /// The error for a reply that no confirmation covers.
+    pub(super) fn error(&self) -> NodeError {
+        let doubt = "no look-up confirms that the server is still the primary";
+        error::down(doubt, self.get().failure.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn s9_a_reply_counts_only_soon_after_a_look_up_and_after_a_members_refresh() {
+        let at = |seconds| Time::ORIGIN.plus(Duration::from_secs(seconds));
+        for (confirmed, refreshed, last) in [(10, None, 10), (10, Some(11), 10), (10, Some(8), 8)] {
+            let state = Confirmation {
+                confirmed: at(confirmed),
+                refreshed: refreshed.map(at),
+                ..Confirmation::default()
+            };
+            let end = at(last).plus(PRIMARY_LEASE);
+            assert!(state.covers(end.minus(Duration::from_nanos(1))) && !state.covers(end));
+        }
+    }
+}

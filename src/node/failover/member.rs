@@ -1,0 +1,400 @@
+//! A client's membership in a *term*, the time for which one server is a group's primary.
+//!
+//! A new primary may lack any number of writes. Its term therefore stays closed to new votes for a
+//! takeover delay, which outlasts the old primary lease, and a grace, which outlasts the old votes.
+//! The clients end that pause early by *reclaiming*, as in NFSv4.1 (RFC 8881, section 8.4.2):
+//!
+//! 1. Each client registers in the term record, and refreshes its entry. It uses the node only once
+//!    it is *admitted*: no successor can then open early without it.
+//! 2. A successor awaits the members that its copy of the record lists.
+//! 3. Each member restores its votes and places there, and then *checks in*, in one term only.
+//! 4. The term opens when all have checked in.
+//!
+//! [`Member`] is a state machine without I/O. A client that dies leaves its entry to expire.
+
+use std::time::Duration;
+
+use super::{
+    record::{MemberEntry, Reading, TermCause},
+    timing::{IDLE_REFRESH, RECHECK, REFRESH, TermTiming},
+};
+use crate::{
+    health::Recovery,
+    node::{codec::Invocation, info::Replication},
+    proto::{
+        nodes::Takeover,
+        time::Time,
+        timing::{as_millis, scaled},
+    },
+};
+
+/// A client's membership in one term. It outlasts reconnects to the same primary.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(super) id: String,
+    /// When the client joined the term.
+    pub(super) joined: Time,
+    /// What the server last reported.
+    pub(super) reading: Reading,
+    admission: Admission,
+    /// The highest serial that a refresh has shown.
+    pub(super) seen: u64,
+    /// The client's id in the previous term, until it has checked in with that id.
+    pub(super) check_in: Option<String>,
+    /// Why the client does not check in, although the term awaits it.
+    pub(super) objection: Option<Objection>,
+    pub(super) takeover: Option<Takeover>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Admission {
+    New,
+    /// A replica that has acknowledged this offset has the entry.
+    Registered {
+        offset: u64,
+    },
+    Admitted,
+}
+
+/// What a client knows of a server besides its term record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Server {
+    pub(crate) timing: TermTiming,
+    pub(crate) drift: f64,
+    /// The latest time at which its process can have started.
+    pub(crate) started: Time,
+    /// Since when it has received all commands for the node. This is later than `started` if the
+    /// client has seen it replace another server.
+    pub(crate) serves_since: Time,
+}
+
+/// Why a member refuses to check in. One refusal keeps the term from opening early.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Objection {
+    /// The member has vouched for a client that the copy lacks. That client may have votes.
+    UnknownMember,
+    /// By the end of the takeover delay, a server that does not await this member may have granted
+    /// locks: the old primary after a restart or the entry's end, or another successor.
+    LongOutage,
+    /// The entry is older than the server's process, so the copy may be a snapshot. A snapshot
+    /// lacks members that were admitted because all replicas had them.
+    Restart,
+}
+
+/// What a member and the new primary's copy of the record say about each other.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Inheritance {
+    /// The highest serial that the member has seen, and the highest in the copy.
+    pub(crate) seen: u64,
+    pub(crate) inherited: u64,
+    /// When the member sent its last refresh that the copy has.
+    pub(crate) refreshed: Time,
+    /// The end of the takeover delay.
+    pub(crate) begins: Time,
+}
+
+impl Objection {
+    pub(crate) fn of(copy: Inheritance, server: &Server) -> Option<Self> {
+        if copy.seen > copy.inherited {
+            Some(Self::UnknownMember)
+        } else if copy.refreshed.plus(server.timing.restart_grace) < copy.begins {
+            Some(Self::LongOutage)
+        } else if copy.refreshed <= server.started {
+            Some(Self::Restart)
+        } else {
+            None
+        }
+    }
+
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::UnknownMember => "the new primary does not know all clients",
+            Self::LongOutage => "the outage was too long",
+            Self::Restart => "the server has restarted",
+        }
+    }
+}
+
+/// When the votes of a term count, unless it opens early. Its takeover delay ends at `begins`, and
+/// the client reached it at `joined`. `None` if the grace is off and there was no failover.
+pub(crate) fn takeover(
+    cause: TermCause,
+    begins: Time,
+    joined: Time,
+    server: &Server,
+) -> Option<Takeover> {
+    let TermTiming { delay, grace, restart_grace, .. } = server.timing;
+    // This client may have renewed its votes in another term until it joined. That term's primary
+    // lease must be over before a renewal counts here.
+    let renews_from = joined.plus(delay);
+    let (begins, renews_from) = match cause {
+        TermCause::Start if restart_grace.is_zero() => return None,
+        // The client that began the term may not have seen the server replace another.
+        TermCause::Start => (begins.max(server.serves_since.plus(delay)), renews_from),
+        TermCause::Failover => (begins, renews_from),
+        // The address may lead to both servers for longer than the takeover delay.
+        TermCause::Doubt => (begins, Time::NEVER),
+    };
+    Some(Takeover {
+        renews_from,
+        opens: begins.plus(grace),
+        is_failover: cause != TermCause::Start,
+    })
+}
+
+impl Member {
+    /// The membership after a join. It continues `previous` if that is of the same term. Otherwise
+    /// this decides, once, whether the client may check in, and the previous id is given up.
+    pub(super) fn join(
+        previous: Option<Self>,
+        reading: Reading,
+        server: &Server,
+        id: impl FnOnce() -> String,
+    ) -> Self {
+        let previous = match previous {
+            Some(same) if same.reading.record.id == reading.record.id => {
+                return Self { reading, ..same };
+            }
+            previous => previous.filter(|_| reading.record.refreshed > 0),
+        };
+        let objection = previous.as_ref().and_then(|previous| {
+            let copy = Inheritance {
+                seen: previous.seen,
+                inherited: reading.record.inherited,
+                refreshed: Time::ORIGIN.plus(Duration::from_millis(reading.record.refreshed)),
+                begins: reading.begins(server),
+            };
+            Objection::of(copy, server)
+        });
+        Self {
+            id: id(),
+            joined: reading.heard,
+            admission: Admission::New,
+            seen: 0,
+            check_in: previous.filter(|_| objection.is_none()).map(|previous| previous.id),
+            objection,
+            takeover: reading.takeover(server),
+            reading,
+        }
+    }
+
+    pub(super) fn is_admitted(&self) -> bool {
+        self.admission == Admission::Admitted
+    }
+
+    /// Adds the member's arguments to a refresh that is sent at `sent`. With `max_counter`, the
+    /// client has restored its votes, and checks in.
+    pub(super) fn refresh(
+        &self,
+        call: Invocation,
+        sent: Time,
+        max_counter: Option<u64>,
+    ) -> Invocation {
+        let objection = |it| if it == Objection::LongOutage { "late" } else { "unknown" };
+        call.with("term", &self.reading.record.id)
+            .with("member", &self.id)
+            .with("sent", as_millis(sent.since(Time::ORIGIN)))
+            .with("register", (self.admission == Admission::New).then_some(1))
+            .with("seen", self.is_admitted().then_some(self.seen))
+            .with("objection", self.objection.map(objection))
+            .with("check_in", max_counter.and(self.check_in.as_ref()))
+            .with("max_counter", max_counter)
+    }
+
+    /// Takes the reply to a refresh. Returns whether the script has prolonged the member's entry.
+    pub(super) fn handle_refresh(&mut self, reading: Reading, has_checked_in: bool) -> bool {
+        self.reading = reading;
+        let Reading { record, replication, heard } = &self.reading;
+        if matches!(record.entry, MemberEntry::Unknown | MemberEntry::Missing) {
+            return false;
+        }
+        self.seen = self.seen.max(record.serial);
+        self.check_in.take_if(|_| has_checked_in);
+        if self.admission == Admission::New {
+            self.admission = Admission::Registered { offset: replication.offset };
+        }
+        if record.entry == MemberEntry::Admitted || self.is_on_all_replicas(replication) {
+            self.admission = Admission::Admitted;
+        }
+        if let (Some(takeover), Recovery::Early) = (&mut self.takeover, &record.recovery) {
+            takeover.opens = takeover.opens.min(*heard);
+        }
+        true
+    }
+
+    /// Whether every replica whose copy could open early has the member's entry. A replica that
+    /// left more than an entry's ttl ago has a copy that all members object to.
+    fn is_on_all_replicas(&self, replication: &Replication) -> bool {
+        replication.attachments.as_ref() == Some(&self.reading.record.steady_attachments)
+            && matches!(self.admission, Admission::Registered { offset } if replication.has_spread(offset))
+    }
+
+    /// How long the client waits after the refresh sent at `sent`. `seen` is the highest serial that
+    /// it knew before that refresh.
+    pub(super) fn interval(&self, sent: Time, seen: u64, is_idle: bool) -> Duration {
+        if !self.is_admitted() {
+            sent.since(self.joined).clamp(Duration::from_millis(1), REFRESH)
+        } else if seen > 0 && self.seen > seen {
+            // The next refresh admits the newcomer.
+            Duration::ZERO
+        } else if self.takeover.is_some_and(|it| sent < it.opens.min(it.renews_from)) {
+            RECHECK
+        } else if is_idle {
+            IDLE_REFRESH
+        } else {
+            REFRESH
+        }
+    }
+}
+
+impl Reading {
+    /// When the term's votes count for a client that joins with this reading.
+    pub(super) fn takeover(&self, server: &Server) -> Option<Takeover> {
+        let takeover = takeover(self.record.cause, self.begins(server), self.heard, server)?;
+        let is_open = self.record.recovery == Recovery::Early;
+        Some(Takeover {
+            opens: if is_open { takeover.opens.min(self.heard) } else { takeover.opens },
+            ..takeover
+        })
+    }
+
+    /// What has become of the failover that began the term; `None` if there was none.
+    pub(super) fn recovery(&self) -> Option<Recovery> {
+        (self.record.cause != TermCause::Start).then(|| self.record.recovery.clone())
+    }
+
+    /// The time since the latest look-up that speaks for this client.
+    pub(super) fn age(&self) -> Duration {
+        Duration::from_millis(self.record.now.saturating_sub(self.record.confirmed))
+    }
+
+    /// The latest time at which the takeover delay ends.
+    fn begins(&self, server: &Server) -> Time {
+        let duration = Duration::from_millis(self.record.begins.abs_diff(self.record.now));
+        if self.record.begins < self.record.now {
+            self.heard.minus(scaled(duration, 1.0 - server.drift))
+        } else {
+            self.heard.plus(duration)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::{failover::record::TermRecord, info::Replica};
+
+    const fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn at(time: u64) -> Time {
+        Time::ORIGIN.plus(seconds(time))
+    }
+
+    /// A server that started at 10 s, with a takeover delay of 8 s and a grace of 30 s.
+    fn server() -> Server {
+        let (grace, delay, entry_ttl) = (seconds(30), seconds(8), seconds(33));
+        let timing = TermTiming {
+            restart_grace: grace,
+            grace,
+            delay,
+            entry_ttl,
+            lone_votes: entry_ttl,
+            unattended: delay,
+        };
+        Server { timing, drift: 0.0, started: at(10), serves_since: at(10) }
+    }
+
+    /// A reading at 100 s of a term that a failover has just begun. Its replica has everything.
+    fn reading(term: &str, entry: MemberEntry) -> Reading {
+        let record = TermRecord {
+            now: 100_000,
+            id: term.to_owned(),
+            cause: TermCause::Failover,
+            begins: 108_000,
+            confirmed: 100_000,
+            serial: 1,
+            inherited: 1,
+            entry,
+            refreshed: 99_000,
+            steady_attachments: "1/1/0".to_owned(),
+            recovery: Recovery::Awaiting(Vec::new()),
+        };
+        let replicas = vec![Replica { host: String::new(), port: 1, offset: 7, is_heard: true }];
+        let replication = Replication {
+            offset: 7,
+            replicas,
+            attachments: Some("1/1/0".to_owned()),
+            ..Replication::default()
+        };
+        Reading { heard: at(100), record, replication }
+    }
+
+    fn join(previous: Option<Member>, term: &str) -> Member {
+        Member::join(previous, reading(term, MemberEntry::Unknown), &server(), || {
+            format!("in {term}")
+        })
+    }
+
+    #[test]
+    fn s9_a_member_objects_to_a_copy_that_lacks_a_client_is_too_old_or_may_be_a_snapshot() {
+        for (seen, refreshed, begins, expected) in [
+            (5, 100, 130, None),
+            (6, 100, 130, Some(Objection::UnknownMember)),
+            (5, 100, 131, Some(Objection::LongOutage)),
+            (5, 11, 20, None),
+            (5, 10, 20, Some(Objection::Restart)),
+        ] {
+            let copy =
+                Inheritance { seen, inherited: 5, refreshed: at(refreshed), begins: at(begins) };
+            assert_eq!(Objection::of(copy, &server()), expected, "{copy:?}");
+        }
+    }
+
+    #[test]
+    fn s9_every_term_has_a_takeover_delay_and_a_grace() {
+        for (cause, begins, serves_since, renews_from, opens) in [
+            (TermCause::Failover, 108, 100, at(108), 138),
+            (TermCause::Doubt, 108, 10, Time::NEVER, 138),
+            (TermCause::Start, 18, 10, at(108), 48),
+            (TermCause::Start, 18, 100, at(108), 138),
+        ] {
+            let server = Server { serves_since: at(serves_since), ..server() };
+            let found = takeover(cause, at(begins), at(100), &server).expect("a grace");
+            assert_eq!((found.renews_from, found.opens), (renews_from, at(opens)), "{cause:?}");
+        }
+    }
+
+    #[test]
+    fn s9_a_client_is_admitted_by_the_script_or_by_steady_replicas_that_all_have_its_entry() {
+        type Change = fn(&mut Reading);
+        let cases: [(MemberEntry, Change, bool); 6] = [
+            (MemberEntry::Registered, |_| {}, true),
+            (MemberEntry::Registered, |it| it.replication.replicas[0].offset = 6, false),
+            (MemberEntry::Registered, |it| it.record.steady_attachments.clear(), false),
+            (
+                MemberEntry::Registered,
+                |it| it.replication.attachments = Some("1/2/0".to_owned()),
+                false,
+            ),
+            (MemberEntry::Admitted, |it| it.replication.replicas[0].offset = 6, true),
+            (MemberEntry::Unknown, |_| {}, false),
+        ];
+        for (entry, change, expected) in cases {
+            let (mut member, mut reading) = (join(None, "a"), reading("a", entry));
+            change(&mut reading);
+            member.handle_refresh(reading, false);
+            assert_eq!(member.is_admitted(), expected, "{member:?}");
+        }
+    }
+
+    #[test]
+    fn s9_an_id_checks_in_with_the_next_term_only() {
+        let check_in =
+            |terms: &[&str]| terms.iter().fold(None, |it, term| Some(join(it, term)))?.check_in;
+        assert_eq!(check_in(&["a", "a"]), None);
+        assert_eq!(check_in(&["a", "b", "b"]).as_deref(), Some("in a"));
+        assert_eq!(check_in(&["a", "b", "c"]).as_deref(), Some("in b"));
+    }
+}

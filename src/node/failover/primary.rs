@@ -1,0 +1,176 @@
+//! A session whose replies count only while its server is known to be the node's primary.
+
+use std::sync::{Arc, Mutex};
+
+use futures::{FutureExt, future::join};
+use redis::Value;
+
+use super::{
+    kind::{Evidence, Kind},
+    lease::PrimaryLease,
+    member::Server,
+    timing::{LONE_CHECK_AGE, TermTiming},
+};
+use crate::{
+    error::NodeError,
+    node::{
+        codec::Invocation, context::Context, discovery::Discovery, history::KnownServers, info,
+        liveness::SessionEnd, session::Session, timing::timeout_at, transport::Endpoint,
+    },
+    proto::time::Time,
+    runtime::{Clock, lock},
+};
+
+pub(in crate::node) struct Primary {
+    pub(in crate::node) session: Session,
+    pub(super) kind: Kind,
+    pub(super) server: Server,
+    pub(super) primary_lease: Arc<PrimaryLease>,
+    /// When the last heartbeat began that found a server without terms unchanged.
+    checked: Mutex<Time>,
+    clock: Clock,
+}
+
+impl Primary {
+    /// Opens the session `id` to an `endpoint` that a look-up begun at `asked` has found.
+    pub(in crate::node) async fn open(
+        endpoint: &Endpoint,
+        asked: Time,
+        id: u64,
+        discovery: &Discovery,
+        known: &KnownServers,
+        context: &Context,
+    ) -> Result<Self, NodeError> {
+        let Context { index, clock, settings, .. } = context;
+        let (primary_lease, began) = (Arc::new(PrimaryLease::new(*clock)), clock.now());
+        // A push from a primary that may have been replaced is dropped. The next poll finds its vote.
+        let (for_pushes, clock) = (primary_lease.clone(), *clock);
+        let counts_push = move || for_pushes.get().covers(clock.now());
+        let mut session = Session::open(endpoint, id, context, counts_push).await?;
+        if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
+            let cause = "its address leads to another process than the sentinels or shards know";
+            return Err(NodeError::Down(cause.to_owned()));
+        }
+        let server = Server {
+            timing: TermTiming::new(&settings.timing, discovery.lag()),
+            drift: settings.timing.clock_drift_factor,
+            started: session.found.incarnation.latest_start,
+            serves_since: known.start_of(*index, &session, clock.now()),
+        };
+        session.found.incarnation.latest_start = server.serves_since;
+        let evidence = Evidence {
+            is_supplied: session.connection.is_supplied(),
+            is_in_group: discovery.is_group() || known.had_terms(*index, &session),
+            replication: session.found.replication.as_ref(),
+            has_record: session.found.has_record,
+            incarnation: session.found.incarnation,
+        };
+        let kind = Kind::of(evidence, settings, clock.now())?;
+        if kind.has_terms() {
+            known.remember_terms(*index, &session);
+            // Another server of the group may be older, so this is never a new deployment (R5).
+            session.found.incarnation.earliest_start = Time::ORIGIN;
+        }
+        primary_lease.need();
+        primary_lease.confirm(if kind.needs_primary_lease() { asked } else { Time::NEVER });
+        if kind == Kind::Member {
+            primary_lease.refresh(Time::ORIGIN);
+        }
+        Ok(Self { session, kind, server, primary_lease, checked: Mutex::new(began), clock })
+    }
+
+    pub(in crate::node) fn is_member(&self) -> bool {
+        self.kind == Kind::Member
+    }
+
+    /// For a server with terms, how long its successor stays closed if a client does not check in.
+    #[cfg(feature = "cli")]
+    pub(in crate::node) fn takeover_delay(&self) -> Option<std::time::Duration> {
+        self.kind.has_terms().then_some(super::timing::PRIMARY_LEASE)
+    }
+
+    /// Whether a reply that arrived now would count.
+    #[cfg(test)]
+    pub(in crate::node) fn is_confirmed(&self) -> bool {
+        self.primary_lease.get().covers(self.clock.now())
+    }
+
+    /// Runs a script, and returns its replies if they count.
+    pub(in crate::node) async fn call(
+        &self,
+        invocation: &Invocation,
+        deadline: Time,
+    ) -> Result<Vec<Value>, NodeError> {
+        let sent = self.clock.now();
+        let primary_lease = Some(&self.primary_lease).filter(|_| self.kind.needs_primary_lease());
+        primary_lease.inspect(|it| it.need());
+        let invoke = async {
+            if self.needs_check(sent) {
+                // Box this rare path, so that it does not enlarge the future of every call.
+                return Box::pin(self.invoke_and_check(invocation, sent)).await;
+            }
+            self.session.invoke(invocation).await
+        };
+        let reply = timeout_at(self.clock, deadline, invoke).await;
+        let received = self.clock.now();
+        let replies = self.session.replies(invocation, reply, sent, received)?;
+        if let Some(primary_lease) = primary_lease.filter(|it| !it.get().covers(received)) {
+            // The commands have run, but on a server that may have been replaced. A later look-up
+            // would show that it had not.
+            let covered = primary_lease.until(|it| it.covers(received)).map(Ok);
+            Box::pin(timeout_at(self.clock, deadline, covered))
+                .await
+                .map_err(|_| primary_lease.error())?;
+        }
+        Ok(replies)
+    }
+
+    /// Sends a heartbeat, which also checks a server without terms. That server may have got a
+    /// replica, so that the client must join a term. If it hides its replication, a proxy may have
+    /// replaced it.
+    pub(in crate::node) async fn heartbeat(&self) {
+        let (sent, session) = (self.clock.now(), &self.session);
+        let has_replication = session.found.replication.is_some();
+        let section = if has_replication { "replication" } else { "server" };
+        let Some(info) = session.heartbeat(self.is_checked().then_some(section)).await else {
+            return;
+        };
+        if info::replication(&info).is_some_and(|it| self.kind.is_outdated_by(&it)) {
+            session.liveness.lose(SessionEnd::Replicated);
+        } else if has_replication || session.expect_same_incarnation(&info).is_ok() {
+            *lock(&self.checked) = sent;
+        }
+    }
+
+    /// Why the server refused the last heartbeat's write, or why its replies do not count.
+    pub(in crate::node) fn refusal(&self) -> Option<NodeError> {
+        self.session
+            .refusal()
+            .or_else(|| self.primary_lease.is_stale().then(|| self.primary_lease.error()))
+    }
+
+    fn is_checked(&self) -> bool {
+        self.session.found.run_id.is_some() && !self.kind.has_terms()
+    }
+
+    fn needs_check(&self, now: Time) -> bool {
+        self.is_checked() && now.since(*lock(&self.checked)) > LONE_CHECK_AGE
+    }
+
+    /// Runs a script, and checks the server in the same round trip.
+    async fn invoke_and_check(
+        &self,
+        invocation: &Invocation,
+        sent: Time,
+    ) -> Result<Value, NodeError> {
+        let (reply, ()) = join(self.session.invoke(invocation), self.heartbeat()).await;
+        if self.needs_check(sent) {
+            return reply.and(Err(self
+                .session
+                .liveness
+                .cause()
+                .map_or(NodeError::TimedOut, Into::into)));
+        }
+        reply
+    }
+}

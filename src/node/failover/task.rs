@@ -1,0 +1,358 @@
+//! The failover's background work for one session: look-ups, and the calls of `term.lua`.
+//!
+//! Nothing is decided here. This module sends what [`Member`] asks for, and passes the replies on.
+
+use std::future::pending;
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use redis::cmd;
+use tokio::{sync::Notify, time::sleep};
+
+use super::{
+    kind::Kind,
+    look_up,
+    member::{Member, Objection},
+    primary::Primary,
+    record::{self, MemberEntry, Reading},
+    timing::{ACKNOWLEDGEMENT, PRIMARY_LEASE, REFRESH, SHARED_LOOK_UP_AGE, SLOW_ADMISSION},
+};
+use crate::{
+    error::NodeError,
+    health::Recovery,
+    node::{
+        codec::Invocation,
+        context::Context,
+        discovery::Discovery,
+        error,
+        info::{self, Replication},
+        liveness::SessionEnd,
+        timing::{ADDRESS_CHECK_UNIT, SILENT_REPLICA, timeout_at},
+    },
+    proto::{
+        id::digest,
+        nodes::{NodeClock, Takeover},
+        time::Time,
+        timing::as_millis,
+    },
+    runtime::Rng,
+};
+
+/// How many look-ups may be under way, so that one that stalls does not block the next.
+const MOST_LOOK_UPS: usize = 4;
+
+/// What a client reports of a term.
+#[derive(Clone, Debug, Default)]
+pub(in crate::node) struct TermState {
+    /// Empty if the server has no terms, or no client has begun this one.
+    pub(in crate::node) id: String,
+    pub(in crate::node) joined: Time,
+    pub(in crate::node) takeover: Option<Takeover>,
+    /// Set if the term began with a failover.
+    pub(in crate::node) recovery: Option<Recovery>,
+    pub(in crate::node) objection: Option<Objection>,
+    /// Set until the client is admitted: by when the entries of all older members will have ended.
+    pub(in crate::node) admitted_by: Option<Time>,
+}
+
+pub(in crate::node) struct Task<'a> {
+    pub(in crate::node) primary: &'a Primary,
+    pub(in crate::node) discovery: &'a Discovery,
+    pub(in crate::node) context: &'a Context,
+}
+
+impl Task<'_> {
+    /// Joins the primary's term, or begins a term if the primary is new. `member` is the client's
+    /// last membership, which ends unless it belongs to this term.
+    pub(in crate::node) async fn join(&self, member: &mut Option<Member>) -> Result<(), NodeError> {
+        if self.primary.kind != Kind::Member {
+            *member = None;
+            return Ok(());
+        }
+        let last = member.as_ref().map_or("", |it| &it.id);
+        let join =
+            self.invocation("join").with("term", Rng.uuid().to_string()).with("member", last);
+        let reading = self.introduce(join).await?;
+        let name = self.context.settings.client_name.as_deref().unwrap_or_default();
+        let id = || format!("{}:{name}", Rng.uuid());
+        *member = Some(Member::join(member.take(), reading, &self.primary.server, id));
+        Ok(())
+    }
+
+    /// Reads the term as a client would find it, and changes nothing.
+    pub(in crate::node) async fn inspect(&self) -> Result<TermState, NodeError> {
+        let reading = self.introduce(self.invocation("inspect").with("term", "")).await?;
+        let (takeover, recovery) = (reading.takeover(&self.primary.server), reading.recovery());
+        Ok(TermState {
+            id: reading.record.id,
+            joined: reading.heard,
+            takeover,
+            recovery,
+            ..TermState::default()
+        })
+    }
+
+    /// Keeps the session's replies counting, and calls `report` whenever the term may have changed.
+    /// Returns when the session must end.
+    pub(in crate::node) async fn run(
+        &self,
+        member: Option<&mut Member>,
+        mut report: impl FnMut(TermState),
+    ) -> SessionEnd {
+        let (is_due, is_done) = (Notify::new(), Notify::new());
+        let term = async {
+            match (member, self.primary.kind) {
+                (Some(member), _) => self.keep(member, &is_due, &is_done, report).await,
+                (None, Kind::Observer) => self.observe(report).await,
+                (None, _) => {
+                    report(TermState::default());
+                    pending().await
+                }
+            }
+        };
+        let primary_lease = &self.primary.primary_lease;
+        let look_ups = async {
+            let is_old = async {
+                let Kind::Young { until } = self.primary.kind else { return pending().await };
+                // The address may have moved while look-ups failed, so only a look-up ends this.
+                primary_lease.until(|it| it.confirmed > until).await;
+            };
+            if self.primary.kind.needs_primary_lease() {
+                tokio::select! {
+                    biased;
+                    () = self.confirm(&is_due, &is_done) => return,
+                    () = is_old => primary_lease.confirm(Time::NEVER),
+                }
+            }
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            end = term => end,
+            () = look_ups => if self.primary.kind.has_terms() { SessionEnd::Deposed } else { SessionEnd::Moved },
+            () = self.address_moves(), if self.primary.kind != Kind::Supplied => SessionEnd::Moved,
+        }
+    }
+
+    /// Removes the client's entry, so that no successor awaits it. The client must have no valid
+    /// vote. If this fails, the entry expires.
+    pub(in crate::node) async fn leave(&self, member: Member) {
+        let leave = self
+            .invocation("leave")
+            .with("term", &member.reading.record.id)
+            .with("member", &member.id);
+        let _ = self.in_time(self.primary.session.invoke(&leave)).await;
+    }
+
+    async fn address_moves(&self) {
+        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
+        loop {
+            sleep(least + Rng.up_to(least)).await;
+            if look_up::finds(&self.primary.session, self.discovery, self.context).await
+                == Ok(false)
+            {
+                return;
+            }
+        }
+    }
+
+    /// Looks the primary up when `is_due` is notified or the primary lease is getting old, and
+    /// notifies `is_done` after each success. Returns when a look-up leads to another server.
+    async fn confirm(&self, is_due: &Notify, is_done: &Notify) {
+        let (Primary { session, primary_lease, .. }, clock) = (self.primary, self.context.clock);
+        let (mut open, mut last) = (FuturesUnordered::new(), Time::ORIGIN);
+        loop {
+            let next = async {
+                clock.sleep_until(last.plus(REFRESH)).await;
+                tokio::select! {
+                    biased;
+                    () = is_due.notified() => {}
+                    () = primary_lease.sleep(look_up::due) => {}
+                }
+            };
+            tokio::select! {
+                biased;
+                Some((began, is_current)) = open.next() => match is_current {
+                    Ok(true) => {
+                        primary_lease.confirm(began);
+                        is_done.notify_one();
+                    }
+                    Ok(false) => return,
+                    Err(error) => primary_lease.fail(error),
+                },
+                () = next, if open.len() < MOST_LOOK_UPS => {
+                    let began = clock.now();
+                    open.push(async move { (began, look_up::finds(session, self.discovery, self.context).await) });
+                    last = began;
+                }
+            }
+        }
+    }
+
+    /// Keeps the client a member. Returns when the term or the membership is over.
+    async fn keep(
+        &self,
+        member: &mut Member,
+        is_due: &Notify,
+        is_done: &Notify,
+        mut report: impl FnMut(TermState),
+    ) -> SessionEnd {
+        let (Primary { session, primary_lease, server, .. }, clock) =
+            (self.primary, self.context.clock);
+        loop {
+            let (sent, seen) = (clock.now(), member.seen);
+            match self.refresh(member).await {
+                Ok(MemberEntry::Missing) => return SessionEnd::Expelled,
+                Ok(_)
+                    if !member.is_admitted()
+                        && clock.now().since(member.joined) < SLOW_ADMISSION => {}
+                Ok(_) => report(TermState {
+                    id: member.reading.record.id.clone(),
+                    joined: member.joined,
+                    takeover: member.takeover,
+                    recovery: member.reading.recovery(),
+                    objection: member.objection,
+                    admitted_by: (!member.is_admitted())
+                        .then(|| member.joined.plus(server.timing.entry_ttl)),
+                }),
+                Err(error) if error.is_deposed() => return SessionEnd::Deposed,
+                // A failover may be under way, and must not wait for an idle client.
+                Err(_) => {
+                    primary_lease.need();
+                    session.liveness.wants_heartbeat.notify_one();
+                }
+            }
+            if member.reading.age() > SHARED_LOOK_UP_AGE + Rng.up_to(REFRESH)
+                && !primary_lease.get().is_idle(clock.now())
+            {
+                is_due.notify_waiters();
+            }
+            if !member.is_admitted() {
+                self.prompt_replicas(&member.reading.replication).await;
+            }
+            tokio::select! {
+                biased;
+                // Share the look-up with the other clients at once, so that they need none of their
+                // own.
+                () = is_done.notified() => {}
+                () = primary_lease.sleep(|it, now| sent.plus(member.interval(sent, seen, it.is_idle(now)))) => {}
+            }
+        }
+    }
+
+    /// Prolongs the client's entry, shares its latest look-up, and adopts the latest of any client.
+    /// Checks in if the driver has restored all votes.
+    async fn refresh(&self, member: &mut Member) -> Result<MemberEntry, NodeError> {
+        let Context { clock, settings, inbox, index, .. } = self.context;
+        let Primary { session, primary_lease, server, .. } = self.primary;
+        // After a silence, the script must learn what has become of the replicas meanwhile.
+        if clock.now().since(member.reading.heard) > SILENT_REPLICA {
+            member.reading.replication = self.replication().await?;
+        }
+        let (sent, last) = (clock.now(), &member.reading);
+        let server_clock = NodeClock { micros: last.record.now * 1000, at: last.heard };
+        let max_counter =
+            member.check_in.as_ref().and_then(|_| inbox.reclaimed(*index, session.id));
+        let refresh =
+            record::with_replicas(self.invocation("refresh"), &last.replication, &server.timing)
+                .with("route", format!("{:x}", digest(&self.discovery.name())))
+                .with(
+                    "confirmed",
+                    server_clock.at(primary_lease.get().confirmed, server.drift) / 1000,
+                )
+                .with("primary_lease", as_millis(PRIMARY_LEASE))
+                .with("entry_ttl", as_millis(server.timing.entry_ttl));
+        let reading = self.update(&member.refresh(refresh, sent, max_counter)).await?;
+        // A replica that has left may have been promoted.
+        if reading.replication.attachments != last.replication.attachments {
+            primary_lease.need();
+        }
+        if member.handle_refresh(reading, max_counter.is_some()) {
+            // The server measured the age after the refresh was sent, however long the reply took.
+            primary_lease
+                .confirm(sent.minus(settings.timing.by_a_slow_clock(member.reading.age())));
+            primary_lease.refresh(sent);
+        }
+        Ok(member.reading.record.entry)
+    }
+
+    /// Reports the term's pause, without joining the term.
+    async fn observe(&self, mut report: impl FnMut(TermState)) -> SessionEnd {
+        loop {
+            match self.inspect().await {
+                // No pause runs until a client begins the term.
+                Ok(term) => report(if term.id.is_empty() { TermState::default() } else { term }),
+                Err(error) if error.is_deposed() => return SessionEnd::Deposed,
+                Err(_) => self.primary.session.liveness.wants_heartbeat.notify_one(),
+            }
+            sleep(REFRESH).await;
+        }
+    }
+
+    fn invocation(&self, action: &str) -> Invocation {
+        Invocation::term(&self.context.settings.key_prefix, action)
+            .with("epoch", self.primary.session.endpoint.epoch())
+    }
+
+    /// Runs an action that decides whether a term must begin, and tells it about the server.
+    async fn introduce(&self, call: Invocation) -> Result<Reading, NodeError> {
+        let (Primary { session, server, .. }, replication) =
+            (self.primary, self.replication().await?);
+        let call = record::with_replicas(call, &replication, &server.timing)
+            .with("run", &session.found.run_id)
+            .with("replid", &replication.id)
+            .with("former", &replication.former_id)
+            .with("cluster", session.connection.tag())
+            .with("delay", as_millis(server.timing.delay))
+            .with("grace", as_millis(server.timing.grace))
+            .with("uptime", as_millis(self.context.clock.now().since(server.serves_since)))
+            .with(
+                "lone_votes",
+                if self.discovery.is_group() { 0 } else { as_millis(server.timing.lone_votes) },
+            );
+        self.update(&call).await
+    }
+
+    /// Runs the term record's script. Fails unless the server is still the primary of that term.
+    async fn update(&self, call: &Invocation) -> Result<Reading, NodeError> {
+        let reply = self.in_time(self.primary.session.invoke(call)).await?;
+        let (heard, replication) = (self.context.clock.now(), self.replication().await?);
+        let record = record::parse(reply)?.ok_or_else(NodeError::deposed)?;
+        Ok(Reading { heard, record, replication })
+    }
+
+    /// Reads the server's replicas, and then their attachments. Fails unless the server is still
+    /// the primary of the stream of writes that the handshake found.
+    async fn replication(&self) -> Result<Replication, NodeError> {
+        let session = &self.primary.session;
+        let replies =
+            session.connection.requests(["replication", "stats"].map(info::command).into());
+        let replies =
+            self.in_time(async { replies.await.map_err(|it| error::failure(&it)) }).await?;
+        let [replication, stats] = replies.try_into().map_err(|_| NodeError::Garbled)?;
+        let replication = replication.map_err(|error| error::failure(&error))?;
+        let replication = info::replication(&replication).ok_or(NodeError::Garbled)?;
+        if !replication.is_primary
+            || session.found.replication.as_ref().is_none_or(|it| it.id != replication.id)
+        {
+            return Err(NodeError::deposed());
+        }
+        let attachments = stats.ok().and_then(|stats| info::attachments(&replication, &stats));
+        Ok(Replication { attachments, ..replication })
+    }
+
+    /// Makes the replicas acknowledge now, instead of within a second. The server may refuse.
+    async fn prompt_replicas(&self, replication: &Replication) {
+        let limit = ACKNOWLEDGEMENT.min(self.context.settings.timing.node_timeout / 2);
+        let wait = cmd("WAIT").arg(replication.replicas.len()).arg(as_millis(limit)).clone();
+        let _ =
+            self.in_time(async { Ok(self.primary.session.connection.request(&wait).await) }).await;
+    }
+
+    async fn in_time<T>(
+        &self,
+        call: impl Future<Output = Result<T, NodeError>>,
+    ) -> Result<T, NodeError> {
+        let Context { clock, settings, .. } = self.context;
+        timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), call).await
+    }
+}

@@ -1,0 +1,80 @@
+//! The durations of the failover. Safety rests on [`TermTiming`] and [`LONE_CHECK_AGE`]; the other
+//! constants only pace the traffic, or detect servers that break the assumptions.
+
+use std::time::Duration;
+
+use crate::proto::timing::Timing;
+
+/// How long the primary lease lasts after a look-up has confirmed the primary.
+pub(super) const PRIMARY_LEASE: Duration = Duration::from_secs(3);
+
+/// How often the term record is refreshed, and the least interval between two look-ups.
+pub(super) const REFRESH: Duration = Duration::from_millis(500);
+
+/// A client looks the primary up if the shared confirmation is older than this plus a random part
+/// of [`REFRESH`]. Of many clients, only the first few to notice then do so.
+pub(super) const SHARED_LOOK_UP_AGE: Duration = Duration::from_secs(1);
+
+/// A client looks the primary up if its own confirmation is this old, whatever the term record
+/// says.
+pub(super) const LOOK_UP_AGE: Duration = Duration::from_secs(2);
+
+/// After this long without a call, a client is idle. It then refreshes the term record and looks
+/// the primary up less often. Its next call may have to wait for a look-up.
+pub(super) const IDLE: Duration = Duration::from_secs(30);
+pub(super) const IDLE_REFRESH: Duration = Duration::from_secs(2);
+pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);
+
+/// How often a client refreshes the term record while a new term may be about to open.
+pub(super) const RECHECK: Duration = Duration::from_millis(200);
+
+/// While any client is connected, even an idle one, a look-up is recorded within this time.
+const LONGEST_GAP: Duration = Duration::from_secs(8);
+
+/// How long a new member waits for the replicas to acknowledge its entry, before it asks again.
+pub(super) const ACKNOWLEDGEMENT: Duration = Duration::from_millis(100);
+
+/// A new member that waits longer than this for its admission reports its node as down.
+pub(super) const SLOW_ADMISSION: Duration = Duration::from_secs(4);
+
+/// For this much of its uptime, a server that seems to be alone may be a primary that has restarted
+/// and is about to lose its address. Failovers take a minute or two at worst.
+pub(super) const YOUNG: Duration = Duration::from_secs(600);
+
+/// A lone server's reply counts only if the server had no replica this long before the call.
+pub(super) const LONE_CHECK_AGE: Duration = Duration::from_secs(5);
+
+/// The durations that all clients of a node must agree on. Each allows for the drift of clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TermTiming {
+    /// The longest that a reply keeps a vote valid, and how long to wait until that is surely over.
+    pub(crate) restart_grace: Duration,
+    pub(crate) grace: Duration,
+    /// The takeover delay: how long after a client has reached a new primary the replies of an
+    /// earlier one may still count.
+    pub(crate) delay: Duration,
+    /// How long a member's entry lasts after a refresh. It outlasts every vote that the refresh
+    /// lets count.
+    pub(crate) entry_ttl: Duration,
+    /// How long a client that took the server for a lone one may have valid votes.
+    pub(crate) lone_votes: Duration,
+    /// If no look-up is recorded for this long, a whole failover may have gone unnoticed.
+    pub(crate) unattended: Duration,
+}
+
+impl TermTiming {
+    /// `lag` is how long a look-up may still lead to a primary after another look-up has led to its
+    /// successor.
+    pub(crate) fn new(timing: &Timing, lag: Duration) -> Self {
+        let delay = timing.by_a_slow_clock(PRIMARY_LEASE + lag);
+        let votes = (timing.restart_grace + PRIMARY_LEASE).max(LONGEST_GAP);
+        Self {
+            restart_grace: timing.restart_grace,
+            grace: timing.grace(),
+            delay,
+            entry_ttl: timing.by_a_slow_clock(votes),
+            lone_votes: timing.by_a_slow_clock(votes + LONE_CHECK_AGE),
+            unattended: delay.max(LONGEST_GAP),
+        }
+    }
+}
