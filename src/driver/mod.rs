@@ -74,7 +74,6 @@ impl Driver {
         telemetry::meter::describe();
         let table =
             Arc::new(Table::new(nodes, known, context.settings, context.clock, context.inbox));
-        let _ = table.inbox.requests.set(Arc::downgrade(&table) as _);
         // Created outside the future, so that it fires even if the runtime drops the task before
         // its first poll.
         let stop = StopOnDrop(table.clone());

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     health::NodeHealth,
-    node::{Inbox, Node, Pushed, Reclaim},
+    node::{Inbox, Node, Pushed},
     proto::{
         event::{EventKind, Subject},
         message::Reply,
@@ -357,6 +357,9 @@ impl Table {
             state.apply(self.inbox.take_reports());
             for node in state.known.indices() {
                 Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
+                if state.known.has_failed_over(node) && state.now < state.known.grace_end(node) {
+                    self.nodes[node].check_in(|session_id| state.reclaimed(node, session_id));
+                }
             }
         });
     }
@@ -600,17 +603,6 @@ impl Table {
     }
 }
 
-impl Reclaim for Table {
-    fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
-        self.with_state(|state| {
-            let mut requests = state.rows.values().map(|row| &row.request);
-            let is_done = state.abandoned_until <= state.now
-                && requests.all(|request| request.is_reclaimed(node, session_id, state.now));
-            is_done.then_some(state.counters[node])
-        })
-    }
-}
-
 impl State {
     fn cx(&self) -> Cx<'_> {
         Cx {
@@ -772,6 +764,15 @@ impl State {
         self.update_all(|request, _| {
             reconnected.iter().for_each(|node| request.handle_reconnect(*node))
         });
+    }
+
+    /// If all votes and places have been restored over a node's session, returns the highest counter
+    /// that the node has ever shown (R14).
+    fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
+        let mut requests = self.rows.values().map(|row| &row.request);
+        let is_done = self.abandoned_until <= self.now
+            && requests.all(|request| request.is_reclaimed(node, session_id, self.now));
+        is_done.then_some(self.counters[node])
     }
 
     /// Fires some of the timers that are due. Returns whether there may be more.

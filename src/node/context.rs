@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock, Weak},
+    sync::{Arc, Mutex},
 };
 
 use tokio::sync::{Notify, mpsc};
@@ -51,13 +51,6 @@ pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
 /// A push, with the node and the id of the session that it came from.
 pub(crate) type Pushed = (NodeIndex, u64, Push);
 
-/// What a node asks the driver before it checks in with a new primary.
-pub(crate) trait Reclaim: Send + Sync {
-    /// If all votes and places have been restored over the node's session `session_id`, returns the
-    /// highest counter that the node has ever shown.
-    fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64>;
-}
-
 /// How the nodes reach the client's driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Inbox {
@@ -66,8 +59,6 @@ pub(crate) struct Inbox {
     reports: Arc<Mutex<BTreeMap<NodeIndex, Status>>>,
     /// Wakes the driver.
     pub(crate) notify: Arc<Notify>,
-    /// Set when the driver starts.
-    pub(crate) requests: Arc<OnceLock<Weak<dyn Reclaim>>>,
 }
 
 impl Inbox {
@@ -76,8 +67,8 @@ impl Inbox {
 
     pub(crate) fn new() -> (Self, mpsc::Receiver<Pushed>) {
         let (pushes, receiver) = mpsc::channel(Self::CAPACITY);
-        let (reports, notify, requests) = Default::default();
-        (Self { pushes, reports, notify, requests }, receiver)
+        let (reports, notify) = Default::default();
+        (Self { pushes, reports, notify }, receiver)
     }
 
     /// Delivers a push, or drops it if the inbox is full. The next poll then finds the vote,
@@ -90,11 +81,6 @@ impl Inbox {
     pub(super) fn report(&self, node: NodeIndex, status: Status) {
         lock(&self.reports).insert(node, status);
         self.notify.notify_one();
-    }
-
-    /// See [`Reclaim`].
-    pub(super) fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
-        self.requests.get()?.upgrade()?.reclaimed(node, session_id)
     }
 
     pub(crate) fn take_reports(&self) -> BTreeMap<NodeIndex, Status> {

@@ -44,7 +44,7 @@ pub(crate) use self::{
     discovery::{HASH_SLOTS, hash_slot},
 };
 pub(crate) use self::{
-    context::{Context, Inbox, Pushed, Reclaim},
+    context::{Context, Inbox, Pushed},
     handshake::label,
     history::KnownServers,
     supervisor::Node,

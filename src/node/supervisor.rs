@@ -131,6 +131,15 @@ impl Node {
             .for_each(|it| it.session.liveness.lose(SessionEnd::Broken));
     }
 
+    /// Checks in with a new primary that awaits this client, if `reclaimed` returns the node's
+    /// highest counter for the session.
+    pub(crate) fn check_in(&self, reclaimed: impl FnOnce(u64) -> Option<u64>) {
+        let state = self.state.borrow();
+        if let (Ok(primary), true) = (state.live(), state.term.is_awaited) {
+            reclaimed(primary.session.id).inspect(|counter| primary.set_reclaimed(*counter));
+        }
+    }
+
     /// Leaves the primary's term for good, so that a failover does not wait for this client. The
     /// client must never count this node's votes again. Does nothing on a lone server.
     pub(crate) async fn leave(&self) {

@@ -51,10 +51,6 @@ pub(super) const IDLE_HEARTBEAT: Duration = Duration::from_secs(20);
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(2);
 pub(super) const FAST_HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// A client checks where its address leads every 12 to 24 units. The unit is `fifo_ephemeral_ttl`,
-/// capped at this duration.
-pub(super) const ADDRESS_CHECK_UNIT: Duration = Duration::from_secs(5);
-
 /// A call starts a little after its deadline was set, so even a full timeout may fall short by this
 /// much.
 pub(super) const CALL_SETUP: Duration = Duration::from_millis(2);

@@ -1,5 +1,5 @@
-//! The protocol, without I/O. `src/docs/protocol.md` states its rules, R1 to R13, and where each
-//! one is implemented.
+//! The protocol, without I/O. `src/docs/protocol.md` states its rules, R1 to R14, and where each
+//! one is implemented. Most of R14 is in `node::failover`.
 //!
 //! A [`request::Request`] is a state machine. The driver passes in the time and the state of the
 //! nodes, sends the request's commands, and delivers the replies. Nothing here reads a clock or

@@ -252,7 +252,7 @@ impl Nodes {
         if self.has_failed_over(index) { self.renews_from(index) } else { Time::ORIGIN }
     }
 
-    fn has_failed_over(&self, index: NodeIndex) -> bool {
+    pub(crate) fn has_failed_over(&self, index: NodeIndex) -> bool {
         self.session(index).is_ok_and(|session| session.takeover.is_some_and(|it| it.is_failover))
     }
 

@@ -74,8 +74,14 @@ impl Kind {
         matches!(self, Self::Member | Self::Observer)
     }
 
-    pub(super) fn needs_primary_lease(self) -> bool {
-        !matches!(self, Self::Supplied | Self::Lone)
+    /// Whether the server's replies need a primary lease, if a look-up last `confirmed` it then. An
+    /// address may move while look-ups fail, so time alone does not make a young server a lone one.
+    pub(super) fn needs_primary_lease(self, confirmed: Time) -> bool {
+        match self {
+            Self::Supplied | Self::Lone => false,
+            Self::Young { until } => confirmed <= until,
+            Self::Member | Self::Observer => true,
+        }
     }
 
     /// Whether a server without terms has got a replica since, so that it is of another kind now.

@@ -5,22 +5,25 @@
 //! [look-up](super::look_up) confirms a primary, and a reply or a push counts only for a short
 //! while after one.
 
-use std::time::Duration;
-
 use tokio::sync::watch;
 
-use super::timing::{IDLE, IDLE_LOOK_UP_AGE, PRIMARY_LEASE, REFRESH};
+use super::{
+    kind::Kind,
+    timing::{IDLE, IDLE_LOOK_UP_AGE, PRIMARY_LEASE, REFRESH},
+};
 use crate::{error::NodeError, node::error, proto::time::Time, runtime::Clock};
 
 /// What a primary lease rests on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Confirmation {
+    /// `None` until the handshake is over.
+    kind: Option<Kind>,
     /// The last moment at which the server is known to have had no successor.
     pub(super) confirmed: Time,
-    /// For a member, when it sent the last refresh that found its entry.
-    refreshed: Option<Time>,
+    /// When a member sent the last refresh that found its entry. The entry must outlast every vote.
+    refreshed: Time,
     /// When the last call was made.
-    used: Time,
+    pub(super) used: Time,
     /// Why the last look-up failed.
     failure: Option<NodeError>,
 }
@@ -36,7 +39,12 @@ impl Confirmation {
     }
 
     fn as_of(&self) -> Time {
-        self.refreshed.map_or(self.confirmed, |refreshed| refreshed.min(self.confirmed))
+        match self.kind {
+            None => Time::ORIGIN,
+            Some(Kind::Member) => self.confirmed.min(self.refreshed),
+            Some(kind) if kind.needs_primary_lease(self.confirmed) => self.confirmed,
+            Some(_) => Time::NEVER,
+        }
     }
 }
 
@@ -51,6 +59,17 @@ impl PrimaryLease {
     /// A primary lease that covers nothing yet.
     pub(super) fn new(clock: Clock) -> Self {
         Self { clock, state: watch::Sender::default() }
+    }
+
+    /// Starts the primary lease of a server that a look-up begun at `asked` has found.
+    pub(super) fn start(&self, kind: Kind, asked: Time) {
+        let (kind, used) = (Some(kind), self.clock.now());
+        self.state.send_replace(Confirmation {
+            kind,
+            confirmed: asked,
+            used,
+            ..Confirmation::default()
+        });
     }
 
     pub(super) fn get(&self) -> watch::Ref<'_, Confirmation> {
@@ -75,7 +94,7 @@ impl PrimaryLease {
 
     /// Notes that a refresh of the term record, sent at `sent`, has found the client's entry.
     pub(super) fn refresh(&self, sent: Time) {
-        self.state.send_modify(|state| state.refreshed = Some(sent));
+        self.state.send_modify(|state| state.refreshed = sent);
     }
 
     /// Notes why a look-up has failed.
@@ -108,8 +127,7 @@ impl PrimaryLease {
 
     /// Whether the attempts to confirm the primary are failing.
     pub(super) fn is_stale(&self) -> bool {
-        let age: Duration = self.clock.now().since(self.get().as_of());
-        age > IDLE_LOOK_UP_AGE + REFRESH * 2
+        self.clock.now().since(self.get().as_of()) > IDLE_LOOK_UP_AGE + REFRESH * 2
     }
 
     /// The error for a reply that no confirmation covers.
@@ -121,19 +139,32 @@ impl PrimaryLease {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn s9_a_reply_counts_only_soon_after_a_look_up_and_after_a_members_refresh() {
         let at = |seconds| Time::ORIGIN.plus(Duration::from_secs(seconds));
-        for (confirmed, refreshed, last) in [(10, None, 10), (10, Some(11), 10), (10, Some(8), 8)] {
+        let until = |seconds| at(seconds).plus(PRIMARY_LEASE);
+        for (kind, refreshed, end) in [
+            (Kind::Member, 11, until(10)),
+            (Kind::Member, 8, until(8)),
+            (Kind::Observer, 0, until(10)),
+            (Kind::Young { until: at(10) }, 0, until(10)),
+            (Kind::Young { until: at(9) }, 0, Time::NEVER),
+            (Kind::Lone, 0, Time::NEVER),
+        ] {
             let state = Confirmation {
-                confirmed: at(confirmed),
-                refreshed: refreshed.map(at),
+                kind: Some(kind),
+                confirmed: at(10),
+                refreshed: at(refreshed),
                 ..Confirmation::default()
             };
-            let end = at(last).plus(PRIMARY_LEASE);
-            assert!(state.covers(end.minus(Duration::from_nanos(1))) && !state.covers(end));
+            assert!(
+                state.covers(end.minus(Duration::from_nanos(1))) && !state.covers(end),
+                "{kind:?}"
+            );
         }
     }
 }

@@ -1,9 +1,10 @@
 //! A session whose replies count only while its server is known to be the node's primary.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use futures::{FutureExt, future::join};
 use redis::Value;
+use tokio::sync::Notify;
 
 use super::{
     kind::{Evidence, Kind},
@@ -26,6 +27,10 @@ pub(in crate::node) struct Primary {
     pub(super) kind: Kind,
     pub(super) server: Server,
     pub(super) primary_lease: Arc<PrimaryLease>,
+    /// See [`set_reclaimed`](Self::set_reclaimed).
+    pub(super) reclaimed: OnceLock<u64>,
+    /// Prompts a member's next refresh.
+    pub(super) wants_refresh: Notify,
     /// When the last heartbeat began that found a server without terms unchanged.
     checked: Mutex<Time>,
     clock: Clock,
@@ -71,12 +76,17 @@ impl Primary {
             // Another server of the group may be older, so this is never a new deployment (R5).
             session.found.incarnation.earliest_start = Time::ORIGIN;
         }
-        primary_lease.need();
-        primary_lease.confirm(if kind.needs_primary_lease() { asked } else { Time::NEVER });
-        if kind == Kind::Member {
-            primary_lease.refresh(Time::ORIGIN);
+        primary_lease.start(kind, asked);
+        let (checked, (reclaimed, wants_refresh)) = (Mutex::new(began), Default::default());
+        Ok(Self { session, kind, server, primary_lease, reclaimed, wants_refresh, checked, clock })
+    }
+
+    /// Lets the client check in, because the server has all its valid votes and its places.
+    /// `max_counter` is the highest counter that the node has ever shown.
+    pub(in crate::node) fn set_reclaimed(&self, max_counter: u64) {
+        if self.reclaimed.set(max_counter).is_ok() {
+            self.wants_refresh.notify_one();
         }
-        Ok(Self { session, kind, server, primary_lease, checked: Mutex::new(began), clock })
     }
 
     pub(in crate::node) fn is_member(&self) -> bool {
@@ -102,7 +112,8 @@ impl Primary {
         deadline: Time,
     ) -> Result<Vec<Value>, NodeError> {
         let sent = self.clock.now();
-        let primary_lease = Some(&self.primary_lease).filter(|_| self.kind.needs_primary_lease());
+        // This spares the calls to a lone server two locks.
+        let primary_lease = Some(&self.primary_lease).filter(|_| self.kind != Kind::Lone);
         primary_lease.inspect(|it| it.need());
         let invoke = async {
             if self.needs_check(sent) {

@@ -14,7 +14,9 @@ use super::{
     member::{Member, Objection},
     primary::Primary,
     record::{self, MemberEntry, Reading},
-    timing::{ACKNOWLEDGEMENT, PRIMARY_LEASE, REFRESH, SHARED_LOOK_UP_AGE, SLOW_ADMISSION},
+    timing::{
+        ACKNOWLEDGEMENT, LONE_LOOK_UP, PRIMARY_LEASE, REFRESH, SHARED_LOOK_UP_AGE, SLOW_ADMISSION,
+    },
 };
 use crate::{
     error::NodeError,
@@ -26,7 +28,7 @@ use crate::{
         error,
         info::{self, Replication},
         liveness::SessionEnd,
-        timing::{ADDRESS_CHECK_UNIT, SILENT_REPLICA, timeout_at},
+        timing::{SILENT_REPLICA, timeout_at},
     },
     proto::{
         id::digest,
@@ -50,6 +52,8 @@ pub(in crate::node) struct TermState {
     /// Set if the term began with a failover.
     pub(in crate::node) recovery: Option<Recovery>,
     pub(in crate::node) objection: Option<Objection>,
+    /// Whether the client has yet to check in.
+    pub(in crate::node) is_awaited: bool,
     /// Set until the client is admitted: by when the entries of all older members will have ended.
     pub(in crate::node) admitted_by: Option<Time>,
 }
@@ -98,10 +102,10 @@ impl Task<'_> {
         member: Option<&mut Member>,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
-        let (is_due, is_done) = (Notify::new(), Notify::new());
+        let is_due = Notify::new();
         let term = async {
             match (member, self.primary.kind) {
-                (Some(member), _) => self.keep(member, &is_due, &is_done, report).await,
+                (Some(member), _) => self.keep(member, &is_due, report).await,
                 (None, Kind::Observer) => self.observe(report).await,
                 (None, _) => {
                     report(TermState::default());
@@ -109,27 +113,10 @@ impl Task<'_> {
                 }
             }
         };
-        let primary_lease = &self.primary.primary_lease;
-        let look_ups = async {
-            let is_old = async {
-                let Kind::Young { until } = self.primary.kind else { return pending().await };
-                // The address may have moved while look-ups failed, so only a look-up ends this.
-                primary_lease.until(|it| it.confirmed > until).await;
-            };
-            if self.primary.kind.needs_primary_lease() {
-                tokio::select! {
-                    biased;
-                    () = self.confirm(&is_due, &is_done) => return,
-                    () = is_old => primary_lease.confirm(Time::NEVER),
-                }
-            }
-            pending().await
-        };
         tokio::select! {
             biased;
             end = term => end,
-            () = look_ups => if self.primary.kind.has_terms() { SessionEnd::Deposed } else { SessionEnd::Moved },
-            () = self.address_moves(), if self.primary.kind != Kind::Supplied => SessionEnd::Moved,
+            () = self.look_up(&is_due) => if self.primary.kind.has_terms() { SessionEnd::Deposed } else { SessionEnd::Moved },
         }
     }
 
@@ -143,30 +130,19 @@ impl Task<'_> {
         let _ = self.in_time(self.primary.session.invoke(&leave)).await;
     }
 
-    async fn address_moves(&self) {
-        let least = self.context.settings.timing.fifo_ephemeral_ttl.min(ADDRESS_CHECK_UNIT) * 12;
-        loop {
-            sleep(least + Rng.up_to(least)).await;
-            if look_up::finds(&self.primary.session, self.discovery, self.context).await
-                == Ok(false)
-            {
-                return;
-            }
-        }
-    }
-
-    /// Looks the primary up when `is_due` is notified or the primary lease is getting old, and
-    /// notifies `is_done` after each success. Returns when a look-up leads to another server.
-    async fn confirm(&self, is_due: &Notify, is_done: &Notify) {
-        let (Primary { session, primary_lease, .. }, clock) = (self.primary, self.context.clock);
-        let (mut open, mut last) = (FuturesUnordered::new(), Time::ORIGIN);
+    /// Looks the primary up when `is_due` is notified or a look-up is [due](look_up::due). Returns when a look-up leads to another server.
+    async fn look_up(&self, is_due: &Notify) {
+        let (Primary { session, kind, primary_lease, .. }, clock) =
+            (self.primary, self.context.clock);
+        let (mut open, mut last, jitter) =
+            (FuturesUnordered::new(), primary_lease.get().confirmed, Rng.up_to(LONE_LOOK_UP));
         loop {
             let next = async {
                 clock.sleep_until(last.plus(REFRESH)).await;
                 tokio::select! {
                     biased;
                     () = is_due.notified() => {}
-                    () = primary_lease.sleep(look_up::due) => {}
+                    () = primary_lease.sleep(|it, now| look_up::due(*kind, it, last, jitter, now)) => {}
                 }
             };
             tokio::select! {
@@ -174,7 +150,8 @@ impl Task<'_> {
                 Some((began, is_current)) = open.next() => match is_current {
                     Ok(true) => {
                         primary_lease.confirm(began);
-                        is_done.notify_one();
+                        // Share it with the other clients at once, so that they need none of their own.
+                        self.primary.wants_refresh.notify_one();
                     }
                     Ok(false) => return,
                     Err(error) => primary_lease.fail(error),
@@ -193,7 +170,6 @@ impl Task<'_> {
         &self,
         member: &mut Member,
         is_due: &Notify,
-        is_done: &Notify,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
         let (Primary { session, primary_lease, server, .. }, clock) =
@@ -211,6 +187,7 @@ impl Task<'_> {
                     takeover: member.takeover,
                     recovery: member.reading.recovery(),
                     objection: member.objection,
+                    is_awaited: member.check_in.is_some(),
                     admitted_by: (!member.is_admitted())
                         .then(|| member.joined.plus(server.timing.entry_ttl)),
                 }),
@@ -231,9 +208,7 @@ impl Task<'_> {
             }
             tokio::select! {
                 biased;
-                // Share the look-up with the other clients at once, so that they need none of their
-                // own.
-                () = is_done.notified() => {}
+                () = self.primary.wants_refresh.notified() => {}
                 () = primary_lease.sleep(|it, now| sent.plus(member.interval(sent, seen, it.is_idle(now)))) => {}
             }
         }
@@ -242,16 +217,15 @@ impl Task<'_> {
     /// Prolongs the client's entry, shares its latest look-up, and adopts the latest of any client.
     /// Checks in if the driver has restored all votes.
     async fn refresh(&self, member: &mut Member) -> Result<MemberEntry, NodeError> {
-        let Context { clock, settings, inbox, index, .. } = self.context;
-        let Primary { session, primary_lease, server, .. } = self.primary;
+        let Context { clock, settings, .. } = self.context;
+        let Primary { primary_lease, server, reclaimed, .. } = self.primary;
         // After a silence, the script must learn what has become of the replicas meanwhile.
         if clock.now().since(member.reading.heard) > SILENT_REPLICA {
             member.reading.replication = self.replication().await?;
         }
         let (sent, last) = (clock.now(), &member.reading);
         let server_clock = NodeClock { micros: last.record.now * 1000, at: last.heard };
-        let max_counter =
-            member.check_in.as_ref().and_then(|_| inbox.reclaimed(*index, session.id));
+        let max_counter = member.check_in.as_ref().and(reclaimed.get().copied());
         let refresh =
             record::with_replicas(self.invocation("refresh"), &last.replication, &server.timing)
                 .with("route", format!("{:x}", digest(&self.discovery.name())))

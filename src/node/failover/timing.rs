@@ -41,6 +41,10 @@ pub(super) const SLOW_ADMISSION: Duration = Duration::from_secs(4);
 /// and is about to lose its address. Failovers take a minute or two at worst.
 pub(super) const YOUNG: Duration = Duration::from_secs(600);
 
+/// A lone server needs no look-ups, but gets one after this time and a random part of as much again.
+/// A client thus follows an address that an operator has moved.
+pub(super) const LONE_LOOK_UP: Duration = Duration::from_secs(60);
+
 /// A lone server's reply counts only if the server had no replica this long before the call.
 pub(super) const LONE_CHECK_AGE: Duration = Duration::from_secs(5);
 
