@@ -3,6 +3,7 @@
 mod connections;
 mod fidelity;
 mod model;
+mod model_of_failovers;
 mod scripts;
 mod simulation;
 

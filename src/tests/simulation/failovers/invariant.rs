@@ -26,7 +26,9 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The processes that take locks. The list keeps none of them alive.
 #[derive(Clone, Default)]
-pub(super) struct Clients(Arc<Mutex<Vec<(Weak<Client>, Life)>>>);
+pub(super) struct Clients(Arc<Mutex<Vec<WeakProcess>>>);
+
+type WeakProcess = (Weak<Client>, Life);
 
 /// A vote that a request counts.
 struct Vote {
