@@ -159,6 +159,9 @@ pub mod docs {
     #[doc = include_str!("docs/protocol.md")]
     pub mod protocol {}
     #[doc = include_str!("docs/links.md")]
+    #[doc = include_str!("docs/failover.md")]
+    pub mod failover {}
+    #[doc = include_str!("docs/links.md")]
     #[doc = include_str!("docs/faults.md")]
     pub mod faults {}
     #[doc = include_str!("docs/links.md")]

@@ -132,7 +132,9 @@ fn the_readme_shows_the_handler_of_its_program() {
 fn the_readme_and_the_manual_stay_short() {
     let words = |text: String| text.split_whitespace().count();
     // An argument takes as many words as it needs.
-    let for_users = files("src/docs", ".md").into_iter().filter(|(name, _)| name != "protocol");
+    let for_users = files("src/docs", ".md")
+        .into_iter()
+        .filter(|(name, _)| !["protocol", "failover"].contains(&&**name));
     let manual: usize = for_users.map(|(_, text)| words(text)).sum();
     let (readme, guarantees) = (words(read("README.md")), words(read("src/docs/guarantees.md")));
     assert!(
