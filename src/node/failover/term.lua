@@ -38,7 +38,7 @@ local NUMBERS = {
   'begins',    -- the end of the takeover delay
   'opens',     -- the end of the grace
   'listed',    -- from then on, every client that has a valid vote is a member
-  'complete',  -- 1 if the term is open and past `listed`; only then may a successor open early
+  'complete',  -- 1 once the term is open and past `listed`; only then may a successor open early
   'confirmed', -- the start of the latest look-up that led a client to this primary
   'serial', 'admitted', -- the highest serial given, and the highest admitted
   'inherited', -- the predecessor's `serial`, in the copy that this server has
@@ -97,10 +97,12 @@ local function cause_of_term(previous)
 end
 
 -- Whether a new term can await its predecessor's members. Returns its `recovery`.
-local function recovery_from(previous)
+local function recovery_from(previous, cause)
+  -- An unnoticed successor would not have awaited anybody who checks in here.
+  if cause == 'doubt' then return 'late' end
   -- The rules of admission cover only copies made by replication or by moving a hash slot.
   local is_heir = previous and (previous.replid == arg.former or previous.replid == arg.replid or arg.cluster)
-  if not is_heir or previous.complete == 0 then return 'unknown' end
+  if not is_heir or previous.complete == 0 or previous.confirmed < previous.listed then return 'unknown' end
   return redis.call('ZCARD', REFRESHES) > 0 and 'awaiting' or 'empty'
 end
 
@@ -120,7 +122,7 @@ local function inspect(previous)
   local begins = math.max(now - (cause == 'start' and arg.uptime or 0), 0) + arg.delay
   return {
     id = arg.term, run = arg.run, replid = arg.replid, epoch = arg.epoch or '-', cause = cause,
-    recovery = recovery_from(previous), begins = begins, opens = begins + arg.grace,
+    recovery = recovery_from(previous, cause), begins = begins, opens = begins + arg.grace,
     listed = cause == 'start' and now + arg.lone_votes or 0, complete = 0, serial = 0, admitted = 0,
     inherited = previous and previous.serial or 0, max_counter = previous and previous.max_counter or 0,
     route = '-', confirmed = now, attachments = arg.attachments, reattached = 0, replicas = tonumber(arg.replicas),
@@ -136,7 +138,7 @@ local function join(previous)
     for _, set in ipairs({ ENDS, SERIALS, REFRESHES, AWAITED }) do redis.call('DEL', set) end
     for i = 1, #refreshes, 2 do redis.call('ZADD', AWAITED, refreshes[i + 1], refreshes[i]) end
   elseif term.replid ~= arg.replid then
-    term.replid, term.listed, term.complete = arg.replid, now + arg.lone_votes, 0
+    term.replid, term.listed = arg.replid, now + arg.lone_votes
   end
   return term
 end
