@@ -83,7 +83,7 @@ impl Admin {
     pub async fn list(&self) -> Result<Vec<String>, Error> {
         // The scan runs in a separate task, which stops once this `Arc` is dropped.
         let caller = Arc::new(());
-        let scans = self.client.partitions().map(|partition| {
+        let scans = self.client.partitions.iter().map(|partition| {
             ask_quorum(&partition.table, |node| scan(node, Arc::downgrade(&caller)))
         });
         let found = try_join_all(scans.collect::<Vec<_>>()).await?;

@@ -66,7 +66,7 @@
 //! key, so set [`key_prefix`](Builder::key_prefix) if your data could have the same names.
 //!
 //! After a failover, new locks pause for about a second. After a restart, or if a client is missing
-//! in a failover, they [pause](docs::which_redis) for 30 to 38 s.
+//! in a failover, they [pause](docs::which_redis) for 30 to 43 s.
 //!
 //! A process that is paused between a check and a write can write after its lease has ended, so let
 //! the store compare fencing tokens. Not supported: re-entrance, upgrading a reader to a writer, priorities, and
@@ -81,7 +81,8 @@
 //! - `serde` adds `Config`, which reads the settings from a file or the environment.
 //! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C
 //!   compiler.
-//! - `tls` enables [`rediss://` URLs](docs::settings#tls), using rustls.
+//! - `tls-ring` and `tls-aws-lc-rs` enable [`rediss://` URLs](docs::settings#tls), using rustls with
+//!   that crypto provider. `tls` uses only the one that the process has installed.
 //!
 //! # Runtimes
 //!

@@ -49,9 +49,12 @@ pub(crate) struct Settings {
 pub(crate) struct TlsSettings {
     /// `None`: the authorities that the platform trusts.
     pub(crate) ca: Option<Vec<u8>>,
-    /// Certificate chain and private key.
-    pub(crate) client: Option<Secret<(Vec<u8>, Vec<u8>)>>,
+    pub(crate) client: Option<Secret<TlsIdentity>>,
 }
+
+/// A client's certificate chain and private key.
+#[cfg(feature = "tls")]
+pub(crate) type TlsIdentity = (Vec<u8>, Vec<u8>);
 
 /// Shows which fields are set, but never their contents.
 #[cfg(feature = "tls")]

@@ -23,7 +23,7 @@ const CLIENTS: usize = 200;
 const WAITERS: usize = 3;
 
 /// After this long, a term knows all its clients, and those that take no locks are idle.
-pub const MATURE: Duration = Duration::from_secs(42);
+pub const MATURE: Duration = Duration::from_secs(48);
 
 pub async fn recovery() -> Result<String> {
     let pairs = [(); 4].map(|()| Pair::start());

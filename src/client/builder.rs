@@ -255,7 +255,7 @@ impl Builder {
 
     /// The number of partitions, from 1 to 256. Each is one hash slot of a cluster, and the names
     /// are spread over them. Use a multiple of the number of shards. Each partition has a
-    /// connection of its own, which is opened when it is first used.
+    /// connection of its own.
     ///
     /// **All clients must use the same number**, or they do not exclude each other. To change it,
     /// stop them all.
@@ -370,7 +370,7 @@ impl Builder {
         self.validate()?;
         let known_servers = Arc::default();
         let first = self.open(0, &known_servers).greet().await?;
-        Ok(self.client(first, known_servers))
+        Ok(self.client(first, &known_servers))
     }
 
     /// Returns a client at once, which connects in the background and keeps trying. A service can
@@ -470,21 +470,21 @@ impl Builder {
     pub(crate) fn start(self) -> FifoRedlock {
         let known_servers = Arc::default();
         let first = self.open(0, &known_servers).start_lazily();
-        self.client(first, known_servers)
+        self.client(first, &known_servers)
     }
 
-    /// Creates the client from the driver and the known_servers of its first partition.
-    fn client(self, first: Driver, known_servers: Arc<KnownServers>) -> FifoRedlock {
-        let first_table = first.table.clone();
-        // A new partition inherits what the first one knows. Otherwise it could mistake a server
-        // that this client has seen restart for a new deployment (S5).
-        let open = move |partition| {
-            let mut known = first_table.known();
+    /// Creates the client from its first partition, and opens the others.
+    fn client(self, first: Driver, known_servers: &KnownServers) -> FifoRedlock {
+        // A partition inherits what the first one knows. Otherwise it could mistake a server that
+        // this client has seen restart for a new deployment (S5).
+        let open = |partition| {
+            let mut known = first.table.known();
             let opened = self.open(partition, &Arc::new(known_servers.for_another_partition()));
-            known.update(opened.status(), first_table.clock.now(), &first_table.settings.timing);
+            known.update(opened.status(), first.table.clock.now(), &first.table.settings.timing);
             opened.start(known)
         };
-        FifoRedlock { client: Arc::new(Client::new(first, open)) }
+        let others = (1..self.settings.partitions).map(open).collect();
+        FifoRedlock { client: Arc::new(Client::new(first, others)) }
     }
 
     /// Begins to connect to the nodes of a partition.
@@ -569,6 +569,8 @@ impl Opened {
             channel,
             label,
             inbox,
+            #[cfg(feature = "tls")]
+            tls: Arc::default(),
             #[cfg(feature = "test-util")]
             transport: None,
         };

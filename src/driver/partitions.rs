@@ -1,14 +1,10 @@
 //! The partitions of a client, and the operations that cover all of them: health and shutdown.
 //!
 //! Each name belongs to one partition, and each partition has nodes, connections and a driver of
-//! its own. Partitions form no quorum, so one that is down affects only its own names. The first
-//! partition is opened with the client, the others when they are first used.
+//! its own. Partitions form no quorum, so one that is down affects only its own names. All are
+//! opened with the client: a failover ends early only in a partition that has members.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, OnceLock},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::runtime::Handle;
@@ -18,70 +14,31 @@ use crate::{
     error::{ErrorKind, StillHeld},
     health::Health,
     proto::id::digest,
-    runtime::lock,
 };
 
 /// What all handles of one client share.
 pub(crate) struct Client {
     /// The first partition's table. Its settings and its clock are those of all partitions.
     pub(crate) table: Arc<Table>,
-    partitions: Box<[OnceLock<Arc<Driver>>]>,
-    open: Box<dyn Fn(usize) -> Driver + Send + Sync>,
-    /// The stage of the shutdown. The mutex is held while a partition is opened, so that no
-    /// partition misses a stage.
-    admits: Mutex<Admits>,
+    pub(crate) partitions: Vec<Arc<Driver>>,
     /// The runtime on which the client was made, and which runs its tasks.
     pub(crate) runtime: Handle,
 }
 
 impl Client {
-    pub(crate) fn new(
-        first: Driver,
-        open: impl Fn(usize) -> Driver + Send + Sync + 'static,
-    ) -> Self {
+    pub(crate) fn new(first: Driver, others: Vec<Driver>) -> Self {
         let table = first.table.clone();
-        let others = (1..table.settings.partitions).map(|_| OnceLock::new());
-        let partitions = [OnceLock::from(Arc::new(first))].into_iter().chain(others).collect();
-        Self {
-            table,
-            partitions,
-            open: Box::new(open),
-            admits: Mutex::new(Admits::All),
-            runtime: Handle::current(),
-        }
+        let partitions = [first].into_iter().chain(others).map(Arc::new).collect();
+        Self { table, partitions, runtime: Handle::current() }
     }
 
     /// The partition of the lock or semaphore `name`.
     pub(crate) fn partition_of(&self, name: &str) -> &Arc<Driver> {
-        self.partition(partition_of(name, self.partitions.len()))
+        &self.partitions[partition_of(name, self.partitions.len())]
     }
 
-    /// The table of `name`, if its partition is open.
-    #[cfg(test)]
-    pub(crate) fn table_of(&self, name: &str) -> Option<&Table> {
-        Some(&self.partitions[partition_of(name, self.partitions.len())].get()?.table)
-    }
-
-    /// Opens all partitions.
-    pub(crate) fn partitions(&self) -> impl Iterator<Item = &Arc<Driver>> {
-        (0..self.partitions.len()).map(|index| self.partition(index))
-    }
-
-    fn partition(&self, index: usize) -> &Arc<Driver> {
-        self.partitions[index].get().unwrap_or_else(|| {
-            let admits = lock(&self.admits);
-            self.partitions[index].get_or_init(|| {
-                let _entered = self.runtime.enter();
-                let driver = (self.open)(index);
-                driver.table.admit(*admits);
-                Arc::new(driver)
-            })
-        })
-    }
-
-    /// The tables of the partitions that are open.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Table> {
-        self.partitions.iter().filter_map(OnceLock::get).map(|driver| &*driver.table)
+        self.partitions.iter().map(|driver| &*driver.table)
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -109,8 +66,8 @@ impl Client {
         self.admit(Admits::None);
         // Votes left on a minority of the nodes block nobody, but would make the next lease start
         // on a bare quorum.
-        let limit = limit.min(clock.now().plus(timing.linger()));
-        join_all(self.tables().map(|table| table.finish(limit)).collect::<Vec<_>>()).await;
+        let linger = limit.min(clock.now().plus(timing.linger()));
+        join_all(self.tables().map(|table| table.finish(linger)).collect::<Vec<_>>()).await;
         tokio::select! {
             biased;
             _ = join_all(self.tables().map(Table::leave).collect::<Vec<_>>()) => {}
@@ -120,10 +77,6 @@ impl Client {
     }
 
     fn admit(&self, admits: Admits) {
-        let mut stage = lock(&self.admits);
-        *stage = admits.max(*stage);
-        // Ending a request runs `tracing` subscribers, so it must not happen under the mutex.
-        drop(stage);
         self.tables().for_each(|table| table.admit(admits));
     }
 }

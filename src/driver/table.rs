@@ -15,7 +15,7 @@ use std::{
 
 use futures::future::join_all;
 use smallvec::SmallVec;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::timeout};
 use uuid::Uuid;
 
 use super::{
@@ -495,14 +495,19 @@ impl Table {
         .await;
     }
 
-    /// Leaves the nodes' terms, unless a vote is still valid. No request may follow.
+    /// Leaves the nodes' terms, unless a vote is still valid. No request may follow. This gives up
+    /// after a grace, when no failover could end early any more.
     pub(crate) async fn leave(&self) {
-        let has_votes = self.with_state(|state| {
+        let (has_votes, counters) = self.with_state(|state| {
             let counts = |row: &Row| row.request.counts_until(state.now).is_some();
-            state.now < state.abandoned_until || state.rows.values().any(|row| counts(row))
+            let has_votes =
+                state.now < state.abandoned_until || state.rows.values().any(|row| counts(row));
+            (has_votes, state.counters.clone())
         });
         if !has_votes {
-            join_all(self.nodes.iter().map(Node::leave)).await;
+            let timing = &self.settings.timing;
+            let leaves = self.nodes.iter().zip(counters).map(|(node, max)| node.leave(max));
+            let _ = timeout(timing.restart_grace.max(timing.linger()), join_all(leaves)).await;
         }
     }
 

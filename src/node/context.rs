@@ -33,10 +33,16 @@ pub(crate) struct Context {
     /// The name of the client's connections; see [`label`](super::label).
     pub(crate) label: Arc<str>,
     pub(crate) inbox: Inbox,
+    #[cfg(feature = "tls")]
+    pub(crate) tls: Arc<TlsCache>,
     /// Replaces DNS and TCP in tests.
     #[cfg(feature = "test-util")]
     pub(crate) transport: Option<Arc<dyn Transport>>,
 }
+
+/// The last TLS configuration that was built, and the identity in it.
+#[cfg(feature = "tls")]
+type TlsCache = Mutex<Option<(Option<crate::settings::TlsIdentity>, Arc<rustls::ClientConfig>)>>;
 
 /// Name resolution and byte streams, which are all that tests replace.
 #[cfg(feature = "test-util")]

@@ -6,13 +6,16 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use futures::{
     FutureExt, StreamExt,
-    future::{BoxFuture, Shared, join3},
+    future::{BoxFuture, Shared},
     stream::FuturesUnordered,
 };
 use redis::{Cmd, Value, cmd};
@@ -28,7 +31,7 @@ use super::{
 use crate::{
     error::NodeError,
     proto::{
-        quorum::Quorum,
+        quorum::{NodeIndex, Quorum},
         resource::{self, has_tag},
     },
     runtime::{lock, spawn},
@@ -41,6 +44,12 @@ pub(crate) const HASH_SLOTS: usize = 16_384;
 /// With fewer shards than this, a majority of them would not outlast the failure of one.
 const LEAST_SHARDS: usize = 3;
 
+/// How often one look-up dials an address that has led to the same sentinel twice.
+const ROUNDS: usize = 4;
+
+/// The most connections to one address, however many sentinels it may lead to.
+const MOST_LINES: usize = 24;
+
 /// Looks up the server of one node.
 pub(super) struct Discovery {
     target: Target,
@@ -51,9 +60,16 @@ pub(super) struct Discovery {
     shards: Mutex<Vec<Address>>,
     /// The replicas that the cluster had at the last look-up.
     replicas: Mutex<Vec<Address>>,
-    /// The connections to sentinels and to shards, by their addresses.
-    connections: Mutex<BTreeMap<String, PendingConnection>>,
+    /// How many connections each sentinel's address gets, since it may lead to several sentinels.
+    lines: AtomicUsize,
+    connections: VoterConnections,
 }
+
+/// The connections to sentinels and shards, which all partitions of a client share.
+pub(super) type VoterConnections = Arc<Mutex<BTreeMap<Line, PendingConnection>>>;
+
+/// Identifies a connection: its node, its address, and its number among those to that address.
+type Line = (NodeIndex, String, usize);
 
 /// A connection that is open, or being opened.
 type PendingConnection = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
@@ -67,6 +83,31 @@ struct View {
     voter: String,
     /// How many voters exist, as far as this one knows.
     voters: usize,
+    line: Line,
+}
+
+/// The replies to a look-up so far.
+#[derive(Default)]
+struct Poll {
+    /// How many voters exist.
+    voters: usize,
+    /// The view of each voter that has replied.
+    views: BTreeMap<String, View>,
+    /// The connections that have led to a voter for the second time.
+    repeats: Vec<Line>,
+    failures: Vec<NodeError>,
+}
+
+/// What all sentinels of a node say, for `doctor`.
+#[cfg(feature = "cli")]
+#[derive(Debug, Default)]
+pub struct Sentinels {
+    /// How many different ones have replied.
+    pub reached: usize,
+    /// How many exist, according to those.
+    pub known: usize,
+    /// Why some addresses name no primary.
+    pub failures: Vec<NodeError>,
 }
 
 impl View {
@@ -86,9 +127,9 @@ struct HashSlot {
 }
 
 impl Discovery {
-    pub(super) fn new(target: Target, context: Context) -> Self {
-        let (slot, shards, replicas, connections) = Default::default();
-        let discovery = Self { target, context, slot, shards, replicas, connections };
+    pub(super) fn new(target: Target, context: Context, connections: VoterConnections) -> Self {
+        let ((slot, shards, replicas), lines) = (Default::default(), AtomicUsize::new(1));
+        let discovery = Self { target, context, slot, shards, replicas, lines, connections };
         if let Target::Cluster(_) = discovery.target {
             discovery.enter_cluster();
         }
@@ -132,15 +173,7 @@ impl Discovery {
         let view = match (&self.target, self.slot.get()) {
             (Target::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
             (Target::Sentinel { sentinels, service, login }, _) => {
-                let queries =
-                    sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
-                // If several addresses have led to one sentinel, new connections may reach
-                // different ones.
-                let primary = majority("sentinels", queries).await;
-                if primary.as_ref().is_err_and(NodeError::is_lasting) {
-                    lock(&self.connections).clear();
-                }
-                primary?
+                self.ask_sentinels(sentinels, service, login).await?
             }
             (target, Some(slot)) => self.owner(target.seeds(), slot).await?,
             (Target::Address(address), None) => return Ok(Endpoint::at((**address).clone())),
@@ -149,56 +182,111 @@ impl Discovery {
         Ok(Endpoint::new(view.primary, self.slot.get().map(|slot| slot.tag.clone()), view.known_as))
     }
 
-    /// Queries every sentinel, and returns the errors. A look-up stops at a majority, and so may
-    /// miss them.
+    /// The primary that a majority of all sentinels names. An address may lead to any of them, so
+    /// this dials until it has reached enough different ones.
+    async fn ask_sentinels(
+        &self,
+        sentinels: &[Address],
+        service: &str,
+        login: &Address,
+    ) -> Result<View, NodeError> {
+        let mut poll = Poll::default();
+        for _ in 0..ROUNDS {
+            let lines = self.lines.load(Ordering::Relaxed);
+            poll = Poll { voters: sentinels.len(), ..Poll::default() };
+            if let Some(view) = poll.majority(self.queries(sentinels, lines, service, login)).await
+            {
+                return Ok(view);
+            }
+            let needed = poll.voters.div_ceil(sentinels.len()).min(MOST_LINES);
+            self.lines.store(needed, Ordering::Relaxed);
+            self.hang_up(poll.repeats.iter().cloned());
+            if needed <= lines && poll.repeats.is_empty() {
+                break;
+            }
+        }
+        let (reached, known) = (poll.views.len(), poll.voters);
+        Err(if reached >= Quorum::of(known).size() {
+            poll.failure("no majority of the sentinels names the same primary")
+        } else {
+            poll.failure(&format!(
+                "only {reached} of {known} known sentinels reply, and a look-up needs a majority \
+                 (list them all; if some no longer exist, run SENTINEL RESET on each)"
+            ))
+        })
+    }
+
+    /// Queries all sentinels that can be reached. A look-up stops at a majority.
     #[cfg(feature = "cli")]
-    pub(super) async fn failing_sentinels(&self) -> Vec<NodeError> {
-        let Target::Sentinel { sentinels, service, login } = &self.target else {
-            return Vec::new();
-        };
-        let queries = sentinels.iter().map(|sentinel| self.primary(sentinel, service, login));
-        futures::future::join_all(queries).await.into_iter().filter_map(Result::err).collect()
+    pub(super) async fn survey(&self) -> Option<Sentinels> {
+        let Target::Sentinel { sentinels, service, login } = &self.target else { return None };
+        let mut poll = Poll { voters: sentinels.len(), ..Poll::default() };
+        let replies =
+            |lines| futures::future::join_all(self.queries(sentinels, lines, service, login));
+        replies(1).await.into_iter().for_each(|reply| poll.add(reply));
+        if poll.views.len() + poll.failures.len() < poll.voters {
+            replies(MOST_LINES).await.into_iter().flatten().for_each(|view| poll.add(Ok(view)));
+        }
+        Some(Sentinels { reached: poll.views.len(), known: poll.voters, failures: poll.failures })
+    }
+
+    /// A query for each of the first `lines` connections to each address.
+    fn queries(
+        &self,
+        sentinels: &[Address],
+        lines: usize,
+        service: &str,
+        login: &Address,
+    ) -> impl Iterator<Item = impl Future<Output = Result<View, NodeError>>> {
+        let lines = (0..lines).flat_map(|number| sentinels.iter().map(move |it| (it, number)));
+        lines.map(move |(sentinel, number)| async move {
+            let view = self.primary(sentinel, self.line(sentinel, number), service, login).await;
+            view.map_err(|error| error::at("sentinel", sentinel.server(), error))
+        })
     }
 
     /// The primary of `service`, according to one sentinel.
     async fn primary(
         &self,
         sentinel: &Address,
+        line: Line,
         service: &str,
         login: &Address,
     ) -> Result<View, NodeError> {
-        let query = async |subcommand: &str, service: Option<&str>| {
-            let command = cmd("SENTINEL").arg(subcommand).arg(service).clone();
-            self.query(sentinel, command, &format!("sentinel|{subcommand}")).await
-        };
-        let view = async {
-            let (primary, details, id) = join3(
-                query("get-master-addr-by-name", Some(service)),
-                query("master", Some(service)),
-                query("myid", None),
-            )
-            .await;
-            let unknown =
-                || error::unsupported(format!("it does not know the service `{service}`"));
-            let primary = primary?;
-            let (host, port) = codec::host_and_port(&primary).ok_or_else(unknown)?;
-            let details = details?;
-            let number = |field| codec::sentinel_field(&details, field).ok_or(NodeError::Garbled);
-            let process = codec::sentinel_run_id(&details, (host, port)).map(str::to_owned);
-            Ok(View {
-                primary: login.at(host, port).ok_or(NodeError::Garbled)?,
-                known_as: KnownAs { epoch: Some(number("config-epoch")?), process },
-                voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
-                voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
-            })
-        };
-        view.await.map_err(|error| error::at("sentinel", sentinel.server(), error))
+        let command =
+            |name: &str, service: Option<&str>| cmd("SENTINEL").arg(name).arg(service).clone();
+        let address =
+            (command("get-master-addr-by-name", Some(service)), "sentinel|get-master-addr-by-name");
+        let commands = [
+            address,
+            (command("master", Some(service)), "sentinel|master"),
+            (command("myid", None), "sentinel|myid"),
+        ];
+        let [primary, details, id] = self.query(sentinel, &line, commands).await?;
+        let unknown = || error::unsupported(format!("it does not know the service `{service}`"));
+        let (host, port) = codec::host_and_port(&primary?)
+            .map(|(host, port)| (host.to_owned(), port))
+            .ok_or_else(unknown)?;
+        let details = details?;
+        let number = |field| codec::sentinel_field(&details, field).ok_or(NodeError::Garbled);
+        let process = codec::sentinel_run_id(&details, (&host, port)).map(str::to_owned);
+        // Sentinels announce IP addresses by default, although certificates have only host names.
+        let primary = login.at(&host, port).ok_or(NodeError::Garbled)?;
+        Ok(View {
+            primary: primary.certified_as(sentinel.host_name()),
+            known_as: KnownAs { epoch: Some(number("config-epoch")?), process },
+            voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
+            voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
+            line,
+        })
     }
 
     /// The primary that serves `slot`.
     async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, NodeError> {
         let vote = async |shards: Vec<Address>| {
-            majority("shards", shards.iter().map(|shard| self.view(shard, slot))).await
+            let mut poll = Poll { voters: shards.len(), ..Poll::default() };
+            let owner = poll.majority(shards.iter().map(|shard| self.view(shard, slot))).await;
+            owner.ok_or_else(|| poll.failure("no majority of the shards names the same primary"))
         };
         let known = self.shards();
         if known.len() >= LEAST_SHARDS
@@ -207,8 +295,7 @@ impl Discovery {
             return Ok(owner);
         }
         // A seed may be a name that has moved to another member, so query it over a new connection.
-        lock(&self.connections)
-            .retain(|server, _| seeds.iter().all(|seed| seed.server() != server));
+        self.hang_up(seeds.iter().map(|seed| self.line(seed, 0)));
         let mut owner = self.first_view(seeds, slot).await;
         // A seed that is only cut off may still be the primary for other clients. A seed that has
         // stopped cannot be.
@@ -240,14 +327,17 @@ impl Discovery {
     /// The primary that serves `slot`, according to one member of the cluster. Remembers the
     /// members that it names.
     async fn view(&self, member: &Address, slot: &HashSlot) -> Result<View, NodeError> {
-        let reply =
-            self.query(member, cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots").await?;
+        let line = self.line(member, 0);
+        let [reply] = self
+            .query(member, &line, [(cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots")])
+            .await?;
+        let reply = reply?;
         let Shards { primaries, replicas, owner } =
             codec::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
         let owner = owner
             .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
         // A cluster may announce IP addresses, although its certificate has only host names.
-        let own_name = self.target.seeds().iter().find_map(|seed| Some(seed.host_name()?.0));
+        let own_name = self.target.seeds().iter().find_map(Address::host_name);
         let address = |ClusterMember { host, port, name, .. }: ClusterMember<'_>| {
             Some(member.at(host, port)?.certified_as(name.or(own_name)))
         };
@@ -255,41 +345,62 @@ impl Discovery {
         *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
         let primary = address(owner).ok_or(NodeError::Garbled)?;
         let known_as = KnownAs { epoch: None, process: owner.id.map(str::to_owned) };
-        Ok(View { primary, known_as, voter: member.server().to_owned(), voters: 0 })
+        Ok(View { primary, known_as, voter: member.server().to_owned(), voters: 0, line })
     }
 
-    /// Sends `command` over a connection that is kept for the next look-up. `right` names the
-    /// permission that it needs.
-    async fn query(
+    /// Sends `commands`, each with the permission that it needs, over a connection that is kept for
+    /// the next look-up.
+    async fn query<const N: usize>(
         &self,
         address: &Address,
-        command: Cmd,
-        right: &str,
-    ) -> Result<Value, NodeError> {
-        let connection = self.connection(address).await?;
-        let reply =
-            match timeout(self.context.settings.timing.node_timeout, connection.request(&command))
-                .await
-            {
-                Ok(reply) => reply.map_err(|error| error::missing(&error, right)),
-                Err(_) => Err(NodeError::TimedOut),
-            };
-        reply.inspect_err(|_| drop(lock(&self.connections).remove(address.server())))
+        line: &Line,
+        commands: [(Cmd, &str); N],
+    ) -> Result<[Result<Value, NodeError>; N], NodeError> {
+        let pending = self.connection(address, line);
+        let (is_kept, connection) = (pending.peek().is_some(), pending.await?);
+        let (commands, rights): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
+        let limit = self.context.settings.timing.node_timeout;
+        let replies = match timeout(limit, connection.requests(commands)).await {
+            Ok(Ok(replies)) => {
+                let replies =
+                    replies.into_iter().zip(rights).map(|(it, right)| error::required(it, right));
+                Vec::from_iter(replies).try_into().map_err(|_| NodeError::Garbled)
+            }
+            Ok(Err(error)) if is_kept => Err(error::failure(&error)),
+            Ok(Err(error)) => Err(error::in_handshake(&error)),
+            Err(_) => Err(NodeError::TimedOut),
+        };
+        if !replies.as_ref().is_ok_and(|it: &[Result<_, _>; N]| it.iter().all(Result::is_ok)) {
+            self.hang_up([line.clone()]);
+        }
+        replies
     }
 
-    /// The connection to `address`. A task opens it, because a look-up stops at a majority: the
-    /// slowest server would otherwise be dialled anew each time. That task ends with the attempt.
-    fn connection(&self, address: &Address) -> PendingConnection {
+    fn line(&self, address: &Address, number: usize) -> Line {
+        (self.context.index, address.server().to_owned(), number)
+    }
+
+    /// Forgets connections, so that the next query dials anew.
+    fn hang_up(&self, lines: impl IntoIterator<Item = Line>) {
+        let mut connections = lock(&self.connections);
+        lines.into_iter().for_each(|line| drop(connections.remove(&line)));
+    }
+
+    /// The connection `line`. A task opens it, because a look-up stops at a majority: the slowest
+    /// server would otherwise be dialled anew each time. That task ends with the attempt.
+    fn connection(&self, address: &Address, line: &Line) -> PendingConnection {
         let mut connections = lock(&self.connections);
         connections.retain(|_, kept| kept.peek().is_none_or(Result::is_ok));
         let open = || {
-            let endpoint = Endpoint::at(address.clone());
-            let context = self.context.clone();
-            let kept = async move { endpoint.open(&context).await }.boxed().shared();
+            let (endpoint, context) = (Endpoint::at(address.clone()), self.context.clone());
+            let kept = match line {
+                (.., 0) => async move { endpoint.open(&context).await }.boxed().shared(),
+                _ => async move { endpoint.open_any(&context).await }.boxed().shared(),
+            };
             drop(spawn(kept.clone().map(drop)));
             kept
         };
-        connections.entry(address.server().to_owned()).or_insert_with(open).clone()
+        connections.entry(line.clone()).or_insert_with(open).clone()
     }
 }
 
@@ -322,42 +433,43 @@ pub(crate) fn hash_slot(key: &str) -> usize {
     usize::from(crc16::State::<crc16::XMODEM>::calculate(tag.as_bytes())) % HASH_SLOTS
 }
 
-/// The primary that a majority names, as soon as there is one. There are at least as many voters as
-/// `queries`.
-async fn majority<F>(who: &str, queries: impl Iterator<Item = F>) -> Result<View, NodeError>
-where
-    F: Future<Output = Result<View, NodeError>>,
-{
-    let mut queries: FuturesUnordered<F> = queries.collect();
-    let (mut voters, mut named, mut failures) = (queries.len(), BTreeMap::new(), Vec::new());
-    while let Some(answer) = queries.next().await {
-        match answer {
-            Ok(view) => {
-                voters = voters.max(view.voters);
-                named.insert(view.voter.clone(), view);
-                let votes = |view: &View| named.values().filter(|it| it.supports(view)).count();
-                if let Some(view) = named.values().find(|it| votes(it) >= Quorum::of(voters).size())
-                {
-                    return Ok(view.clone());
-                }
+impl Poll {
+    /// The primary that a majority names, as soon as there is one.
+    async fn majority<F>(&mut self, queries: impl Iterator<Item = F>) -> Option<View>
+    where
+        F: Future<Output = Result<View, NodeError>>,
+    {
+        let mut queries: FuturesUnordered<F> = queries.collect();
+        while let Some(reply) = queries.next().await {
+            self.add(reply);
+            let votes = |view: &View| self.views.values().filter(|it| it.supports(view)).count();
+            let needed = Quorum::of(self.voters).size();
+            if let Some(view) = self.views.values().find(|it| votes(it) >= needed) {
+                return Some(view.clone());
             }
-            Err(error) => failures.push(error),
+        }
+        None
+    }
+
+    fn add(&mut self, reply: Result<View, NodeError>) {
+        match reply {
+            Ok(view) => {
+                self.voters = self.voters.max(view.voters);
+                let earlier = self.views.insert(view.voter.clone(), view);
+                self.repeats.extend(earlier.map(|it| it.line));
+            }
+            Err(error) => self.failures.push(error),
         }
     }
-    let (quorum, reached) = (Quorum::of(voters), named.len() + failures.len());
-    if reached < quorum.size() {
-        return Err(error::unsupported(format!(
-            "the URL leads to only {reached} of the {voters} {who}, and a failover is safe only if a majority is asked \
-             (list each one's own address; if some no longer exist, run SENTINEL RESET)"
-        )));
+
+    /// The error for a poll without a majority. It lasts if too many voters fail for a lasting cause.
+    fn failure(&self, problem: &str) -> NodeError {
+        let lasting = self.failures.iter().filter(|error| error.is_lasting()).count();
+        match self.failures.iter().min_by_key(|error| !error.is_lasting()) {
+            Some(error) if !Quorum::of(self.voters).possible_without(lasting) => error.clone(),
+            cause => error::down(problem, cause),
+        }
     }
-    let lasting = failures.iter().filter(|error| error.is_lasting()).count();
-    failures.sort_by_key(|error| !error.is_lasting());
-    let disagree = format!("no majority of the {who} names the same primary");
-    Err(match failures.into_iter().next() {
-        Some(error) if reached - lasting < quorum.size() => error,
-        cause => error::down(&disagree, cause.as_ref()),
-    })
 }
 
 #[cfg(test)]

@@ -6,7 +6,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{liveness::SessionEnd, session::Session, timing::UPTIME_ERROR};
+use super::{
+    discovery::VoterConnections, liveness::SessionEnd, session::Session, timing::UPTIME_ERROR,
+};
 use crate::{
     proto::{quorum::NodeIndex, time::Time},
     runtime::lock,
@@ -20,6 +22,7 @@ pub(crate) struct KnownServers {
     claims: Mutex<BTreeMap<NodeIndex, Claim>>,
     /// Shared by all partitions of the client.
     histories: Arc<Mutex<Histories>>,
+    pub(super) voters: VoterConnections,
 }
 
 /// The histories, by node and hash tag. In a cluster, each partition has a tag and a server of its
@@ -63,7 +66,11 @@ impl Former {
 
 impl KnownServers {
     pub(crate) fn for_another_partition(&self) -> Self {
-        Self { claims: Mutex::default(), histories: self.histories.clone() }
+        Self {
+            claims: Mutex::default(),
+            histories: self.histories.clone(),
+            voters: self.voters.clone(),
+        }
     }
 
     /// Claims `run_id` for node `index`. If another node has claimed it, fails with that node's

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
 use tokio::time::timeout;
 
+pub use super::discovery::Sentinels;
 use super::{
     context::Context,
     discovery::Discovery,
@@ -18,7 +19,7 @@ use super::{
     history::KnownServers,
     info::{self, Replica},
     session::Session,
-    transport::{Connection, Endpoint},
+    transport::Endpoint,
     url::Target,
 };
 use crate::{
@@ -38,8 +39,8 @@ pub struct Probe {
     pub node: String,
     /// The node's primary, or why a client could not use it.
     pub server: Result<ProbedServer, NodeError>,
-    /// Why some of the node's sentinels name no primary.
-    pub sentinels: Vec<NodeError>,
+    /// The node's sentinels, if it has any.
+    pub sentinels: Option<Sentinels>,
 }
 
 /// A server that has passed the handshake.
@@ -53,6 +54,8 @@ pub struct ProbedServer {
     pub db: i64,
     /// The prefix of each key; empty outside a cluster.
     pub tag: String,
+    /// How long it took to find the server's IP address.
+    pub look_up_time: Duration,
     /// Whether waiters would have to poll the server.
     pub is_polled: bool,
     /// Why the server refuses writes, if it does.
@@ -61,8 +64,8 @@ pub struct ProbedServer {
     pub hides_replication: bool,
     /// The address of each replica, and a connection if it can be reached.
     pub replicas: Vec<(String, Option<MultiplexedConnection>)>,
-    /// If the server serves in terms: the keys of the term record, and how long a successor waits
-    /// besides its grace and `address_lag`.
+    /// If the server serves in terms: the keys of the term record, and how long the primary
+    /// lease lasts.
     pub terms: Option<([String; 5], Duration)>,
     /// The key of the counter that all names share if there are fewer than three nodes.
     pub shared_counter: String,
@@ -86,23 +89,26 @@ pub fn keys(prefix: &str, name: &str) -> Vec<String> {
 }
 
 pub(crate) async fn probe(target: Target, context: Context) -> Probe {
-    let (node, discovery) = (target.name(context.index), Discovery::new(target, context.clone()));
+    let (node, discovery) =
+        (target.name(context.index), Discovery::new(target, context.clone(), Default::default()));
     let server = match server(&discovery, &context).await {
         Err(NodeError::WrongServer(WrongServer::InCluster)) if discovery.enter_cluster() => {
             server(&discovery, &context).await
         }
         server => server,
     };
-    Probe { node, server, sentinels: discovery.failing_sentinels().await }
+    Probe { node, server, sentinels: discovery.survey().await }
 }
 
 async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, NodeError> {
+    let asked = context.clock.now();
     let mut endpoint = discovery.find().await?;
     endpoint.resolve(context).await?;
+    let look_up_time = context.clock.now().since(asked);
     let known = KnownServers::default();
     let primary =
         Primary::open(&endpoint, context.clock.now(), 0, discovery, &known, context).await?;
-    let delay = primary.takeover_delay();
+    let delay = primary.term_lease();
     let term = Task { primary: &primary, discovery, context }
         .inspect()
         .await
@@ -113,13 +119,14 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
     let stats = timeout(endpoint.connect_timeout(context), connection.request(&stats)).await;
     let attachments =
         found.replication.as_ref().and_then(|it| info::attachments(it, &stats.ok()?.ok()?));
-    let (Connection::Own { own, tag, .. }, Some(address)) = (connection, endpoint.address()) else {
+    let tag = connection.tag().unwrap_or_default().to_owned();
+    let (Some(own), Some(address)) = (connection.detach(), endpoint.address()) else {
         return Err(error::unsupported("a supplied connection cannot be examined"));
     };
     let trial = async |_| {
         timeout(
             endpoint.connect_timeout(context),
-            handshake::run_id(&endpoint.clone().open(context).await.ok()?),
+            handshake::run_id(&endpoint.open_resolved(context).await.ok()?),
         )
         .await
         .ok()?
@@ -134,7 +141,8 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         connection: own,
         address: address.server().to_owned(),
         db: address.db(),
-        tag: tag.as_deref().unwrap_or_default().to_owned(),
+        tag,
+        look_up_time,
         is_polled: !found.listens,
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
@@ -155,11 +163,9 @@ async fn reach(
     context: &Context,
 ) -> (String, Option<MultiplexedConnection>) {
     let open = async {
-        let address = primary.address()?.at(&replica.host, replica.port)?;
-        match Endpoint::at(address).open(context).await.ok()? {
-            Connection::Own { own, .. } => Some(own),
-            Connection::Supplied { .. } => None,
-        }
+        let primary = primary.address()?;
+        let address = primary.at(&replica.host, replica.port)?.certified_as(primary.host_name());
+        Endpoint::at(address).open(context).await.ok()?.detach()
     };
     (format!("{}:{}", replica.host, replica.port), open.await)
 }

@@ -8,17 +8,14 @@ use std::{pin::pin, sync::Arc};
 
 use futures::future::BoxFuture;
 use redis::Value;
-use tokio::{
-    sync::{Notify, watch},
-    time::timeout,
-};
+use tokio::{sync::watch, time::timeout};
 
 use super::{
     codec::Invocation,
     context::Context,
     discovery::Discovery,
     error,
-    failover::{Primary, Task, TermState, member::Member},
+    failover::{Leaving, Primary, Task, TermState, member::Member},
     history::KnownServers,
     liveness::SessionEnd,
     log::NodeLog,
@@ -34,6 +31,7 @@ use crate::{
     health::Recovery,
     proto::{nodes::Status, time::Time},
     runtime::{Owned, spawn},
+    telemetry,
 };
 
 /// A call in flight, which yields one reply for each command. A dropped call sends nothing more,
@@ -44,8 +42,8 @@ pub(crate) type PendingCall = BoxFuture<'static, Result<Vec<Value>, NodeError>>;
 pub(crate) struct Node {
     name: Arc<str>,
     state: watch::Receiver<NodeState>,
-    /// Tells the supervisor to leave the term.
-    leaves: Arc<Notify>,
+    /// See [`Leaving`].
+    leaves: watch::Sender<Option<u64>>,
     is_member: watch::Receiver<bool>,
     _supervisor: Owned,
 }
@@ -75,15 +73,16 @@ impl Node {
         let name: Arc<str> = (target.name(context.index) + &partition).into();
         let (sender, state) =
             watch::channel(NodeState::connecting(NodeError::Down("connecting".to_owned())));
-        let (leaves, (membership, is_member)) = (Arc::<Notify>::default(), watch::channel(false));
-        let discovery = Discovery::new(target, context.clone());
+        let ((leaves, leaving), (membership, is_member)) =
+            (watch::channel(None), watch::channel(false));
+        let discovery = Discovery::new(target, context.clone(), known.voters.clone());
         let supervisor = Supervisor {
             name: name.clone(),
             context,
             discovery,
             known,
             state: sender,
-            leaves: leaves.clone(),
+            leaving,
             is_member: membership,
             attempt: started,
             sessions: 0,
@@ -140,10 +139,11 @@ impl Node {
         }
     }
 
-    /// Leaves the primary's term for good, so that a failover does not wait for this client. The
-    /// client must never count this node's votes again. Does nothing on a lone server.
-    pub(crate) async fn leave(&self) {
-        self.leaves.notify_one();
+    /// Leaves the primary's term for good, so that a failover does not wait for this client. If one
+    /// is under way, this follows it first, and checks in with the node's `max_counter`. The client
+    /// must never count this node's votes again. Does nothing on a lone server.
+    pub(crate) async fn leave(&self, max_counter: u64) {
+        self.leaves.send_replace(Some(max_counter));
         let _ = self.is_member.clone().wait_for(|is_member| !is_member).await;
     }
 
@@ -193,8 +193,8 @@ struct Supervisor {
     discovery: Discovery,
     known: Arc<KnownServers>,
     state: watch::Sender<NodeState>,
-    leaves: Arc<Notify>,
-    /// Whether a session is open in which the client is a member of a term.
+    leaving: Leaving,
+    /// Whether a failover would wait for this client, and could end early if it checked in.
     is_member: watch::Sender<bool>,
     /// When the present connection attempt began.
     attempt: Time,
@@ -215,7 +215,7 @@ impl Supervisor {
                     let since = clock.now();
                     let connected = log.connected(&primary.session, short_lived, since);
                     let (end, last_reply) = self.serve(primary, &mut member, &mut log).await;
-                    if end == SessionEnd::Left {
+                    if end == SessionEnd::Left && member.is_none() {
                         return;
                     }
                     let is_steady = clock.now().since(since) >= STEADY_AFTER;
@@ -243,6 +243,9 @@ impl Supervisor {
                         other => NodeError::Down(other.to_string()),
                     };
                     log.failed(&error, clock.now());
+                    if clock.now().since(down_since) > self.context.settings.timing.restart_grace {
+                        self.is_member.send_replace(false);
+                    }
                     failures = failures.saturating_add(1);
                     let (failures, longest) = if error.is_lasting() {
                         (u32::MAX, LONGEST_BACKOFF)
@@ -317,17 +320,12 @@ impl Supervisor {
             Task { primary: &primary, discovery: &self.discovery, context: &self.context },
         );
         self.known.remember_server(index, session, Time::NEVER);
-        self.is_member.send_replace(primary.is_member());
+        self.is_member.send_replace(member.is_some());
         let report = |term: TermState| {
             log.term(&term, clock.now());
-            let cause = "neither the replicas nor another client has acknowledged this client yet";
             let is_admitted = term.admitted_by.is_none();
             self.publish(
-                if is_admitted {
-                    Ok(primary.clone())
-                } else {
-                    Err(NodeError::Down(cause.to_owned()))
-                },
+                if is_admitted { Ok(primary.clone()) } else { Err(primary.not_admitted()) },
                 term,
             );
         };
@@ -335,16 +333,16 @@ impl Supervisor {
             biased;
             end = session.liveness.lost() => end,
             never = self.send_heartbeats(&primary) => never,
-            () = self.leaves.notified(), if primary.is_member() => SessionEnd::Left,
-            end = task.run(member.as_mut(), report) => end,
+            end = task.run(member.as_mut(), self.leaving.clone(), report) => end,
         };
-        match member.take_if(|_| matches!(end, SessionEnd::Left | SessionEnd::Expelled)) {
-            Some(member) if end == SessionEnd::Left => task.leave(member).await,
-            _ => {}
-        }
-        self.is_member.send_replace(false);
+        *member = match (member.take(), end) {
+            (Some(member), SessionEnd::Left) => task.leave(member).await,
+            (_, SessionEnd::Expelled) => None,
+            (member, _) => member,
+        };
+        self.is_member.send_replace(member.is_some());
         session.liveness.lose(end);
-        if end == SessionEnd::Broken {
+        if matches!(end, SessionEnd::Broken | SessionEnd::Expelled) {
             // This says nothing about the next connection, so a try waits for it.
             self.state.send_replace(NodeState::connecting(end.into()));
             self.report();
@@ -390,6 +388,9 @@ impl Supervisor {
 /// However the supervisor ends, its node is down from then on.
 impl Drop for Supervisor {
     fn drop(&mut self) {
+        if *self.is_member.borrow() && self.context.partition == 0 {
+            telemetry::still_a_member(&self.name);
+        }
         self.publish(
             Err(NodeError::Down("its background task has ended".to_owned())),
             TermState::default(),

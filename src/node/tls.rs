@@ -1,25 +1,33 @@
 //! TLS to servers, for `rediss://`: which authorities to trust, and which certificate to show.
 //!
-//! redis-rs makes the connection. This module validates the settings first, because redis-rs would
-//! report a mistake only as a failed connection, in words that may quote the input. Keys and
+//! This module makes the handshake itself, because redis-rs would read the system's certificates for
+//! each connection, and needs a crypto provider installed for the whole process. Keys and
 //! certificates appear in no output.
 
-use std::{error::Error, io, sync::Arc};
-
-use redis::{Client, ClientTlsConfig, ConnectionInfo, RedisError, TlsCertificates};
-use rustls::{
-    ClientConfig, RootCertStore,
-    crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+use std::{
+    io,
+    sync::{Arc, LazyLock},
 };
 
+use rustls::{
+    CertificateError, ClientConfig, RootCertStore,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+};
+use tokio_rustls::TlsConnector;
+
+use super::{context::Context, transport::Stream, url::Address};
 use crate::{
     error::{BuildError, NodeError, WrongServer},
-    settings::TlsSettings,
+    runtime::lock,
+    settings::{TlsIdentity, TlsSettings},
 };
 
 const CA: &str = "tls_ca_pem";
 const CLIENT: &str = "tls_client_pem";
+
+static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
+    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
 
 /// Validates `settings`. `is_used` is set if any node has a TLS URL.
 pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), BuildError> {
@@ -27,64 +35,101 @@ pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), Buil
     // encrypted.
     let unused = "has no effect because no node has a rediss:// URL";
     match settings {
-        _ if is_used => current(settings).map(drop),
+        _ if is_used => {
+            let identity = settings.client.as_ref().map(|client| client.get());
+            build(settings.ca.as_deref(), identity.as_ref()).map(drop)
+        }
         TlsSettings { ca: Some(_), .. } => Err(BuildError::invalid(CA, unused)),
         TlsSettings { client: Some(_), .. } => Err(BuildError::invalid(CLIENT, unused)),
         _ => Ok(()),
     }
 }
 
-/// A redis-rs client for one connection attempt, with the certificate that is current now.
-pub(super) fn client(info: ConnectionInfo, settings: &TlsSettings) -> Result<Client, NodeError> {
-    let certificates = current(settings).map_err(|error| failed(&error.to_string()))?;
-    Client::build_with_tls(info, certificates)
-        .map_err(|_| failed("the certificates cannot be used"))
-}
-
-/// The configuration problem behind a failed connection, if this client refused the server. An
-/// alert from the server may be transient, as while its certificates are replaced.
-pub(super) fn problem(error: &RedisError) -> Option<NodeError> {
-    let cause = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
-    match cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()? {
-        rustls::Error::AlertReceived(_) => None,
-        cause => Some(failed(&cause.to_string())),
+/// Opens a socket with `dial`, and makes the handshake. The outer error is a problem of the
+/// configuration: this client has refused the server.
+pub(super) async fn connect<F: Future<Output = io::Result<Box<dyn Stream>>>>(
+    address: &Address,
+    dial: impl Fn() -> F,
+    context: &Context,
+) -> Result<io::Result<Box<dyn Stream>>, NodeError> {
+    let connector = TlsConnector::from(current(context).map_err(|it| failed(&it.to_string()))?);
+    let name = address.host().and_then(|(host, _)| ServerName::try_from(host.to_owned()).ok());
+    let name = name.ok_or_else(|| failed("no certificate can be for this host name"))?;
+    let mut stream = match dial().await {
+        Ok(socket) => connector.connect(name, socket).await,
+        Err(error) => Err(error),
+    };
+    // A server that is announced by its IP address may also have a certificate for that.
+    if let (
+        Some(ip),
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            ..
+        })),
+    ) = (address.ip(), refusal(&stream))
+        && let Ok(socket) = dial().await
+    {
+        stream = connector.connect(ip.into(), socket).await.or(stream);
+    }
+    match refusal(&stream) {
+        // An alert from the server may be transient, as while its certificates are replaced.
+        None | Some(rustls::Error::AlertReceived(_)) => Ok(stream.map(|it| Box::new(it) as _)),
+        Some(cause) => Err(failed(&cause.to_string())),
     }
 }
 
-/// Fetches and validates the certificates.
-fn current(settings: &TlsSettings) -> Result<TlsCertificates, BuildError> {
+fn refusal<T>(outcome: &io::Result<T>) -> Option<&rustls::Error> {
+    outcome.as_ref().err()?.get_ref()?.downcast_ref()
+}
+
+/// The configuration with the certificate that is current now. It is built again only when that
+/// has changed.
+fn current(context: &Context) -> Result<Arc<ClientConfig>, BuildError> {
+    let settings = &context.settings.tls;
+    let identity = settings.client.as_ref().map(|client| client.get());
+    if let Some((_, config)) = lock(&context.tls).as_ref().filter(|it| it.0 == identity) {
+        return Ok(config.clone());
+    }
+    let config = Arc::new(build(settings.ca.as_deref(), identity.as_ref())?);
+    *lock(&context.tls) = Some((identity, config.clone()));
+    Ok(config)
+}
+
+fn build(ca: Option<&[u8]>, identity: Option<&TlsIdentity>) -> Result<ClientConfig, BuildError> {
     let mut roots = RootCertStore::empty();
-    if let Some(pem) = &settings.ca {
+    if let Some(pem) = ca {
         for certificate in certificates(CA, pem)? {
             roots.add(certificate).map_err(|_| {
                 BuildError::invalid(CA, "contains a certificate that cannot be parsed")
             })?;
         }
+    } else {
+        roots.add_parsable_certificates(SYSTEM_ROOTS.iter().cloned());
     }
-    let config = ClientConfig::builder_with_provider(provider())
+    let missing = "has a rediss:// URL, but rustls has no crypto provider: enable the feature \
+                   `tls-ring` or `tls-aws-lc-rs`, or install one first";
+    let provider = provider().ok_or_else(|| BuildError::invalid("nodes", missing))?;
+    let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|_| BuildError::invalid(CA, "cannot be used: no version of TLS is available"))?
         .with_root_certificates(roots);
-    let root_cert = settings.ca.clone();
-    let Some(client) = &settings.client else {
-        return Ok(TlsCertificates { client_tls: None, root_cert });
-    };
-    let (client_cert, client_key) = client.get();
-    let chain = certificates(CLIENT, &client_cert)?;
-    let key = PrivateKeyDer::from_pem_slice(&client_key)
+    let Some((chain, key)) = identity else { return Ok(config.with_no_client_auth()) };
+    let chain = certificates(CLIENT, chain)?;
+    let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| BuildError::invalid(CLIENT, "contains no private key in PEM format"))?;
     config
         .with_client_auth_cert(chain, key)
-        .map_err(|error| BuildError::invalid(CLIENT, unfit(&error)))?;
-    Ok(TlsCertificates { client_tls: Some(ClientTlsConfig { client_cert, client_key }), root_cert })
+        .map_err(|error| BuildError::invalid(CLIENT, unfit(&error)))
 }
 
-/// The crypto provider of this process. Installs ring if there is none, because redis-rs may panic
-/// without one.
-fn provider() -> Arc<CryptoProvider> {
-    // This fails if a provider is installed already, and that one stays.
-    let _ = ring::default_provider().install_default();
-    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()))
+/// The provider that the process has installed, or else the one that a feature has chosen.
+fn provider() -> Option<Arc<CryptoProvider>> {
+    let chosen = [
+        #[cfg(feature = "tls-aws-lc-rs")]
+        rustls::crypto::aws_lc_rs::default_provider(),
+        #[cfg(any(feature = "tls-ring", feature = "cli"))]
+        rustls::crypto::ring::default_provider(),
+    ];
+    CryptoProvider::get_default().cloned().or(chosen.into_iter().next().map(Arc::new))
 }
 
 /// Explains why rustls rejected a certificate and key.

@@ -1,24 +1,30 @@
 //! Connections: resolving a host name, opening a connection or using the one that the user
 //! supplied, and sending commands.
 
-use std::{future::ready, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+use futures::future::select_ok;
 use redis::{
-    AsyncConnectionConfig, Client, Cmd, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
-    RedisFuture, RedisResult, Value,
+    AsyncConnectionConfig, Cmd, ConnectionAddr, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
+    RedisConnectionInfo, RedisResult, Value,
     aio::{ConnectionManager, MultiplexedConnection, SendError},
-    io::{AsyncDNSResolver, tcp::TcpSettings},
 };
-use tokio::{net::lookup_host, time::timeout};
+use socket2::SockRef;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, lookup_host},
+    time::timeout,
+};
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use super::timing::USER_TIMEOUT;
 #[cfg(feature = "tls")]
 use super::tls;
 use super::{codec::Invocation, context::Context, error, info, timing::CONNECT, url::Address};
-#[cfg(feature = "test-util")]
-use crate::runtime::spawn;
-use crate::{error::NodeError, runtime::Owned};
+use crate::{
+    error::NodeError,
+    runtime::{Owned, Rng, spawn},
+};
 
 /// More than redis-rs's 50: concurrent calls that wait for room in its buffer lose their order.
 const PIPELINE_BUFFER: usize = 8192;
@@ -34,8 +40,8 @@ pub(super) enum Endpoint {
         /// In a cluster, the prefix of each key.
         tag: Option<Arc<str>>,
         known_as: KnownAs,
-        /// The addresses of the host name, once it has been resolved.
-        resolved: Option<Resolved>,
+        /// The IP addresses of the host, once it has been resolved.
+        resolved: Vec<SocketAddr>,
     },
     Supplied(ConnectionManager),
 }
@@ -49,23 +55,14 @@ pub(super) struct KnownAs {
     pub(super) process: Option<String>,
 }
 
-/// The addresses that a host name resolved to.
-#[derive(Clone)]
-pub(super) struct Resolved(Vec<SocketAddr>);
+/// A socket, with or without TLS.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl AsyncDNSResolver for Resolved {
-    fn resolve<'a, 'b: 'a>(
-        &'a self,
-        _: &'b str,
-        _: u16,
-    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
-        Box::pin(ready(Ok(Box::new(self.0.iter().copied()) as Box<_>)))
-    }
-}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Endpoint {
     pub(super) fn new(address: Address, tag: Option<Arc<str>>, known_as: KnownAs) -> Self {
-        Self::Own { address: Box::new(address), tag, known_as, resolved: None }
+        Self::Own { address: Box::new(address), tag, known_as, resolved: Vec::new() }
     }
 
     /// A server that is no group's primary, or is only queried.
@@ -108,6 +105,20 @@ impl Endpoint {
     /// Opens a connection for a few commands, without pushes or a handshake.
     pub(super) async fn open(mut self, context: &Context) -> Result<Connection, NodeError> {
         self.resolve(context).await?;
+        self.open_resolved(context).await
+    }
+
+    /// Like [`open`](Self::open), but dials a random one of the host's IP addresses, not the one that
+    /// answers first.
+    pub(super) async fn open_any(mut self, context: &Context) -> Result<Connection, NodeError> {
+        self.resolve(context).await?;
+        if let Self::Own { resolved, .. } = &mut self {
+            *resolved = Vec::from_iter(resolved.iter().copied().min_by_key(|_| Rng.uuid()));
+        }
+        self.open_resolved(context).await
+    }
+
+    pub(super) async fn open_resolved(&self, context: &Context) -> Result<Connection, NodeError> {
         let opened = timeout(self.connect_timeout(context), self.connect(context, None)).await;
         opened.unwrap_or(Err(NodeError::TimedOut))?.ok_or(NodeError::Broken)
     }
@@ -116,14 +127,13 @@ impl Endpoint {
     /// made for round trips: a resolver may take seconds, and has timeouts of its own.
     pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), NodeError> {
         if let Self::Own { address, resolved, .. } = self
-            && let Some(host) = address.host_name()
+            && let Some(host) = address.host()
         {
-            let found = match address.ip() {
+            let found = match address.ip().or(host.0.parse().ok()) {
                 Some(ip) => Ok(vec![(ip, host.1).into()]),
                 None => resolve(host, context).await,
             };
-            *resolved =
-                Some(Resolved(found.map_err(|error| NodeError::Down(format!("DNS: {error}")))?));
+            *resolved = found.map_err(|error| NodeError::Down(format!("DNS: {error}")))?;
         }
         Ok(())
     }
@@ -149,14 +159,14 @@ impl Endpoint {
         on_push: Option<OnPush>,
     ) -> Result<Option<Connection>, NodeError> {
         let (address, tag, resolved) = match self {
-            Self::Own { address, tag, resolved, .. } => (address, tag.clone(), resolved.as_ref()),
+            Self::Own { address, tag, resolved, .. } => (address, tag.clone(), resolved),
             Self::Supplied(manager) => {
                 return Ok(Some(Connection::Supplied { manager: manager.clone(), run_id: None }));
             }
         };
         let wants_pushes = on_push.is_some();
         match open(address, resolved, on_push, context).await? {
-            Ok((own, task)) => Ok(Some(Connection::Own { own, tag, _task: task.map(Arc::new) })),
+            Ok((own, task)) => Ok(Some(Connection::Own { own, tag, task: Arc::new(task) })),
             Err(error) if wants_pushes && error::refuses_pushes(&error) => Ok(None),
             Err(error) => Err(error::no_connection(&error)),
         }
@@ -172,7 +182,9 @@ pub(super) enum Connection {
         own: MultiplexedConnection,
         /// In a cluster, the prefix that puts all keys in one hash slot.
         tag: Option<Arc<str>>,
-        _task: Option<Arc<Owned>>,
+        /// Only kept, unless the tool detaches it.
+        #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+        task: Arc<Owned>,
     },
     /// Supplied by the user. The manager reconnects silently, perhaps to a server that has
     /// restarted.
@@ -185,6 +197,14 @@ pub(super) enum Connection {
 }
 
 impl Connection {
+    /// The crate's own connection as redis-rs's type, which stays open until its last handle is gone.
+    #[cfg(feature = "cli")]
+    pub(super) fn detach(self) -> Option<MultiplexedConnection> {
+        let Self::Own { own, task, .. } = self else { return None };
+        std::mem::forget(task);
+        Some(own)
+    }
+
     /// Whether the user supplied this connection.
     pub(super) fn is_supplied(&self) -> bool {
         matches!(self, Self::Supplied { .. })
@@ -294,14 +314,14 @@ async fn resolve(host: (&str, u16), context: &Context) -> io::Result<Vec<SocketA
     Ok(lookup_host(host).await?.collect())
 }
 
-/// Connects once. Returns the connection and, unless redis-rs owns it, its task. The inner error is
-/// redis-rs's, and connecting with another protocol version may avoid it.
+/// Connects once, and returns the connection and its task. The inner error is redis-rs's, and
+/// connecting with another protocol version may avoid it.
 async fn open(
     address: &Address,
-    resolved: Option<&Resolved>,
+    resolved: &[SocketAddr],
     on_push: Option<OnPush>,
     context: &Context,
-) -> Result<RedisResult<(MultiplexedConnection, Option<Owned>)>, NodeError> {
+) -> Result<RedisResult<(MultiplexedConnection, Owned)>, NodeError> {
     // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection
     // attempt.
     let config = AsyncConnectionConfig::new()
@@ -312,36 +332,22 @@ async fn open(
         Some(on_push) => (config.set_push_sender(on_push), ProtocolVersion::RESP3),
         None => (config, ProtocolVersion::RESP2),
     };
-    let config = match resolved {
-        Some(resolved) => config.set_dns_resolver(resolved.clone()),
-        None => config,
+    let dial = || dial(address, resolved, context);
+    let stream = match address.is_encrypted() {
+        #[cfg(feature = "tls")]
+        true => tls::connect(address, dial, context).await?,
+        _ => dial().await,
     };
-    let client = client(address, protocol, context)?;
-    #[cfg(feature = "test-util")]
-    if let Some((transport, Resolved(found))) = context.transport.as_ref().zip(resolved) {
-        let open = async {
-            let stream = transport.connect(found[0]).await?;
-            let login = client.get_connection_info().redis_settings();
-            let (own, task) = MultiplexedConnection::new_with_config(login, stream, config).await?;
-            Ok((own, Some(Owned(spawn(task)))))
-        };
-        return Ok(open.await);
-    }
-    let opened = client.get_multiplexed_async_connection_with_config(&config).await;
-    #[cfg(feature = "tls")]
-    if let Some(problem) = opened.as_ref().err().and_then(tls::problem) {
-        return Err(problem);
-    }
-    Ok(opened.map(|own| (own, None)))
+    let open = async {
+        let login = login(address, context).set_protocol(protocol);
+        let (own, task) = MultiplexedConnection::new_with_config(&login, stream?, config).await?;
+        Ok((own, Owned(spawn(task))))
+    };
+    Ok(open.await)
 }
 
-/// A redis-rs client for one attempt, so that each attempt uses the current password and
-/// certificate.
-fn client(
-    address: &Address,
-    protocol: ProtocolVersion,
-    context: &Context,
-) -> Result<Client, NodeError> {
+/// The login for one attempt, with the password that is current now.
+fn login(address: &Address, context: &Context) -> RedisConnectionInfo {
     let mut login = address.info().redis_settings().clone();
     if let Some(credentials) =
         context.settings.credentials.as_ref().filter(|_| !address.is_sentinel())
@@ -353,20 +359,40 @@ fn client(
         }
     }
     // `CLIENT SETINFO` would double the commands of a look-up. The handshake names the connection.
-    let login = login.set_protocol(protocol).set_skip_set_lib_name();
-    let info = address.info().clone().set_redis_settings(login).set_tcp_settings(tcp_settings());
-    #[cfg(feature = "tls")]
-    if address.is_encrypted() {
-        return tls::client(info, &context.settings.tls);
+    login.set_skip_set_lib_name()
+}
+
+/// Opens a socket to the first of the `resolved` addresses that answers.
+#[cfg_attr(not(feature = "test-util"), allow(unused_variables))]
+async fn dial(
+    address: &Address,
+    resolved: &[SocketAddr],
+    context: &Context,
+) -> io::Result<Box<dyn Stream>> {
+    match (address.info().addr(), resolved) {
+        #[cfg(unix)]
+        (ConnectionAddr::Unix(path), _) => {
+            Ok(Box::new(tokio::net::UnixStream::connect(path).await?))
+        }
+        (_, []) => Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address")),
+        _ => {
+            #[cfg(feature = "test-util")]
+            if let Some(transport) = &context.transport {
+                return Ok(Box::new(transport.connect(resolved[0]).await?));
+            }
+            let attempts = resolved.iter().map(|it| Box::pin(TcpStream::connect(*it)));
+            let (stream, _) = select_ok(attempts).await?;
+            configure(&SockRef::from(&stream))?;
+            Ok(Box::new(stream))
+        }
     }
-    Client::open(info).map_err(|error| error::no_connection(&error))
 }
 
 /// Without `nodelay` a slow server costs 40 ms more. Without `linger` of zero, the bytes left in
 /// the socket of an abandoned connection are still sent, and run late.
-fn tcp_settings() -> TcpSettings {
-    let tcp = TcpSettings::default().set_nodelay(true).set_linger_time(Duration::ZERO);
+fn configure(socket: &SockRef<'_>) -> io::Result<()> {
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    let tcp = tcp.set_user_timeout(USER_TIMEOUT);
-    tcp
+    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
+    socket.set_tcp_nodelay(true)?;
+    socket.set_linger(Some(Duration::ZERO))
 }

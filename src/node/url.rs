@@ -175,7 +175,9 @@ impl Address {
                 Some(_) => return Err("it has a fragment"),
             }
             if !cfg!(feature = "tls") {
-                return Err("TLS requires the `tls` feature of redlock-fifo");
+                return Err(
+                    "TLS requires the feature `tls-ring` or `tls-aws-lc-rs` of redlock-fifo",
+                );
             }
         }
         if !url.scheme().contains("unix") && url.host_str().is_none_or(str::is_empty) {
@@ -241,7 +243,7 @@ impl Address {
         Some(Self::new(self.info.clone().set_addr(addr)))
     }
 
-    /// Expects the certificate of a server that is known by its IP address to be for `name`.
+    /// Lets the certificate of a server that is known by its IP address be for `name` instead.
     pub(super) fn certified_as(self, name: Option<&str>) -> Self {
         match (self.info.addr(), name) {
             (ConnectionAddr::TcpTls { host, port, .. }, Some(name))
@@ -308,11 +310,16 @@ impl Address {
         &self.server
     }
 
-    /// The host name and port, unless the URL has an IP address or a path.
-    pub(super) fn host_name(&self) -> Option<(&str, u16)> {
+    /// The host's name, unless the URL has an IP address or a path.
+    pub(super) fn host_name(&self) -> Option<&str> {
+        self.host().map(|(host, _)| host).filter(|host| host.parse::<IpAddr>().is_err())
+    }
+
+    /// The host and port, unless the URL has a path.
+    pub(super) fn host(&self) -> Option<(&str, u16)> {
         match self.info.addr() {
             ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
-                host.parse::<IpAddr>().is_err().then_some((host, *port))
+                Some((host, *port))
             }
             _ => None,
         }
@@ -381,7 +388,7 @@ mod tests {
         assert!(reason("rediss://a#insecure").contains("tls_ca_pem"));
         assert!(reason("valkeys://a#x").contains("fragment"));
         if cfg!(not(feature = "tls")) {
-            assert!(reason("rediss://a").contains("the `tls` feature"));
+            assert!(reason("rediss://a").contains("the feature `tls-ring`"));
         }
     }
 

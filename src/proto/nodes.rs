@@ -283,7 +283,9 @@ impl Nodes {
         let failed =
             self.status.iter().filter(|it| it.attempt.is_some() && it.session.is_err()).count();
         let is_open = self.quorum_grace_end().is_none() && self.quorum().possible_without(failed);
-        is_open || self.may_leave_grace(now, timing)
+        let is_joining = self.status.iter().any(|it| it.resumes.is_some());
+        let is_paused = self.quorum_grace_end() > Some(now);
+        is_open || is_joining && is_paused || self.may_leave_grace(now, timing)
     }
 
     /// The error for a connected node that is in its grace.

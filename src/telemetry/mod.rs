@@ -449,6 +449,13 @@ pub(crate) fn replication_unknown(node: &str) {
     warn!(target: TARGET, node, help, "failovers are not covered");
 }
 
+/// A client ends while it is a member of a node's term.
+pub(crate) fn still_a_member(node: &str) {
+    let help = "a failover in the next 40 s would wait for this client, and take the full pause: \
+                await `shutdown` before the process ends, and give it time";
+    warn!(target: TARGET, node, help, "client ended without leaving");
+}
+
 /// A node cannot push: its server does not let the client subscribe, or the user has supplied its
 /// connection.
 pub(crate) fn polled(node: &str, is_supplied: bool) {

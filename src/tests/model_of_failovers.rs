@@ -23,8 +23,11 @@ use crate::{
 type Ticks = u8;
 
 const GRACE: Ticks = 2;
-const DELAY: Ticks = 1;
 const ENTRY_TTL: Ticks = GRACE + 1;
+
+/// The takeover delays that are tried. The short one leaves time for an early opening after an
+/// outage. With the long one, time passes while an old primary is reachable.
+const DELAYS: [Ticks; 2] = [1, 2];
 
 const CLIENTS: usize = 2;
 const SERVERS: usize = 2;
@@ -33,7 +36,7 @@ const SERVERS: usize = 2;
 const SERIALS: usize = 2;
 
 /// Longer than the counterexample for any rule.
-const DEPTH: usize = 13;
+const DEPTH: usize = 14;
 
 const INVARIANT: &str = "a server that can grant has every valid vote";
 const EARLY: &str = "a vote outlasts a failover whose term opens early";
@@ -59,6 +62,7 @@ enum Rule {
 /// R14, with at most one rule taken out.
 struct Failovers {
     without: Option<Rule>,
+    delay: Ticks,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -94,7 +98,7 @@ struct Entry {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Server {
-    /// For how long look-ups may still lead here: above [`DELAY`] for the primary, and 0 if the
+    /// For how long look-ups may still lead here: above the takeover delay for the primary, and 0 if the
     /// server is gone.
     reach: Ticks,
     record: Record,
@@ -114,7 +118,7 @@ struct Server {
 struct Client {
     /// The server whose term the client has joined, and its serial there.
     term: Option<(u8, u8)>,
-    seen: u8,
+    vouched: u8,
     is_admitted: bool,
     renews: Ticks,
     /// How long its vote is valid.
@@ -128,6 +132,8 @@ enum Action {
         client: u8,
         server: u8,
     },
+    /// An admitted member decides to vouch for all clients. It may wait for any time before that.
+    Vouch(u8),
     /// A client's process ends, and another one takes its place.
     End {
         client: u8,
@@ -156,21 +162,16 @@ impl Failovers {
 
     /// A server that has `started` at that time, as the shipping code sees it.
     fn server(&self, started: Time) -> member::Server {
-        let (grace, delay, entry_ttl) = (duration(GRACE), duration(DELAY), duration(ENTRY_TTL));
-        let timing = TermTiming {
-            restart_grace: grace,
-            grace,
-            delay,
-            entry_ttl,
-            lone_votes: entry_ttl,
-            unattended: delay,
-        };
+        let (grace, delay, entry_ttl) =
+            (duration(GRACE), duration(self.delay), duration(ENTRY_TTL));
+        let timing =
+            TermTiming { restart_grace: grace, grace, delay, entry_ttl, ..TermTiming::default() };
         member::Server { timing, drift: 0.0, started, serves_since: started }
     }
 
     /// How long after it began a term opens, and how long after a client has joined it renews.
     fn times(&self, cause: TermCause) -> (Ticks, Ticks) {
-        let times = takeover(cause, now().plus(duration(DELAY)), now(), &self.server(now()))
+        let times = takeover(cause, now().plus(duration(self.delay)), now(), &self.server(now()))
             .expect("a grace");
         let [opens, renews] =
             [times.opens, times.renews_from].map(|it| it.since(now()).as_secs() as Ticks);
@@ -182,13 +183,13 @@ impl Failovers {
 
     /// Whether a member would check in with a server that is promoted now. An objection is taken out
     /// by an input that never meets it.
-    fn checks_in(&self, seen: u8, inherited: u8, age: Ticks, source: Source) -> bool {
+    fn checks_in(&self, vouched: u8, inherited: u8, age: Ticks, source: Source) -> bool {
         let has = |objection| self.has(Rule::Objection(objection));
         let copy = Inheritance {
-            seen: if has(Objection::UnknownMember) { seen.into() } else { 0 },
+            vouched: if has(Objection::UnknownMember) { vouched.into() } else { 0 },
             inherited: inherited.into(),
             refreshed: now().minus(duration(if has(Objection::LongOutage) { age } else { 0 })),
-            begins: now().plus(duration(DELAY)),
+            begins: now().plus(duration(self.delay)),
         };
         let has_restarted = source == Source::Snapshot && has(Objection::Restart);
         Objection::of(copy, &self.server(if has_restarted { now() } else { Time::ORIGIN }))
@@ -237,9 +238,8 @@ impl World {
 
         // `admit` and `open` in the script.
         let oldest = record.entries.iter().position(Option::is_some)? as u8 + 1;
-        let vouched = if me.is_admitted { me.seen } else { 0 };
         server.admitted = if record.is_complete {
-            server.admitted.max(oldest).max(vouched)
+            server.admitted.max(oldest).max(me.vouched)
         } else {
             record.serial
         };
@@ -255,7 +255,6 @@ impl World {
         let is_lacking = |(source, copy): (Source, Record)| {
             source == Source::Stalled(index) && copy.serial < serial
         };
-        me.seen = record.serial;
         me.is_admitted |= serial <= server.admitted
             || is_steady && !self.copy.is_some_and(is_lacking)
             || !model.has(Rule::Admission);
@@ -273,7 +272,7 @@ impl World {
         let (server, me) = (&mut self.servers[usize::from(index)], self.clients[client]);
         if let Some((inherited, awaited)) = &mut server.recovery
             && awaited[client]
-            && model.checks_in(me.seen, *inherited, 0, Source::Detached)
+            && model.checks_in(me.vouched, *inherited, 0, Source::Detached)
         {
             awaited[client] = false;
             server.keys[client] = if model.has(Rule::Reclaim) { me.vote } else { 0 };
@@ -307,13 +306,13 @@ impl World {
 
     fn promote(&mut self, model: &Failovers, source: Source, copy: Record) -> Option<()> {
         let new = self.servers.iter().position(|it| it.reach == 0)?;
-        self.servers.iter_mut().for_each(|it| it.reach = it.reach.min(DELAY));
+        self.servers.iter_mut().for_each(|it| it.reach = it.reach.min(model.delay));
         if let Source::Stalled(old) = source {
             self.servers[usize::from(old)].reattached = ENTRY_TTL;
         }
         let (opens, _) = model.times(TermCause::Failover);
         let recovery = model.awaited(source, copy).map(|awaited| (copy.serial, awaited));
-        self.servers[new] = Server { reach: DELAY + 1, opens, recovery, ..Server::default() };
+        self.servers[new] = Server { reach: model.delay + 1, opens, recovery, ..Server::default() };
         Some(())
     }
 
@@ -329,7 +328,7 @@ impl World {
         }
     }
 
-    fn tick(&mut self) {
+    fn tick(&mut self, model: &Failovers) {
         self.entries().for_each(|entry| entry.age = (entry.age + 1).min(ENTRY_TTL));
         let of_clients = self.clients.iter_mut().flat_map(|it| [&mut it.vote, &mut it.renews]);
         let of_servers = self.servers.iter_mut().flat_map(|it| {
@@ -339,7 +338,9 @@ impl World {
         for index in 0..SERVERS {
             match self.servers[index].reach {
                 1 => self.wipe(index as u8),
-                reach if reach <= DELAY => self.servers[index].reach = reach.saturating_sub(1),
+                reach if reach <= model.delay => {
+                    self.servers[index].reach = reach.saturating_sub(1)
+                }
                 _ => {}
             }
         }
@@ -360,7 +361,7 @@ impl Model for Failovers {
 
     fn init_states(&self) -> Vec<World> {
         let mut world = World::default();
-        (world.servers[0].reach, world.servers[0].record.is_complete) = (DELAY + 1, true);
+        (world.servers[0].reach, world.servers[0].record.is_complete) = (self.delay + 1, true);
         vec![world]
     }
 
@@ -373,6 +374,7 @@ impl Model for Failovers {
             actions.extend([Action::Restart(server), Action::PromoteReplicaOf(server)]);
         }
         for client in 0..CLIENTS as u8 {
+            actions.push(Action::Vouch(client));
             actions.extend([true, false].map(|leaves| Action::End { client, leaves }));
         }
         actions.extend([Action::Detach, Action::PromoteCopy, Action::Tick]);
@@ -382,6 +384,11 @@ impl Model for Failovers {
         let (mut world, server) = (*last, |index: u8| last.servers[usize::from(index)]);
         match action {
             Action::Refresh { client, server } => world.refresh(self, client.into(), server)?,
+            Action::Vouch(client) => {
+                let me = &mut world.clients[usize::from(client)];
+                let primary = server(me.term.filter(|_| me.is_admitted)?.0);
+                me.vouched = Some(primary.record.serial).filter(|it| *it > primary.admitted)?;
+            }
             Action::End { client, leaves } => {
                 if leaves {
                     let (at, serial) = last.clients[usize::from(client)].term?;
@@ -415,7 +422,7 @@ impl Model for Failovers {
             Action::PromoteReplicaOf(of) => {
                 world.promote(self, Source::Stalled(of), server(of).record)?
             }
-            Action::Tick => world.tick(),
+            Action::Tick => world.tick(self),
         }
         world.tidy(self);
         Some(world)
@@ -428,8 +435,10 @@ impl Model for Failovers {
             (0..SERVERS).all(|it| !world.can_grant(it as u8) || has_votes(&world.servers[it]))
         });
         // The invariant would also hold if no term ever opened early.
-        let early = Property::sometimes(EARLY, |_, world: &World| {
-            world.can_grant(1) && world.servers[0].keys[0] > 0 && world.servers[0].reach <= DELAY
+        let early = Property::sometimes(EARLY, |model: &Self, world: &World| {
+            world.can_grant(1)
+                && world.servers[0].keys[0] > 0
+                && world.servers[0].reach <= model.delay
         });
         vec![invariant, early]
     }
@@ -439,11 +448,13 @@ impl Model for Failovers {
 fn s9_a_server_that_can_grant_has_every_valid_vote() {
     let depth = if std::env::var_os("DEEP").is_some() { usize::MAX } else { DEPTH };
     let threads = available_parallelism().map_or(1, usize::from);
-    let checker = Failovers { without: None }.checker().threads(threads).target_max_depth(depth);
-    let checker = checker.spawn_bfs().join();
-    println!("{} states, depth {}", checker.unique_state_count(), checker.max_depth());
-    assert_eq!(checker.discovery(INVARIANT).map(|path| path.into_actions()), None);
-    assert!(checker.discovery(EARLY).is_some());
+    for delay in DELAYS {
+        let checker = Failovers { without: None, delay }.checker().threads(threads);
+        let checker = checker.target_max_depth(depth).spawn_bfs().join();
+        println!("{} states, depth {}", checker.unique_state_count(), checker.max_depth());
+        assert_eq!(checker.discovery(INVARIANT).map(|path| path.into_actions()), None);
+        assert!(checker.discovery(EARLY).is_some());
+    }
 }
 
 #[test]
@@ -458,7 +469,8 @@ fn each_rule_of_the_failover_is_needed() {
         Rule::Reclaim,
     ];
     for rule in others.into_iter().chain(objections.map(Rule::Objection)) {
-        let checker = Failovers { without: Some(rule) }.checker().target_max_depth(DEPTH);
+        let delay = DELAYS[usize::from(rule == Rule::TakeoverDelay)];
+        let checker = Failovers { without: Some(rule), delay }.checker().target_max_depth(DEPTH);
         let path = checker.spawn_bfs().join().discovery(INVARIANT);
         let steps = path.unwrap_or_else(|| panic!("{rule:?} is not needed")).into_actions();
         println!("without {rule:?}: {steps:?}");

@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, admin::Handoff, testing::MemoryCluster};
+use redlock_fifo::{
+    ErrorKind, FifoRedlock, LeaseLost,
+    admin::Handoff,
+    testing::{MemoryCluster, Topology},
+};
 use tokio::time::{Instant, sleep};
 
 use test_support::soon;
@@ -12,16 +16,18 @@ const NODES: usize = 3;
 const TTL: Duration = Duration::from_secs(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A name in each of three partitions. The first partition is opened with the client.
+/// A name in each of three partitions.
 const NAMES: [&str; 3] = ["export", "report", "invoice"];
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_is_opened_when_it_is_first_used() {
-    let client = connect(&MemoryCluster::new(NODES)).await;
-    assert_eq!(open_partitions(&client), 1);
-    for (index, name) in NAMES.into_iter().enumerate() {
+async fn a_partition_that_was_never_used_recovers_from_a_failover_like_the_others() {
+    let cluster = MemoryCluster::replicated(Topology::Cluster);
+    let client = connect(&cluster).await;
+    sleep(SECOND * 60).await;
+    cluster.fail_over();
+    sleep(SECOND * 45).await;
+    for name in NAMES {
         assert!(client.try_lock(name, TTL).await.unwrap().is_some());
-        assert_eq!(open_partitions(&client), index + 1);
     }
 }
 
@@ -90,7 +96,6 @@ async fn permits_are_counted_and_listed_in_every_partition() {
     let mut names = NAMES;
     names.sort_unstable();
     assert_eq!(operator.admin().list().await.unwrap(), names);
-    assert_eq!(open_partitions(&operator), 3);
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,10 +161,6 @@ async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_partitions() {
 
 async fn connect(cluster: &MemoryCluster) -> FifoRedlock {
     FifoRedlock::builder().memory(cluster).partitions(3).connect().await.unwrap()
-}
-
-fn open_partitions(client: &FifoRedlock) -> usize {
-    client.health().nodes().len() / NODES
 }
 
 fn assert_no_residue(cluster: &MemoryCluster) {

@@ -325,10 +325,10 @@ async fn an_invalid_certificate_or_key_is_refused_without_showing_it() {
 
 /// The provider is process-wide, so each case needs a process of its own.
 #[test]
-fn the_installed_crypto_provider_is_used_and_none_is_needed() {
+fn the_installed_crypto_provider_is_used_and_none_is_installed() {
     const CASE: &str = "REDLOCK_FIFO_PROVIDER";
     let Ok(case) = env::var(CASE) else {
-        let name = "tls::the_installed_crypto_provider_is_used_and_none_is_needed";
+        let name = "tls::the_installed_crypto_provider_is_used_and_none_is_installed";
         for case in ["none", "own"] {
             let mut child = Command::new(env::current_exe().expect("a program"));
             let output = child.args(["--exact", name]).env(CASE, case).output().expect("run");
@@ -337,17 +337,23 @@ fn the_installed_crypto_provider_is_used_and_none_is_needed() {
         }
         return;
     };
-    let mut provider = ring::default_provider();
     if case == "own" {
-        provider.cipher_suites.truncate(1);
-        provider.clone().install_default().expect("the first");
+        // No server can agree with a client that has only this suite, since its key is not RSA.
+        let (mut provider, suite) =
+            (ring::default_provider(), ring::cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256);
+        provider.cipher_suites = vec![suite];
+        provider.install_default().expect("the first");
     }
     let authority = Authority::new("ours");
     let node = Encrypted::start(&authority.sign(&["localhost"]), &authority, false);
     let client = patient().nodes([node.url("localhost")]).tls_ca_pem(authority.pem);
-    Runtime::new().expect("a runtime").block_on(connect(client));
-    let installed = CryptoProvider::get_default().expect("installed");
-    assert_eq!(installed.cipher_suites, provider.cipher_suites);
+    let client =
+        if case == "own" { client.connect_timeout(Duration::from_secs(1)) } else { client };
+    let connected = Runtime::new().expect("a runtime").block_on(client.connect());
+    assert_eq!(
+        (connected.is_ok(), CryptoProvider::get_default().is_none()),
+        (case == "none", case == "none")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,6 +13,10 @@ use crate::failure::Failure;
 /// library's default.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a client may take to leave. It follows a failover that is under way, which would
+/// otherwise wait for it.
+pub(crate) const SHUTDOWN_LIMIT: Duration = Duration::from_secs(25);
+
 const EXAMPLES: &str = "\
 Examples:
   export REDIS_URLS=redis://a,redis://b,redis://c

@@ -5,11 +5,13 @@
 //! [look-up](super::look_up) confirms a primary, and a reply or a push counts only for a short
 //! while after one.
 
+use std::time::Duration;
+
 use tokio::sync::watch;
 
 use super::{
     kind::Kind,
-    timing::{IDLE, IDLE_LOOK_UP_AGE, PRIMARY_LEASE, REFRESH},
+    timing::{IDLE, IDLE_SHARED_AGE},
 };
 use crate::{error::NodeError, node::error, proto::time::Time, runtime::Clock};
 
@@ -18,6 +20,8 @@ use crate::{error::NodeError, node::error, proto::time::Time, runtime::Clock};
 pub(super) struct Confirmation {
     /// `None` until the handshake is over.
     kind: Option<Kind>,
+    /// How long the primary lease lasts.
+    duration: Duration,
     /// The last moment at which the server is known to have had no successor.
     pub(super) confirmed: Time,
     /// When a member sent the last refresh that found its entry. The entry must outlast every vote.
@@ -31,7 +35,12 @@ pub(super) struct Confirmation {
 impl Confirmation {
     /// Whether a message that has arrived at `received` counts.
     pub(super) fn covers(&self, received: Time) -> bool {
-        received < self.as_of().plus(PRIMARY_LEASE)
+        received < self.as_of().plus(self.duration)
+    }
+
+    /// Whether the look-ups alone would cover a message that arrived `now`.
+    pub(super) fn is_confirmed(&self, now: Time) -> bool {
+        now < self.confirmed.plus(self.duration)
     }
 
     pub(super) fn is_idle(&self, now: Time) -> bool {
@@ -62,10 +71,11 @@ impl PrimaryLease {
     }
 
     /// Starts the primary lease of a server that a look-up begun at `asked` has found.
-    pub(super) fn start(&self, kind: Kind, asked: Time) {
+    pub(super) fn start(&self, kind: Kind, duration: Duration, asked: Time) {
         let (kind, used) = (Some(kind), self.clock.now());
         self.state.send_replace(Confirmation {
             kind,
+            duration,
             confirmed: asked,
             used,
             ..Confirmation::default()
@@ -125,28 +135,28 @@ impl PrimaryLease {
         }
     }
 
-    /// Whether the attempts to confirm the primary are failing.
+    /// Whether the attempts to confirm the primary are failing. An idle client lets its primary
+    /// lease lapse for a while.
     pub(super) fn is_stale(&self) -> bool {
-        self.clock.now().since(self.get().as_of()) > IDLE_LOOK_UP_AGE + REFRESH * 2
+        !self.get().covers(self.clock.now().minus(IDLE_SHARED_AGE))
     }
 
     /// The error for a reply that no confirmation covers.
     pub(super) fn error(&self) -> NodeError {
         let doubt = "no look-up confirms that the server is still the primary";
-        error::down(doubt, self.get().failure.as_ref())
+        let slow = NodeError::Down("DNS or new connections are too slow".to_owned());
+        error::down(doubt, self.get().failure.as_ref().or(Some(&slow)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
     fn s9_a_reply_counts_only_soon_after_a_look_up_and_after_a_members_refresh() {
         let at = |seconds| Time::ORIGIN.plus(Duration::from_secs(seconds));
-        let until = |seconds| at(seconds).plus(PRIMARY_LEASE);
+        let until = |seconds: u64| at(seconds + 3);
         for (kind, refreshed, end) in [
             (Kind::Member, 11, until(10)),
             (Kind::Member, 8, until(8)),
@@ -157,6 +167,7 @@ mod tests {
         ] {
             let state = Confirmation {
                 kind: Some(kind),
+                duration: Duration::from_secs(3),
                 confirmed: at(10),
                 refreshed: at(refreshed),
                 ..Confirmation::default()

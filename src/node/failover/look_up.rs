@@ -1,5 +1,5 @@
 //! A *look-up* finds the node's server again, as a new client would. It confirms a session's server
-//! only if it ends at the same process.
+//! only if it ends at the same process, as far as the servers tell their ids.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ mod tests {
         let at = |seconds| Time::ORIGIN.plus(Duration::from_secs(seconds));
         for (kind, used, expected) in [
             (Kind::Member, 100, at(102)),
-            (Kind::Member, 0, at(105)),
+            (Kind::Member, 0, at(106)),
             (Kind::Young { until: at(101) }, 100, at(102)),
             (Kind::Young { until: at(99) }, 100, at(167)),
             (Kind::Lone, 100, at(167)),

@@ -1,14 +1,8 @@
 //! A client's membership in a *term*, the time for which one server is a group's primary.
 //!
-//! A new primary may lack any number of writes. Its term therefore stays closed to new votes for a
-//! takeover delay, which outlasts the old primary lease, and a grace, which outlasts the old votes.
-//! The clients end that pause early by *reclaiming*, as in NFSv4.1 (RFC 8881, section 8.4.2):
-//!
-//! 1. Each client registers in the term record, and refreshes its entry. It uses the node only once
-//!    it is *admitted*: no successor can then open early without it.
-//! 2. A successor awaits the members that its copy of the record lists.
-//! 3. Each member restores its votes and places there, and then *checks in*, in one term only.
-//! 4. The term opens when all have checked in.
+//! The clients end a new term's pause early by *reclaiming*, as in NFSv4.1 (RFC 8881, section
+//! 8.4.2). A successor awaits the members in its copy of the record, so the membership stands still
+//! while a failover may be under way: nobody is vouched for, and nobody leaves.
 //!
 //! [`Member`] is a state machine without I/O. A client that dies leaves its entry to expire.
 
@@ -16,7 +10,7 @@ use std::time::Duration;
 
 use super::{
     record::{MemberEntry, Reading, TermCause},
-    timing::{IDLE_REFRESH, RECHECK, REFRESH, TermTiming},
+    timing::{IDLE_REFRESH, LOOK_UP_AGE, LOOK_UP_GAP, PROLONG, RECHECK, REFRESH, TermTiming},
 };
 use crate::{
     health::Recovery,
@@ -37,8 +31,16 @@ pub(crate) struct Member {
     /// What the server last reported.
     pub(super) reading: Reading,
     admission: Admission,
-    /// The highest serial that a refresh has shown.
-    pub(super) seen: u64,
+    /// When the refresh was sent that last prolonged the entry.
+    prolonged: Option<Time>,
+    /// The highest serial that this member has vouched for.
+    pub(super) vouched: u64,
+    /// Until then, a replica that has left may turn out to have been promoted.
+    settles: Time,
+    /// When the member vouches for a newcomer, and when it leaves. Each is fixed once it is due, so
+    /// that a replica that keeps coming and going cannot put it off for ever.
+    vouches: Option<Time>,
+    leaves: Option<Time>,
     /// The client's id in the previous term, until it has checked in with that id.
     pub(super) check_in: Option<String>,
     /// Why the client does not check in, although the term awaits it.
@@ -84,8 +86,8 @@ pub(crate) enum Objection {
 /// What a member and the new primary's copy of the record say about each other.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Inheritance {
-    /// The highest serial that the member has seen, and the highest in the copy.
-    pub(crate) seen: u64,
+    /// The highest serial that the member has vouched for, and the highest in the copy.
+    pub(crate) vouched: u64,
     pub(crate) inherited: u64,
     /// When the member sent its last refresh that the copy has.
     pub(crate) refreshed: Time,
@@ -95,7 +97,7 @@ pub(crate) struct Inheritance {
 
 impl Objection {
     pub(crate) fn of(copy: Inheritance, server: &Server) -> Option<Self> {
-        if copy.seen > copy.inherited {
+        if copy.vouched > copy.inherited {
             Some(Self::UnknownMember)
         } else if copy.refreshed.plus(server.timing.restart_grace) < copy.begins {
             Some(Self::LongOutage)
@@ -152,14 +154,15 @@ impl Member {
         id: impl FnOnce() -> String,
     ) -> Self {
         let previous = match previous {
-            Some(same) if same.reading.record.id == reading.record.id => {
-                return Self { reading, ..same };
+            Some(mut same) if same.reading.record.id == reading.record.id => {
+                same.read(reading, server);
+                return same;
             }
             previous => previous.filter(|_| reading.record.refreshed > 0),
         };
         let objection = previous.as_ref().and_then(|previous| {
             let copy = Inheritance {
-                seen: previous.seen,
+                vouched: previous.vouched,
                 inherited: reading.record.inherited,
                 refreshed: Time::ORIGIN.plus(Duration::from_millis(reading.record.refreshed)),
                 begins: reading.begins(server),
@@ -170,7 +173,11 @@ impl Member {
             id: id(),
             joined: reading.heard,
             admission: Admission::New,
-            seen: 0,
+            prolonged: None,
+            vouched: 0,
+            settles: Time::ORIGIN,
+            vouches: None,
+            leaves: None,
             check_in: previous.filter(|_| objection.is_none()).map(|previous| previous.id),
             objection,
             takeover: reading.takeover(server),
@@ -193,22 +200,31 @@ impl Member {
         let objection = |it| if it == Objection::LongOutage { "late" } else { "unknown" };
         call.with("term", &self.reading.record.id)
             .with("member", &self.id)
-            .with("sent", as_millis(sent.since(Time::ORIGIN)))
+            .with("sent", self.prolongs(sent).then(|| as_millis(sent.since(Time::ORIGIN))))
             .with("register", (self.admission == Admission::New).then_some(1))
-            .with("seen", self.is_admitted().then_some(self.seen))
+            .with("vouched", self.vouched)
             .with("objection", self.objection.map(objection))
             .with("check_in", max_counter.and(self.check_in.as_ref()))
             .with("max_counter", max_counter)
     }
 
-    /// Takes the reply to a refresh. Returns whether the script has prolonged the member's entry.
-    pub(super) fn handle_refresh(&mut self, reading: Reading, has_checked_in: bool) -> bool {
-        self.reading = reading;
+    /// Takes the reply to the refresh sent at `sent`. Returns whether the script has found the
+    /// member's entry.
+    pub(super) fn handle_refresh(
+        &mut self,
+        reading: Reading,
+        sent: Time,
+        has_checked_in: bool,
+        server: &Server,
+    ) -> bool {
+        self.read(reading, server);
         let Reading { record, replication, heard } = &self.reading;
         if matches!(record.entry, MemberEntry::Unknown | MemberEntry::Missing) {
             return false;
         }
-        self.seen = self.seen.max(record.serial);
+        if self.prolongs(sent) {
+            self.prolonged = Some(sent);
+        }
         self.check_in.take_if(|_| has_checked_in);
         if self.admission == Admission::New {
             self.admission = Admission::Registered { offset: replication.offset };
@@ -216,10 +232,49 @@ impl Member {
         if record.entry == MemberEntry::Admitted || self.is_on_all_replicas(replication) {
             self.admission = Admission::Admitted;
         }
+        let has_newcomer = self.is_admitted() && record.newcomer > self.vouched;
+        self.vouches = has_newcomer.then(|| self.vouches.unwrap_or(self.settles));
+        if self.vouches.take_if(|due| *due <= *heard).is_some() {
+            self.vouched = record.newcomer;
+        }
         if let (Some(takeover), Recovery::Early) = (&mut self.takeover, &record.recovery) {
             takeover.opens = takeover.opens.min(*heard);
         }
         true
+    }
+
+    /// Whether a member without votes leaves now. A refresh must just have found its entry.
+    pub(super) fn may_leave(&mut self) -> bool {
+        *self.leaves.get_or_insert(self.settles) <= self.reading.heard
+    }
+
+    /// Whether the last refresh calls for a look-up.
+    pub(super) fn must_look_up(&self) -> bool {
+        self.reading.record.looks_up || self.is_unsettled() && self.reading.age() > LOOK_UP_AGE / 2
+    }
+
+    /// Takes a reading of the replicas, and notes if one has left or fallen silent since the last.
+    pub(super) fn read_replicas(&mut self, now: Replication, heard: Time, server: &Server) {
+        let before = &self.reading.replication;
+        if now.replicas.len() < before.replicas.len()
+            || now.heard_replicas() < before.heard_replicas()
+        {
+            self.settles = heard.plus(server.timing.unsettled);
+        }
+        self.reading.replication = now;
+    }
+
+    fn read(&mut self, Reading { heard, record, replication }: Reading, server: &Server) {
+        self.read_replicas(replication, heard, server);
+        (self.reading.heard, self.reading.record) = (heard, record);
+    }
+
+    fn is_unsettled(&self) -> bool {
+        self.reading.heard < self.settles
+    }
+
+    fn prolongs(&self, sent: Time) -> bool {
+        self.prolonged.is_none_or(|last| sent.since(last) >= PROLONG)
     }
 
     /// Whether every replica whose copy could open early has the member's entry. A replica that
@@ -229,16 +284,17 @@ impl Member {
             && matches!(self.admission, Admission::Registered { offset } if replication.has_spread(offset))
     }
 
-    /// How long the client waits after the refresh sent at `sent`. `seen` is the highest serial that
-    /// it knew before that refresh.
-    pub(super) fn interval(&self, sent: Time, seen: u64, is_idle: bool) -> Duration {
+    /// How long the client waits after the refresh sent at `sent`, which `vouched` for that serial.
+    pub(super) fn interval(&self, sent: Time, vouched: u64, is_idle: bool) -> Duration {
         if !self.is_admitted() {
-            sent.since(self.joined).clamp(Duration::from_millis(1), REFRESH)
-        } else if seen > 0 && self.seen > seen {
+            sent.since(self.joined).clamp(Duration::from_millis(1), LOOK_UP_GAP)
+        } else if self.vouched > vouched {
             // The next refresh admits the newcomer.
             Duration::ZERO
         } else if self.takeover.is_some_and(|it| sent < it.opens.min(it.renews_from)) {
             RECHECK
+        } else if self.is_unsettled() {
+            LOOK_UP_GAP
         } else if is_idle {
             IDLE_REFRESH
         } else {
@@ -300,8 +356,8 @@ mod tests {
             grace,
             delay,
             entry_ttl,
-            lone_votes: entry_ttl,
-            unattended: delay,
+            unsettled: delay,
+            ..TermTiming::default()
         };
         Server { timing, drift: 0.0, started: at(10), serves_since: at(10) }
     }
@@ -314,7 +370,8 @@ mod tests {
             cause: TermCause::Failover,
             begins: 108_000,
             confirmed: 100_000,
-            serial: 1,
+            looks_up: false,
+            newcomer: 0,
             inherited: 1,
             entry,
             refreshed: 99_000,
@@ -339,7 +396,7 @@ mod tests {
 
     #[test]
     fn s9_a_member_objects_to_a_copy_that_lacks_a_client_is_too_old_or_may_be_a_snapshot() {
-        for (seen, refreshed, begins, expected) in [
+        for (vouched, refreshed, begins, expected) in [
             (5, 100, 130, None),
             (6, 100, 130, Some(Objection::UnknownMember)),
             (5, 100, 131, Some(Objection::LongOutage)),
@@ -347,7 +404,7 @@ mod tests {
             (5, 10, 20, Some(Objection::Restart)),
         ] {
             let copy =
-                Inheritance { seen, inherited: 5, refreshed: at(refreshed), begins: at(begins) };
+                Inheritance { vouched, inherited: 5, refreshed: at(refreshed), begins: at(begins) };
             assert_eq!(Objection::of(copy, &server()), expected, "{copy:?}");
         }
     }
@@ -384,8 +441,24 @@ mod tests {
         for (entry, change, expected) in cases {
             let (mut member, mut reading) = (join(None, "a"), reading("a", entry));
             change(&mut reading);
-            member.handle_refresh(reading, false);
+            member.handle_refresh(reading, at(100), false, &server());
             assert_eq!(member.is_admitted(), expected, "{member:?}");
+        }
+    }
+
+    #[test]
+    fn a_member_vouches_and_leaves_only_when_no_failover_can_be_under_way_but_waits_only_once() {
+        // The times at which the replica is gone, and from when the member acts.
+        for (gone, acts) in [(&[][..], 101), (&[101], 109), (&[101, 103, 105, 107, 109], 109)] {
+            let mut member = join(None, "a");
+            for now in 101..112 {
+                let mut reading = Reading { heard: at(now), ..reading("a", MemberEntry::Admitted) };
+                reading.record.newcomer = 2;
+                reading.replication.replicas.retain(|_| !gone.contains(&now));
+                member.handle_refresh(reading, at(now), false, &server());
+                let done = (member.vouched == 2, member.may_leave());
+                assert_eq!(done, (now >= acts, now >= acts), "{gone:?} at {now}");
+            }
         }
     }
 

@@ -9,9 +9,10 @@
 //! | Does a new term begin? | `cause_of_term` in `term.lua` |
 //! | When do the term's votes count? | [`member::takeover`], and `open` in `term.lua` |
 //! | Is a client admitted? | `admit` in `term.lua`, and [`Member::handle_refresh`](member::Member::handle_refresh) |
+//! | May a client leave? | [`Member::may_leave`](member::Member::may_leave) |
 //! | May a client check in? | [`Objection::of`](member::Objection::of) |
 //! | Does a reply count? | [`Confirmation::covers`](lease::Confirmation::covers) |
-//! | Is a look-up due? | [`look_up::due`] |
+//! | Is a look-up due? | `delegate` in `term.lua`, [`Member::must_look_up`](member::Member::must_look_up) and [`look_up::due`] |
 //!
 //! [`timing`] has the durations, and [`record`] the calls of `term.lua`. Two modules do the I/O:
 //! [`primary`] wraps a session so that its replies count only when they may, and [`task`] makes
@@ -30,5 +31,5 @@ pub(crate) mod timing;
 use self::kind::Kind;
 pub(super) use self::{
     primary::Primary,
-    task::{Task, TermState},
+    task::{Leaving, Task, TermState},
 };

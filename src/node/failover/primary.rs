@@ -53,11 +53,14 @@ impl Primary {
         let counts_push = move || for_pushes.get().covers(clock.now());
         let mut session = Session::open(endpoint, id, context, counts_push).await?;
         if endpoint.is_process(session.found.process.as_deref()) == Some(false) {
+            // The process that they know may go on serving other clients.
+            session.liveness.lose(SessionEnd::Moved);
+            known.remember_server(*index, &session, clock.now());
             let cause = "its address leads to another process than the sentinels or shards know";
             return Err(NodeError::Down(cause.to_owned()));
         }
         let server = Server {
-            timing: TermTiming::new(&settings.timing, discovery.lag()),
+            timing: TermTiming::new(&settings.timing, discovery.lag(), discovery.is_group()),
             drift: settings.timing.clock_drift_factor,
             started: session.found.incarnation.latest_start,
             serves_since: known.start_of(*index, &session, clock.now()),
@@ -76,7 +79,7 @@ impl Primary {
             // Another server of the group may be older, so this is never a new deployment (R5).
             session.found.incarnation.earliest_start = Time::ORIGIN;
         }
-        primary_lease.start(kind, asked);
+        primary_lease.start(kind, server.timing.primary_lease, asked);
         let (checked, (reclaimed, wants_refresh)) = (Mutex::new(began), Default::default());
         Ok(Self { session, kind, server, primary_lease, reclaimed, wants_refresh, checked, clock })
     }
@@ -89,14 +92,10 @@ impl Primary {
         }
     }
 
-    pub(in crate::node) fn is_member(&self) -> bool {
-        self.kind == Kind::Member
-    }
-
-    /// For a server with terms, how long its successor stays closed if a client does not check in.
+    /// How long the primary lease lasts, if the server has terms.
     #[cfg(feature = "cli")]
-    pub(in crate::node) fn takeover_delay(&self) -> Option<std::time::Duration> {
-        self.kind.has_terms().then_some(super::timing::PRIMARY_LEASE)
+    pub(in crate::node) fn term_lease(&self) -> Option<std::time::Duration> {
+        self.kind.has_terms().then_some(self.server.timing.primary_lease)
     }
 
     /// Whether a reply that arrived now would count.
@@ -151,6 +150,15 @@ impl Primary {
         } else if has_replication || session.expect_same_incarnation(&info).is_ok() {
             *lock(&self.checked) = sent;
         }
+    }
+
+    /// Why a member is not admitted yet.
+    pub(in crate::node) fn not_admitted(&self) -> NodeError {
+        if !self.primary_lease.get().is_confirmed(self.clock.now()) {
+            return self.primary_lease.error();
+        }
+        let cause = "neither the replicas nor another client has acknowledged this client yet";
+        NodeError::Down(cause.to_owned())
     }
 
     /// Why the server refused the last heartbeat's write, or why its replies do not count.

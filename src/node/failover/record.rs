@@ -43,7 +43,10 @@ pub(crate) struct TermRecord {
     pub(crate) cause: TermCause,
     pub(crate) begins: u64,
     pub(crate) confirmed: u64,
-    pub(crate) serial: u64,
+    /// Whether it is this client's turn to make the next look-up.
+    pub(crate) looks_up: bool,
+    /// The highest serial if that is not admitted yet, or else 0.
+    pub(crate) newcomer: u64,
     pub(crate) inherited: u64,
     pub(crate) entry: MemberEntry,
     /// When the client sent its last refresh in the copy, on its own clock; 0 if the term does not
@@ -86,7 +89,8 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
                 cause,
                 begins,
                 confirmed,
-                serial,
+                looks_up,
+                newcomer,
                 inherited,
                 entry,
                 refreshed,
@@ -105,7 +109,8 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
             },
             begins: number(begins)?,
             confirmed: number(confirmed)?,
-            serial: number(serial)?,
+            looks_up: number(looks_up)? == 1,
+            newcomer: number(newcomer)?,
             inherited: number(inherited)?,
             entry: match text(entry)? {
                 "unknown" => MemberEntry::Unknown,
@@ -151,7 +156,7 @@ mod tests {
     fn a_term_record_is_read_strictly() {
         let read = |answer| parse(Value::Array(vec![Value::Int(9), Value::Array(answer)]));
         let term = |words| read([answer(words), vec![Value::Array(answer("id:web-1"))]].concat());
-        let awaiting = term("term t failover 12 8 2 1 admitted 7 l awaiting");
+        let awaiting = term("term t failover 12 8 0 2 1 admitted 7 l awaiting");
         let awaiting = awaiting.expect("a reply").expect("a record");
         assert_eq!((awaiting.begins, awaiting.entry), (12, MemberEntry::Admitted));
         assert_eq!(awaiting.recovery, Recovery::Awaiting(vec!["web-1".to_owned()]));
@@ -159,11 +164,11 @@ mod tests {
         assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
         for words in [
             "over",
-            "term t failover 12 8 2 1 admitted 7 early",
-            "term t failover -1 8 2 1 admitted 7 l early",
-            "term t whim 12 8 2 1 admitted 7 l early",
-            "term t failover 12 8 2 1 welcome 7 l early",
-            "term t failover 12 8 2 1 admitted 7 l soon",
+            "term t failover 12 8 0 2 1 admitted 7 early",
+            "term t failover -1 8 0 2 1 admitted 7 l early",
+            "term t whim 12 8 0 2 1 admitted 7 l early",
+            "term t failover 12 8 0 2 1 welcome 7 l early",
+            "term t failover 12 8 0 2 1 admitted 7 l soon",
         ] {
             assert_eq!(term(words), Err(NodeError::Garbled), "{words}");
         }

@@ -1,12 +1,16 @@
 //! The failover's background work for one session: look-ups, and the calls of `term.lua`.
 //!
-//! Nothing is decided here. This module sends what [`Member`] asks for, and passes the replies on.
+//! This module sends what [`Member`] asks for, and passes the replies on to it and to the primary
+//! lease.
 
 use std::future::pending;
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use redis::cmd;
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::{Notify, watch},
+    time::sleep,
+};
 
 use super::{
     kind::Kind,
@@ -14,9 +18,7 @@ use super::{
     member::{Member, Objection},
     primary::Primary,
     record::{self, MemberEntry, Reading},
-    timing::{
-        ACKNOWLEDGEMENT, LONE_LOOK_UP, PRIMARY_LEASE, REFRESH, SHARED_LOOK_UP_AGE, SLOW_ADMISSION,
-    },
+    timing::{ACKNOWLEDGEMENT, IDLE_SHARED_AGE, LONE_LOOK_UP, LOOK_UP_GAP, SLOW_ADMISSION},
 };
 use crate::{
     error::NodeError,
@@ -39,8 +41,11 @@ use crate::{
     runtime::Rng,
 };
 
-/// How many look-ups may be under way, so that one that stalls does not block the next.
-const MOST_LOOK_UPS: usize = 4;
+/// How many look-ups may be under way: enough for a primary lease, even if each takes that long.
+const MOST_LOOK_UPS: usize = 16;
+
+/// Set once the client has no valid vote and wants to leave: the node's highest counter.
+pub(in crate::node) type Leaving = watch::Receiver<Option<u64>>;
 
 /// What a client reports of a term.
 #[derive(Clone, Debug, Default)]
@@ -100,12 +105,13 @@ impl Task<'_> {
     pub(in crate::node) async fn run(
         &self,
         member: Option<&mut Member>,
+        leaving: Leaving,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
         let is_due = Notify::new();
         let term = async {
             match (member, self.primary.kind) {
-                (Some(member), _) => self.keep(member, &is_due, report).await,
+                (Some(member), _) => self.keep(member, leaving, &is_due, report).await,
                 (None, Kind::Observer) => self.observe(report).await,
                 (None, _) => {
                     report(TermState::default());
@@ -120,17 +126,19 @@ impl Task<'_> {
         }
     }
 
-    /// Removes the client's entry, so that no successor awaits it. The client must have no valid
-    /// vote. If this fails, the entry expires.
-    pub(in crate::node) async fn leave(&self, member: Member) {
+    /// Removes the client's entry, so that no successor awaits it. Returns the membership if the
+    /// server has refused. Otherwise the entry may be gone, and the client must never check in.
+    pub(in crate::node) async fn leave(&self, member: Member) -> Option<Member> {
         let leave = self
             .invocation("leave")
             .with("term", &member.reading.record.id)
             .with("member", &member.id);
-        let _ = self.in_time(self.primary.session.invoke(&leave)).await;
+        let reply = self.in_time(self.primary.session.invoke(&leave)).await.and_then(record::parse);
+        matches!(reply, Ok(None) | Err(NodeError::Refused(_))).then_some(member)
     }
 
-    /// Looks the primary up when `is_due` is notified or a look-up is [due](look_up::due). Returns when a look-up leads to another server.
+    /// Looks the primary up when `is_due` is notified or a look-up is [due](look_up::due). Returns
+    /// when a look-up leads to another server.
     async fn look_up(&self, is_due: &Notify) {
         let (Primary { session, kind, primary_lease, .. }, clock) =
             (self.primary, self.context.clock);
@@ -138,7 +146,7 @@ impl Task<'_> {
             (FuturesUnordered::new(), primary_lease.get().confirmed, Rng.up_to(LONE_LOOK_UP));
         loop {
             let next = async {
-                clock.sleep_until(last.plus(REFRESH)).await;
+                clock.sleep_until(last.plus(LOOK_UP_GAP)).await;
                 tokio::select! {
                     biased;
                     () = is_due.notified() => {}
@@ -169,15 +177,22 @@ impl Task<'_> {
     async fn keep(
         &self,
         member: &mut Member,
+        mut leaving: Leaving,
         is_due: &Notify,
         mut report: impl FnMut(TermState),
     ) -> SessionEnd {
-        let (Primary { session, primary_lease, server, .. }, clock) =
+        let (Primary { session, primary_lease, server, reclaimed, .. }, clock) =
             (self.primary, self.context.clock);
         loop {
-            let (sent, seen) = (clock.now(), member.seen);
-            match self.refresh(member).await {
+            let (sent, vouched, leaves) =
+                (clock.now(), member.vouched, *leaving.borrow_and_update());
+            match self.refresh(member, leaves.or(reclaimed.get().copied())).await {
                 Ok(MemberEntry::Missing) => return SessionEnd::Expelled,
+                Ok(MemberEntry::Registered | MemberEntry::Admitted)
+                    if leaves.is_some() && member.may_leave() =>
+                {
+                    return SessionEnd::Left;
+                }
                 Ok(_)
                     if !member.is_admitted()
                         && clock.now().since(member.joined) < SLOW_ADMISSION => {}
@@ -198,10 +213,8 @@ impl Task<'_> {
                     session.liveness.wants_heartbeat.notify_one();
                 }
             }
-            if member.reading.age() > SHARED_LOOK_UP_AGE + Rng.up_to(REFRESH)
-                && !primary_lease.get().is_idle(clock.now())
-            {
-                is_due.notify_waiters();
+            if member.must_look_up() {
+                is_due.notify_one();
             }
             if !member.is_admitted() {
                 self.prompt_replicas(&member.reading.replication).await;
@@ -209,23 +222,30 @@ impl Task<'_> {
             tokio::select! {
                 biased;
                 () = self.primary.wants_refresh.notified() => {}
-                () = primary_lease.sleep(|it, now| sent.plus(member.interval(sent, seen, it.is_idle(now)))) => {}
+                Ok(()) = leaving.changed() => {}
+                () = primary_lease.sleep(|it, now| sent.plus(member.interval(sent, vouched, it.is_idle(now)))) => {}
             }
         }
     }
 
     /// Prolongs the client's entry, shares its latest look-up, and adopts the latest of any client.
-    /// Checks in if the driver has restored all votes.
-    async fn refresh(&self, member: &mut Member) -> Result<MemberEntry, NodeError> {
+    /// Checks in if there is a `max_counter`, which means that no vote is left to restore.
+    async fn refresh(
+        &self,
+        member: &mut Member,
+        max_counter: Option<u64>,
+    ) -> Result<MemberEntry, NodeError> {
         let Context { clock, settings, .. } = self.context;
-        let Primary { primary_lease, server, reclaimed, .. } = self.primary;
+        let Primary { primary_lease, server, .. } = self.primary;
         // After a silence, the script must learn what has become of the replicas meanwhile.
         if clock.now().since(member.reading.heard) > SILENT_REPLICA {
-            member.reading.replication = self.replication().await?;
+            let (replication, heard) = (self.replication().await?, clock.now());
+            member.read_replicas(replication, heard, server);
         }
         let (sent, last) = (clock.now(), &member.reading);
         let server_clock = NodeClock { micros: last.record.now * 1000, at: last.heard };
-        let max_counter = member.check_in.as_ref().and(reclaimed.get().copied());
+        let shared_age =
+            if primary_lease.get().is_idle(sent) { IDLE_SHARED_AGE } else { LOOK_UP_GAP };
         let refresh =
             record::with_replicas(self.invocation("refresh"), &last.replication, &server.timing)
                 .with("route", format!("{:x}", digest(&self.discovery.name())))
@@ -233,14 +253,16 @@ impl Task<'_> {
                     "confirmed",
                     server_clock.at(primary_lease.get().confirmed, server.drift) / 1000,
                 )
-                .with("primary_lease", as_millis(PRIMARY_LEASE))
+                .with("look_up_age", as_millis(shared_age))
+                .with("look_up_gap", as_millis(LOOK_UP_GAP))
+                .with("primary_lease", as_millis(server.timing.primary_lease))
                 .with("entry_ttl", as_millis(server.timing.entry_ttl));
         let reading = self.update(&member.refresh(refresh, sent, max_counter)).await?;
         // A replica that has left may have been promoted.
         if reading.replication.attachments != last.replication.attachments {
             primary_lease.need();
         }
-        if member.handle_refresh(reading, max_counter.is_some()) {
+        if member.handle_refresh(reading, sent, max_counter.is_some(), server) {
             // The server measured the age after the refresh was sent, however long the reply took.
             primary_lease
                 .confirm(sent.minus(settings.timing.by_a_slow_clock(member.reading.age())));
@@ -258,7 +280,7 @@ impl Task<'_> {
                 Err(error) if error.is_deposed() => return SessionEnd::Deposed,
                 Err(_) => self.primary.session.liveness.wants_heartbeat.notify_one(),
             }
-            sleep(REFRESH).await;
+            sleep(LOOK_UP_GAP).await;
         }
     }
 

@@ -6,12 +6,14 @@
 -- KEYS    record     a line of words: the VERSION, the TEXTS and the NUMBERS
 --         ends       sorted set: member -> when its entry ends
 --         serials    sorted set: member -> its serial, which counts the registrations of the term
---         refreshes  sorted set: member -> when it sent its last refresh, on its own clock
+--         refreshes  sorted set: member -> when it last prolonged its entry, on its own clock
 --         awaited    sorted set: the predecessor's `refreshes`, less the members that have checked in
 -- ARGV    an action, and then pairs of a name and a value; see each action. Times are in ms.
--- reply   {clock, {'term', id, cause, begins, confirmed, serial, inherited, entry, refreshed,
---                  attachments, recovery, {the first awaited members}}}
+-- reply   {clock, {'term', id, cause, begins, confirmed, looks_up, newcomer, inherited, entry,
+--                  refreshed, attachments, recovery, {the first awaited members}}}
 --           confirmed    the latest look-up along the caller's route
+--           looks_up     1 if it is the caller's turn to make the next look-up
+--           newcomer     the highest serial if that is not admitted yet, or else 0
 --           entry        'admitted', 'registered' or 'missing'; 'unknown' except after a full refresh
 --           refreshed    after a join, the score of `member` in `awaited`; or 0
 --           attachments  the recorded ones if they have not changed for `entry_ttl`, or else ''
@@ -31,7 +33,7 @@ local TEXTS = {
   'run', 'replid', 'epoch', -- the primary: its run id, its replication id, and Sentinel's epoch
   'cause',    -- why the term began: 'start', 'failover' or 'doubt'
   'route',    -- how the client that made the latest look-up names the node
-  'attachments',    -- changes whenever a replica attaches or leaves
+  'attachments', -- changes whenever a replica attaches or leaves
   'recovery', -- 'awaiting' or 'early'; or why the term cannot open early: 'empty', 'unknown' or 'late'
 }
 local NUMBERS = {
@@ -40,10 +42,11 @@ local NUMBERS = {
   'listed',    -- from then on, every client that has a valid vote is a member
   'complete',  -- 1 once the term is open and past `listed`; only then may a successor open early
   'confirmed', -- the start of the latest look-up that led a client to this primary
+  'delegated', -- when a client was last told to make a look-up
   'serial', 'admitted', -- the highest serial given, and the highest admitted
   'inherited', -- the predecessor's `serial`, in the copy that this server has
-  'max_counter',       -- the highest counter that a member has seen in earlier terms, in microseconds
-  'reattached',  -- when `attachments` last changed in a complete term
+  'max_counter', -- the highest counter that a member has seen in earlier terms, in microseconds
+  'reattached', -- when `attachments` last changed in a complete term
   'replicas',  -- the most replicas that the primary has heard from at one time
 }
 
@@ -56,10 +59,11 @@ for i = 2, #ARGV, 2 do arg[ARGV[i]] = ARGV[i + 1] end
 
 local function digits(number) return string.format('%.0f', number) end
 
+local stored = redis.call('GET', RECORD)
+
 local function read()
-  local text = redis.call('GET', RECORD)
-  if not text then return nil end
-  local word = string.gmatch(text, '%S+')
+  if not stored then return nil end
+  local word = string.gmatch(stored, '%S+')
   local term = { version = word() }
   if term.version ~= VERSION then return term end
   for _, field in ipairs(TEXTS) do term[field] = word() end
@@ -71,7 +75,8 @@ local function write(term)
   local words = { VERSION }
   for _, field in ipairs(TEXTS) do words[#words + 1] = term[field] end
   for _, field in ipairs(NUMBERS) do words[#words + 1] = digits(term[field]) end
-  redis.call('SET', RECORD, table.concat(words, ' '))
+  local text = table.concat(words, ' ')
+  if text ~= stored then redis.call('SET', RECORD, text) end
 end
 
 local function remove(member)
@@ -125,7 +130,8 @@ local function inspect(previous)
     recovery = recovery_from(previous, cause), begins = begins, opens = begins + arg.grace,
     listed = cause == 'start' and now + arg.lone_votes or 0, complete = 0, serial = 0, admitted = 0,
     inherited = previous and previous.serial or 0, max_counter = previous and previous.max_counter or 0,
-    route = '-', confirmed = now, attachments = arg.attachments, reattached = 0, replicas = tonumber(arg.replicas),
+    route = '-', confirmed = now, delegated = 0,
+    attachments = arg.attachments, reattached = 0, replicas = tonumber(arg.replicas),
   }
 end
 
@@ -146,6 +152,7 @@ end
 -- Prolongs the caller's entry, and removes ended ones. Returns the caller's serial, or nil.
 local function prolong(term)
   local serial = tonumber(redis.call('ZSCORE', SERIALS, arg.member))
+  if not arg.sent then return serial end
   if not serial and arg.register then
     serial, term.serial = term.serial + 1, term.serial + 1
     redis.call('ZADD', SERIALS, serial, arg.member)
@@ -159,13 +166,13 @@ local function prolong(term)
 end
 
 -- A member may count votes once no successor can open early without it. That is so if the successor
--- gets an incomplete list, if all older members are gone, or if an admitted member has seen the
+-- gets an incomplete list, if all older members are gone, or if an admitted member vouches for the
 -- serial: that member does not check in with a copy that lacks the serial.
 local function admit(term, serial)
   if term.complete == 0 then term.admitted = term.serial end
   if not serial or term.admitted == term.serial then return end
   local oldest = tonumber(redis.call('ZRANGE', SERIALS, 0, 0, 'WITHSCORES')[2])
-  term.admitted = math.max(term.admitted, oldest, tonumber(arg.seen or 0))
+  term.admitted = math.max(term.admitted, oldest, tonumber(arg.vouched))
 end
 
 local function open(term)
@@ -195,11 +202,11 @@ end
 --   term, member     their ids
 --   route            how the caller names the node
 --   confirmed        a look-up along that route led to this server, and began at this time or later
---   primary_lease, entry_ttl      how long the primary lease and an entry last
---   sent             the caller's clock
+--   primary_lease, entry_ttl  how long the primary lease and an entry last
+--   sent             the caller's clock; present if its entry is to be prolonged
 --   register         present until the caller has seen its entry
---   seen             the highest serial that the caller has seen, if the caller is admitted
---   check_in, max_counter    the caller's id in the last term, once it has restored its votes
+--   vouched          the highest serial that the caller vouches for
+--   check_in, max_counter  the caller's id in the last term, once it has restored its votes
 --   objection        the term's `recovery`, if the caller will not check in
 local function refresh(term)
   local latest = confirmed(term)
@@ -215,7 +222,15 @@ local function refresh(term)
   return not serial and 'missing' or serial <= term.admitted and 'admitted' or 'registered'
 end
 
-local term, entry = read(), 'unknown'
+-- Gives the next look-up to the caller, unless another client has just got it. Returns 1 if so.
+--   look_up_age, look_up_gap  the age at which a look-up is due, and the least time between two
+local function delegate(term)
+  if now < confirmed(term) + arg.look_up_age or now < unless_future(term.delegated) + arg.look_up_gap then return 0 end
+  term.delegated = now
+  return 1
+end
+
+local term, entry, looks_up = read(), 'unknown', 0
 if term and term.version ~= VERSION then return { now, 'version' } end
 if action == 'inspect' then
   term = inspect(term)
@@ -225,19 +240,20 @@ else
   local tried = redis.pcall('ZREM', AWAITED, '')
   if type(tried) == 'table' then return { now, { 'error', tried.err } } end
   if action == 'join' then term = join(term) end
-  if action == 'refresh' then entry = refresh(term) end
+  if action == 'refresh' then entry, looks_up = refresh(term), delegate(term) end
   if entry == 'over' then return { now, { 'over' } } end
   -- leave: removes the entry of `member`, which has no valid vote, from `term`.
   if action == 'leave' then remove(arg.member) end
   write(term)
 end
 local refreshed = action == 'join' and tonumber(redis.call('ZSCORE', AWAITED, arg.member)) or 0
+local newcomer = term.serial > term.admitted and term.serial or 0
 local attachments = entry == 'registered' and now > term.reattached + arg.entry_ttl and term.attachments or ''
 local awaited = term.recovery == 'awaiting' and redis.call('ZRANGE', term.id == '' and REFRESHES or AWAITED, 0, 4) or {}
 return {
   now,
   {
-    'term', term.id, term.cause, term.begins, confirmed(term), term.serial, term.inherited, entry, refreshed,
-    attachments, term.recovery, awaited,
+    'term', term.id, term.cause, term.begins, confirmed(term), looks_up, newcomer, term.inherited, entry,
+    refreshed, attachments, term.recovery, awaited,
   },
 }

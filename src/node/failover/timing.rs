@@ -1,29 +1,41 @@
-//! The durations of the failover. Safety rests on [`TermTiming`] and [`LONE_CHECK_AGE`]; the other
-//! constants only pace the traffic, or detect servers that break the assumptions.
+//! The durations of the failover. Safety rests on [`TermTiming`], [`YOUNG`] and [`LONE_CHECK_AGE`];
+//! the other constants pace the traffic, or detect servers that break the assumptions.
 
 use std::time::Duration;
 
 use crate::proto::timing::Timing;
 
-/// How long the primary lease lasts after a look-up has confirmed the primary.
-pub(super) const PRIMARY_LEASE: Duration = Duration::from_secs(3);
+/// How long the primary lease lasts after a look-up through sentinels or shards.
+const GROUP_LEASE: Duration = Duration::from_secs(3);
 
-/// How often the term record is refreshed, and the least interval between two look-ups.
-pub(super) const REFRESH: Duration = Duration::from_millis(500);
+/// The same for a plain address, whose look-ups need DNS. A resolver tries its next name server
+/// after 5 s.
+const ADDRESS_LEASE: Duration = Duration::from_secs(8);
 
-/// A client looks the primary up if the shared confirmation is older than this plus a random part
-/// of [`REFRESH`]. Of many clients, only the first few to notice then do so.
-pub(super) const SHARED_LOOK_UP_AGE: Duration = Duration::from_secs(1);
+/// How often a member refreshes the term record.
+pub(super) const REFRESH: Duration = Duration::from_secs(1);
 
-/// A client looks the primary up if its own confirmation is this old, whatever the term record
-/// says.
+/// A refresh prolongs the member's entry only if the last one that did so is this old. The others
+/// write nothing, and so cost no replication.
+pub(super) const PROLONG: Duration = Duration::from_millis(1500);
+
+/// The least interval between two look-ups. The term record gives one client the next look-up when
+/// the shared one is this old.
+pub(super) const LOOK_UP_GAP: Duration = Duration::from_millis(500);
+
+/// A client makes a look-up of its own if its confirmation is this old. While a failover may be
+/// under way, half of that is enough.
 pub(super) const LOOK_UP_AGE: Duration = Duration::from_secs(2);
 
 /// After this long without a call, a client is idle. It then refreshes the term record and looks
 /// the primary up less often. Its next call may have to wait for a look-up.
 pub(super) const IDLE: Duration = Duration::from_secs(30);
 pub(super) const IDLE_REFRESH: Duration = Duration::from_secs(2);
-pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(5);
+pub(super) const IDLE_SHARED_AGE: Duration = Duration::from_secs(3);
+pub(super) const IDLE_LOOK_UP_AGE: Duration = Duration::from_secs(6);
+
+/// How long after a replica's promotion look-ups lead to it, besides `address_lag`.
+const ANNOUNCEMENT: Duration = Duration::from_secs(3);
 
 /// How often a client refreshes the term record while a new term may be about to open.
 pub(super) const RECHECK: Duration = Duration::from_millis(200);
@@ -49,36 +61,43 @@ pub(super) const LONE_LOOK_UP: Duration = Duration::from_secs(60);
 pub(super) const LONE_CHECK_AGE: Duration = Duration::from_secs(5);
 
 /// The durations that all clients of a node must agree on. Each allows for the drift of clocks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TermTiming {
     /// The longest that a reply keeps a vote valid, and how long to wait until that is surely over.
     pub(crate) restart_grace: Duration,
     pub(crate) grace: Duration,
+    /// How long after a look-up a reply counts.
+    pub(crate) primary_lease: Duration,
     /// The takeover delay: how long after a client has reached a new primary the replies of an
     /// earlier one may still count.
     pub(crate) delay: Duration,
-    /// How long a member's entry lasts after a refresh. It outlasts every vote that the refresh
+    /// How long a member's entry lasts after it was prolonged. It outlasts every vote that a refresh
     /// lets count.
     pub(crate) entry_ttl: Duration,
     /// How long a client that took the server for a lone one may have valid votes.
     pub(crate) lone_votes: Duration,
     /// If no look-up is recorded for this long, a whole failover may have gone unnoticed.
     pub(crate) unattended: Duration,
+    /// For this long after a replica has left, it may turn out to have been promoted.
+    pub(crate) unsettled: Duration,
 }
 
 impl TermTiming {
     /// `lag` is how long a look-up may still lead to a primary after another look-up has led to its
-    /// successor.
-    pub(crate) fn new(timing: &Timing, lag: Duration) -> Self {
-        let delay = timing.by_a_slow_clock(PRIMARY_LEASE + lag);
-        let votes = (timing.restart_grace + PRIMARY_LEASE).max(LONGEST_GAP);
+    /// successor. `is_group` is set if sentinels or shards name the primary.
+    pub(crate) fn new(timing: &Timing, lag: Duration, is_group: bool) -> Self {
+        let primary_lease = if is_group { GROUP_LEASE } else { ADDRESS_LEASE };
+        let delay = timing.by_a_slow_clock(primary_lease + lag);
+        let votes = (timing.restart_grace + primary_lease).max(LONGEST_GAP);
         Self {
             restart_grace: timing.restart_grace,
             grace: timing.grace(),
+            primary_lease,
             delay,
-            entry_ttl: timing.by_a_slow_clock(votes),
+            entry_ttl: timing.by_a_slow_clock(votes + PROLONG),
             lone_votes: timing.by_a_slow_clock(votes + LONE_CHECK_AGE),
             unattended: delay.max(LONGEST_GAP),
+            unsettled: ANNOUNCEMENT + lag,
         }
     }
 }

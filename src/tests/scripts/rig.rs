@@ -62,6 +62,7 @@ impl Rig {
             channel,
             label,
             inbox,
+            tls: Default::default(),
             transport: None,
         };
         Self { node: Node::open(source, context.clone(), known, clock.now()), context }

@@ -75,6 +75,9 @@ impl Group {
         with_a_replica(times)
             .with("member", format!("id:{member}"))
             .with("sent", 7)
+            .with("vouched", 0)
+            .with("look_up_age", MINUTE)
+            .with("look_up_gap", MINUTE)
             .with("route", "r")
     }
 
@@ -190,7 +193,8 @@ fn s9_a_term_ends_if_its_replicas_changed_while_no_look_up_confirmed_it() {
         group.later(silence);
         assert_eq!(group.run(change(group.refresh("x"))).is_none(), ends);
         let record = group.run(change(join("a", "1"))).expect("a term");
-        assert_eq!(record.cause == TermCause::Doubt, ends);
+        let is_closed = record.cause == TermCause::Doubt && record.recovery == Recovery::LongOutage;
+        assert_eq!(is_closed, ends);
     }
 }
 
@@ -216,6 +220,26 @@ fn s9_a_term_shares_the_latest_look_up_of_a_route_that_is_not_in_the_future_and_
 }
 
 #[test]
+fn one_client_at_a_time_is_given_a_look_up_that_is_due() {
+    let mut group = Group::with(&["x", "y"]);
+    for (wait, expected) in [(0, [false, false]), (2 * MINUTE, [true, false])] {
+        group.later(wait);
+        let looks_up = |member| {
+            group.run(group.refresh(member).with("confirmed", 0)).expect("its term").looks_up
+        };
+        assert_eq!(["x", "y"].map(looks_up), expected);
+    }
+}
+
+/// A replica that has left may still have a complete copy under the old replication id.
+#[test]
+fn s9_a_newcomer_needs_admission_after_the_replication_id_has_changed() {
+    let mut group = Group::with(&["x"]);
+    group.run(join("a", "3").with("lone_votes", ENTRY_TTL));
+    assert_eq!(group.register("y"), MemberEntry::Registered);
+}
+
+#[test]
 fn an_inspection_begins_no_term_and_reports_an_objection() {
     let mut group = Group::with(&["x"]);
     let inspect = || action("inspect", "b", "2").with("former", "1").with("term", "");
@@ -237,14 +261,14 @@ fn s9_entries_expire_only_while_a_look_up_confirms_the_primary() {
 }
 
 #[test]
-fn s9_a_newcomer_is_admitted_by_a_member_that_has_seen_it_or_as_the_oldest() {
+fn s9_a_newcomer_is_admitted_by_a_member_that_vouches_for_it_or_as_the_oldest() {
     let mut group = Group::with(&["x"]);
     assert_eq!(["y", "z"].map(|it| group.register(it)), [MemberEntry::Registered; 2]);
     assert_eq!(group.record.steady_attachments, "1/1/0");
     group.run(group.refresh("z").with("attachments", "1/2/0"));
     assert_eq!(group.record.steady_attachments, "");
 
-    group.run(group.refresh("x").with("seen", 2));
+    group.run(group.refresh("x").with("vouched", 2));
     assert_eq!(
         ["y", "z"].map(|it| group.register(it)),
         [MemberEntry::Admitted, MemberEntry::Registered]

@@ -364,21 +364,19 @@ impl World {
         self.note(What::Over(call));
         self.check_loss(call);
         if self.watched.get(&call) == Some(&false) {
-            self.expect_told(call);
+            self.expect_told(call, self.lives[self.history.call(call).client].clone());
         }
     }
 
     /// Checks that `lost()` resolves soon after a lease ends, or soon after a paused client
     /// resumes.
-    fn expect_told(&mut self, call: u16) {
-        let client = self.history.call(call).client;
-        let paused = self.lives[client].is_paused();
+    fn expect_told(&mut self, call: u16, life: Life) {
+        let paused = life.is_paused();
         // A timer may be late by a millisecond or two.
         self.after(3, move |world| {
             if paused {
-                return world.expect_told(call);
+                return world.expect_told(call, life);
             }
-            let life = &world.lives[client];
             let runs = !life.is_dead() && !life.is_paused();
             if runs && world.watched.get(&call) == Some(&false) {
                 world.broken("S3", &[call], "`lost()` did not tell of the end in time".into());

@@ -55,11 +55,12 @@ impl ClientSettings {
     }
 }
 
-/// Lists this crate's clients on a server. `db` is the database in the tool's URL.
+/// Lists this crate's clients on a server, and says whether sentinels watch it. `db` is the database
+/// in the tool's URL.
 pub(super) async fn connected(
     connection: &mut MultiplexedConnection,
     db: i64,
-) -> RedisResult<Vec<ListedClient>> {
+) -> RedisResult<(Vec<ListedClient>, bool)> {
     let list: String = cmd("CLIENT").arg("LIST").query_async(connection).await?;
     let ip = |line| Some(field(line, "addr=")?.parse::<SocketAddr>().ok()?.ip());
     let own = list.lines().find(|line| field(line, "name=") == Some("doctor")).and_then(ip);
@@ -71,7 +72,7 @@ pub(super) async fn connected(
             setup: ClientSettings::parse(field(line, "name=")?)?,
         })
     };
-    Ok(list.lines().filter_map(client).collect())
+    Ok((list.lines().filter_map(client).collect(), list.contains(" name=sentinel-")))
 }
 
 fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {

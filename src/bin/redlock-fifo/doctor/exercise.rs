@@ -7,12 +7,12 @@ use redlock_fifo::{Builder, FifoRedlock};
 use tokio::time::sleep;
 
 use super::report::Report;
-use crate::args::CONNECT_TIMEOUT;
+use crate::args::SHUTDOWN_LIMIT;
 
 const TTL: Duration = Duration::from_secs(3);
 
 /// Outlasts the full pause of a server that has just started or taken over.
-const FIRST_WAIT: Duration = Duration::from_secs(45);
+const FIRST_WAIT: Duration = Duration::from_secs(50);
 
 /// The longest that any later step may wait for a lock.
 const WAIT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub(super) async fn exercise(builder: Builder, report: &mut Report) {
                       please report this output.";
         report.error("exercise", format!("{} failed: {error}", STEPS[passed]), advice);
     }
-    let _ = tokio::join!(one.shutdown(CONNECT_TIMEOUT), other.shutdown(CONNECT_TIMEOUT));
+    let _ = tokio::join!(one.shutdown(SHUTDOWN_LIMIT), other.shutdown(SHUTDOWN_LIMIT));
 }
 
 /// Calls `pass` after each of the [`STEPS`].

@@ -13,7 +13,10 @@ mod server;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlock_fifo::{NodeError, WrongServer, probe::Probe};
+use redlock_fifo::{
+    NodeError, WrongServer,
+    probe::{Probe, Sentinels},
+};
 
 use self::{clients::ClientSettings, report::Report, server::Examined};
 use crate::{
@@ -70,9 +73,8 @@ async fn examine(
     count: usize,
 ) -> (String, Report, Option<Examined>) {
     let (Probe { node, server, sentinels }, mut report) = (probe, Report::default());
-    for error in sentinels {
-        let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
-        report.warning("sentinel", error, advice);
+    if let Some(sentinels) = sentinels {
+        check_sentinels(sentinels, &mut report);
     }
     let examined = match server {
         Ok(server) => {
@@ -82,6 +84,19 @@ async fn examine(
     };
     let examined = examined.inspect_err(|error| unusable(error, &mut report)).ok();
     (node, report, examined)
+}
+
+fn check_sentinels(Sentinels { reached, known, failures }: Sentinels, report: &mut Report) {
+    for error in failures {
+        let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
+        report.warning("sentinel", error, advice);
+    }
+    if reached == known / 2 + 1 {
+        let finding =
+            format!("{reached} of {known} known sentinels reply, so locks stop if one more fails");
+        let advice = "Run at least three sentinels, and list them all. If some no longer exist, run SENTINEL RESET on each of the others in turn.";
+        report.warning("sentinel-majority", finding, advice);
+    }
 }
 
 /// Reports why clients cannot use a node.

@@ -19,6 +19,12 @@ use crate::args::{CONNECT_TIMEOUT, NodeArgs};
 /// busy.
 const READINGS: usize = 5;
 
+/// A resolver that works answers far sooner, and one that retries takes longer.
+const SLOW_LOOK_UP: Duration = Duration::from_secs(1);
+
+/// The longest that sentinels take to demote an old primary that they can reach.
+const DEMOTION: Duration = Duration::from_secs(20);
+
 /// The results for one server that must be compared with other servers or with the clients'
 /// settings.
 pub(super) struct Examined {
@@ -27,6 +33,8 @@ pub(super) struct Examined {
     /// The primary's clock, and those of the replicas that can be reached.
     pub(super) clocks: Vec<ClockOffset>,
     pub(super) clients: Vec<ListedClient>,
+    /// Whether sentinels are connected to the server.
+    is_watched: bool,
     server: ProbedServer,
     version: String,
     round_trip: Duration,
@@ -58,6 +66,14 @@ pub(super) async fn examine(
         let advice = "Move the clients closer, or raise node_timeout to five round trips or more.";
         report.warning("round_trip", format!("a round trip takes {round_trip:.0?}"), advice);
     }
+    if server.look_up_time > SLOW_LOOK_UP {
+        let problem = format!(
+            "finding the server takes {:.0?}, which delays new connections and failovers",
+            server.look_up_time
+        );
+        let advice = "Check the name servers. With replicas, locks stop if a look-up takes 8s, or 3s with sentinels or a cluster.";
+        report.warning("dns", problem, advice);
+    }
     if about.get::<i64>("uptime_in_seconds").is_none() {
         let problem =
             "INFO has no uptime, so each new connection pauses new locks for restart_grace";
@@ -78,18 +94,19 @@ pub(super) async fn examine(
     }
     let mut clocks = replication(&server, report).await;
     clocks.push(clock);
-    let clients = clients::connected(&mut connection, server.db).await.unwrap_or_else(|error| {
-        let problem = format!("the clients were not compared: {}", cause(error));
-        report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
-        Vec::new()
-    });
+    let (clients, is_watched) =
+        clients::connected(&mut connection, server.db).await.unwrap_or_else(|error| {
+            let problem = format!("the clients were not compared: {}", cause(error));
+            report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
+            (Vec::new(), false)
+        });
     let mut keys = keys::Checker { connection, server: &server, nodes, report, shares_counter };
     if let Err(error) = keys.check(names).await {
         let problem = format!("not all keys were checked: {}", cause(error));
         report.note("keys", problem, "Run doctor as a user who may run SCAN and TYPE.");
     }
     let (node, run_id) = (node.to_owned(), about.get("run_id"));
-    Ok(Examined { node, run_id, clocks, clients, server, version, round_trip })
+    Ok(Examined { node, run_id, clocks, clients, is_watched, server, version, round_trip })
 }
 
 /// Checks the optional permissions, which make handoffs quick.
@@ -127,6 +144,10 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
             "INFO lacks the run id or the replication ids, so a failover can cause a second holder";
         let advice =
             "If the server has replicas, check fencing tokens, or use independent servers.";
+        report.warning("replication", problem, advice);
+    } else if server.terms.is_some() && server.replicas.is_empty() && !server.is_group {
+        let problem = "the server has had a replica or a backup by --rdb, so its clients allow for a failover and depend on DNS";
+        let advice = "Attach a replica if one is missing. To make it a lone server again, see \"After a backup\" in the manual's \"Which Redis?\".";
         report.warning("replication", problem, advice);
     } else if server.terms.is_some() && server.replicas.is_empty() && server.tag.is_empty() {
         let problem = "the server is in a replicated group, but has no replica";
@@ -192,6 +213,15 @@ impl Examined {
             );
             let advice =
                 "Set restart_grace in all clients, unless a duplicate is cheaper than a pause.";
+            report.warning("replication", problem, advice);
+        }
+        if self.is_watched && *has_lag && lag < DEMOTION {
+            let problem = format!(
+                "sentinels watch {}, and after a failover the old primary calls itself a primary for up to {DEMOTION:?}",
+                self.node
+            );
+            let advice = "Use a redis+sentinel:// URL. A load balancer that checks role:master leads to both servers for that long, \
+                          which can cause a second holder unless address_lag is as long.";
             report.warning("replication", problem, advice);
         }
         if !report.servers.iter().any(|it| it.node == self.node && it.address == *address) {

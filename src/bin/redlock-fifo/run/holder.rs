@@ -29,7 +29,7 @@ use super::{
     prepare,
 };
 use crate::{
-    args::{CONNECT_TIMEOUT, NodeArgs, RunArgs},
+    args::{CONNECT_TIMEOUT, NodeArgs, RunArgs, SHUTDOWN_LIMIT},
     failure::{Failure, LOST},
     signals::{Signals, exit_code},
     text::{complain, plain, who},
@@ -61,7 +61,12 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     let mut holder = Holder { wrapper: Pid::from_raw(wrapper), signals, redlock, args, period };
     let outcome = holder.run().await;
     // A lock that cannot be released now expires by itself.
-    let _ = holder.redlock.shutdown(CONNECT_TIMEOUT).await;
+    let redlock = holder.redlock.clone();
+    tokio::select! {
+        biased;
+        _ = redlock.shutdown(SHUTDOWN_LIMIT) => {}
+        _ = async { sleep(CONNECT_TIMEOUT).await; holder.interruption().await } => {}
+    }
     outcome
 }
 

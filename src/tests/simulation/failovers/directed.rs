@@ -8,7 +8,6 @@ use crate::{
     NodeError,
     proto::resource::term_keys,
     testing::server::{Condition, SERVICE, ServerMode, host_name},
-    tests::simulation::life,
 };
 
 const TTL: Ms = 6000;
@@ -230,7 +229,7 @@ fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
         stage.set(4, Condition::Paused);
         stage.processes[1] = stage.start(1);
         pass(10_000).await;
-        let cause = "no majority of the sentinels names the same primary; sentinel memory-";
+        let cause = "only 1 of 3 known sentinels reply";
         for client in 0..2 {
             assert!(stage.health(client).contains(cause), "{}", stage.health(client));
             let lock = stage.processes[client].redlock.try_lock("free", Duration::from_secs(3));
@@ -242,7 +241,7 @@ fn s1_without_a_majority_of_the_sentinels_nothing_confirms_the_primary() {
 }
 
 #[test]
-fn s9_a_url_that_leads_to_a_minority_of_the_sentinels_is_refused() {
+fn s9_a_url_must_lead_to_a_majority_of_the_sentinels() {
     assert_kept(SENTINEL, async |stage| {
         let network = stage.network();
         network.state().hosts[0].names.insert("alias".to_owned(), [3].into());
@@ -254,9 +253,11 @@ fn s9_a_url_that_leads_to_a_minority_of_the_sentinels_is_refused() {
         };
         for hosts in ["memory-3", "memory-3,alias"] {
             let refused = connect(hosts).await.unwrap_err().to_string();
-            assert!(refused.contains("the URL leads to only 1 of the 3 sentinels"), "{refused}");
+            assert!(refused.contains("only 1 of 3 known sentinels reply"), "{refused}");
         }
         connect("memory-3,memory-4").await.unwrap();
+        network.state().hosts[0].names.insert("service".to_owned(), [3, 3, 4, 5].into());
+        connect("service").await.unwrap();
         Vec::new()
     });
 }
@@ -320,7 +321,7 @@ fn a_new_client_is_admitted_by_the_replicas_or_by_a_member_or_once_the_dead_have
             world.lives.iter().for_each(Life::end);
             world.lives.fill_with(Life::default);
         });
-        assert!((6000..12_000).contains(&wait(stage).await));
+        assert!((12_000..18_000).contains(&wait(stage).await));
         stage.processes.drain(..2);
         Vec::new()
     });
@@ -352,7 +353,7 @@ fn s9_a_server_that_was_alone_lately_has_no_complete_list_of_its_clients() {
 /// The pause is longer than the default time limit of 12 s.
 #[test]
 fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
-    assert_kept(Setup { grace: 12_000, ..USUAL }, async |stage| {
+    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
         stage.processes.truncate(1);
         stage.sim.with(|world| world.lives[1..].iter().for_each(Life::end));
         let (listener, _listening) = Listener::listen();
@@ -404,7 +405,6 @@ fn partitions_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_
             assert_eq!(try_all().await, 0);
             // A client that has died is awaited in vain.
             let victim = stage.processes.pop().unwrap();
-            life::within(&victim.life, || victim.redlock.client.partitions().count());
             pass(1000).await;
             victim.life.end();
             stage.fail_over(CRASH, &[0; CLIENTS]);
@@ -569,6 +569,37 @@ fn s9_a_young_server_needs_look_ups_until_one_shows_that_it_has_kept_its_address
         pass(30_000).await;
         assert!(stage.health(0).contains("no look-up confirms"), "{}", stage.health(0));
         stage.assert_locks(1).await;
+        Vec::new()
+    });
+}
+
+#[test]
+fn l6_a_resolver_that_takes_five_seconds_costs_no_lease_and_no_pause() {
+    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
+        let guard = stage.processes[0].redlock.lock("r", Duration::from_secs(3)).await.unwrap();
+        for host in &mut stage.network().state().hosts {
+            host.dns_delay = Duration::from_secs(5);
+        }
+        for _ in 0..240 {
+            stage.assert_locks(0).await;
+            pass(250).await;
+        }
+        assert!(guard.is_held());
+        stage.processes[2] = stage.start(2);
+        for client in [2, 1] {
+            stage.expect_lock("pause", client, Duration::from_secs(7)).await;
+        }
+        Vec::new()
+    });
+}
+
+#[test]
+fn a_client_that_was_frozen_for_longer_than_its_entry_waits_for_its_new_connection() {
+    assert_kept(USUAL, async |stage| {
+        stage.sim.with(|world| chaos::pause(world, 0, 40_000, String::new()));
+        pass(40_000).await;
+        let lock = stage.processes[0].redlock.try_lock("free", Duration::from_secs(3));
+        assert!(lock.await.unwrap().is_some());
         Vec::new()
     });
 }

@@ -37,7 +37,7 @@ pub(super) const DNS: &str = "DNS is slow";
 pub(super) const RESET: &str = "a connection is reset";
 
 /// No takeover delay is longer than the first of these, and no pause longer than the second.
-pub(super) const LONGEST_DELAY: Ms = 9000;
+const LONGEST_DELAY: Ms = 14_000;
 const LONGEST_PAUSE: Ms = LONGEST_DELAY + 31_000;
 
 /// For how long a replica is attached before it may be promoted.
@@ -103,18 +103,33 @@ impl Group {
         shard: usize,
         lags: &[Ms],
     ) {
-        let old = self.truth.lock().unwrap().deployment.shards[shard].primary;
-        let candidates = self.candidates(world, shard);
+        let (old, is_silent) =
+            (self.truth.lock().unwrap().deployment.shards[shard].primary, world.rng.is(40));
         match kind {
             RESTART => {
                 world.fault(RESTART, String::new());
-                return self.restart(world, old);
+                self.restart(world, old);
             }
-            SLOT_MOVE => return self.move_slots(world, shard, lags),
-            _ if candidates.is_empty() => return,
-            _ => {}
+            SLOT_MOVE => self.move_slots(world, shard, lags),
+            _ => self.promote(world, kind, shard, lags, is_silent),
         }
-        let (new, is_silent) = (world.rng.pick(&candidates), world.rng.is(40));
+    }
+
+    /// Promotes a replica, if one is fit. If that `is_silent`, no connection is closed.
+    pub(super) fn promote(
+        &self,
+        world: &mut World,
+        kind: &'static str,
+        shard: usize,
+        lags: &[Ms],
+        is_silent: bool,
+    ) {
+        let old = self.truth.lock().unwrap().deployment.shards[shard].primary;
+        let candidates = self.candidates(world, shard);
+        if candidates.is_empty() {
+            return;
+        }
+        let new = world.rng.pick(&candidates);
         world.fault(kind, format!("server {old} to {new}, silent: {is_silent}, lags {lags:?}"));
         if new < old {
             count("failback");

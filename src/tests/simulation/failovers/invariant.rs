@@ -87,7 +87,7 @@ fn valid_votes(client: &Client) -> Vec<Vote> {
 fn lacks(vote: &Vote, clients: &[Arc<Client>], fleet: &mut Fleet) -> Option<(String, ServerId)> {
     clients.iter().find_map(|client| {
         let (table, [key, _, waiters, _]) =
-            (client.table_of(vote.resource.name())?, vote.resource.keys());
+            (&client.partition_of(vote.resource.name()).table, vote.resource.keys());
         let (run_id, tag) = table.nodes[vote.node].trusted()?;
         let server = fleet.servers.iter().position(|it| format!("{:040x}", it.run_id) == run_id)?;
         if !fleet.is_running(server) || fleet.servers[server].replication.primary.is_some() {

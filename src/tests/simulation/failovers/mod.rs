@@ -3,7 +3,7 @@
 //!
 //! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of
 //! waiters through one failover, has others attempt a `takeover` from a holder that stays behind,
-//! or plays a `plot`. `SCENARIO` chooses one. The validators judge what the callers see, and
+//! has clients come and go as in a `deploy`, or plays a `plot`. `SCENARIO` chooses one. The validators judge what the callers see, and
 //! [`invariant`] watches the servers. All faults stay within the assumptions.
 
 mod directed;
@@ -62,6 +62,7 @@ pub(super) const EXPECTED: &[&str] = &[
     HANG,
     LOSS,
     CHURN,
+    DEPLOY,
     STALL,
     CUT,
     BLIND,
@@ -80,6 +81,8 @@ const PROMISES: &[&str] =
     &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "pause", BACKED];
 
 const CHURN: &str = "a client ends, and another one starts";
+
+const DEPLOY: &str = "a client shuts down during a failover";
 
 const CLIENTS: usize = 3;
 
@@ -137,18 +140,20 @@ struct Stage {
 }
 
 async fn play(mut rng: SeededRng) -> History {
-    let drawn =
-        rng.pick(&["storm", "queue", "queue", "takeover", "plot", "plot", "plot", "plot", "plot"]);
+    let drawn = rng.pick(&[
+        "storm", "queue", "queue", "takeover", "deploy", "plot", "plot", "plot", "plot", "plot",
+    ]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
     let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
     let (is_takeover, is_storm) = (scenario == "takeover", scenario == "storm");
-    let topology = Some(rng.pick(&topologies)).filter(|_| scenario == "queue" || rng.is(85));
+    let topology = Some(rng.pick(&topologies))
+        .filter(|_| matches!(&*scenario, "queue" | "deploy") || rng.is(85));
     let proxies = match topology {
         Some(Topology::Address) => [Some(Proxy::Mesh), Some(Proxy::Switch), None, None],
         Some(Topology::Sentinel) if is_takeover => [Some(Proxy::Mesh), None, None, None],
         _ => [None; 4],
     };
-    let grace = rng.pick(&[3000, 6000, 12_000, 12_000, 30_000]);
+    let grace = rng.pick(&[3000, 6000, 12_000, 30_000, 30_000]);
     let setup = Setup {
         topology,
         nodes: if is_storm && topology == Some(Topology::Address) && rng.is(30) { 3 } else { 1 },
@@ -163,11 +168,10 @@ async fn play(mut rng: SeededRng) -> History {
         is_mature: rng.is(85),
     };
     let setup = match &*scenario {
-        "plot" => Setup {
-            topology: Some(if rng.is(30) { Topology::Sentinel } else { Topology::Address }),
-            cold: rng.is(20).then_some(false),
-            ..plots::SETUP
-        },
+        "plot" => plots::setup(&mut rng),
+        "deploy" => {
+            Setup { grace: 30_000, lag: 5000, apart: 0, proxy: None, is_mature: true, ..setup }
+        }
         _ => setup,
     };
     let mut stage = Stage::new(setup, rng).await;
@@ -175,6 +179,7 @@ async fn play(mut rng: SeededRng) -> History {
     let tasks = match &*scenario {
         "storm" => stage.storm().await,
         "queue" => stage.queue().await,
+        "deploy" => stage.deploy().await,
         "plot" => plots::play(&mut stage).await,
         _ => stage.takeover().await,
     };
@@ -241,8 +246,17 @@ impl Stage {
     /// Waits until the term has lasted for longer than a member's entry, and no lone client can be
     /// left.
     async fn mature(&self) {
-        let life = (self.setup.grace + 3000).max(8000);
-        sleep(Duration::from_millis(life + 7000)).await;
+        let entry_ttl = (self.setup.grace + self.primary_lease()).max(8000);
+        sleep(Duration::from_millis(entry_ttl + 9000)).await;
+    }
+
+    /// An upper bound on the takeover delay, and on the time after which a primary is unattended.
+    fn takeover_delay(&self) -> Ms {
+        (self.primary_lease() + self.setup.lag).max(8000) + 1000
+    }
+
+    fn primary_lease(&self) -> Ms {
+        if matches!(self.setup.topology, None | Some(Topology::Address)) { 8000 } else { 3000 }
     }
 
     fn network(&self) -> Network {
@@ -439,7 +453,7 @@ impl Stage {
             self.sim.with(|world| blind(world, 0, 30_000));
         }
         let is_smooth = self.setup.is_mature
-            && self.setup.grace >= self.setup.lag + 11_200
+            && self.setup.grace >= self.setup.lag + self.primary_lease() + 9700
             && kind != RESTART
             && is_prompt
             && !is_left_behind
@@ -468,6 +482,33 @@ impl Stage {
                 }
             });
         })]
+    }
+
+    /// Has clients start and shut down at any moment of a failover. All of them are given time, so
+    /// locks must resume as soon as the clients can reach the new primary.
+    async fn deploy(&mut self) -> Vec<JoinHandle<()>> {
+        let (kind, lag) = (self.rng.pick(&[CRASH, SPLIT, PLANNED]), self.rng.below(2000));
+        let is_address = self.setup.topology == Some(Topology::Address);
+        let lag = if is_address { lag * 5 / 2 } else { lag };
+        self.expect_lock("pause", 0, Duration::from_secs(1)).await;
+        self.sim.with(|world| {
+            let shard = self.group.busy_shard(world);
+            self.group.promote(world, kind, shard, &[lag; CLIENTS], false);
+        });
+        let mut tasks = Vec::new();
+        for _ in 0..4 {
+            sleep(self.rng.millis(lag / 4 + 1)).await;
+            let client = 1 + self.rng.below(2) as usize;
+            let next = self.start(client);
+            let Process { redlock, life } = std::mem::replace(&mut self.processes[client], next);
+            self.sim.with(|world| world.fault(DEPLOY, format!("client {client}")));
+            let shutdown = async move { redlock.shutdown(Duration::from_secs(25)).await.unwrap() };
+            tasks.push(tokio::spawn(life.gate(Part::Callers, Box::pin(shutdown))));
+        }
+        sleep(Duration::from_millis(lag)).await;
+        count("pause checked");
+        self.expect_lock("pause", 0, Duration::from_secs(3)).await;
+        tasks
     }
 
     /// Gets a ticket. Returns its call, and the task that waits for the lease and holds it for

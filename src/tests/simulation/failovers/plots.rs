@@ -8,31 +8,31 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use self::Step::*;
-use super::{
-    events::{Keeps, LONGEST_DELAY},
-    *,
-};
+use super::{events::Keeps, *};
 use crate::testing::{
     server::{ServerId, Shard, host_name},
     store::Store,
 };
 
-/// The plots count time in tenths of the grace.
-const TICK: Ms = 1200;
-
-pub(super) const SETUP: Setup = Setup {
-    topology: Some(Topology::Address),
-    nodes: 1,
-    replicas: 3,
-    partitions: 1,
-    grace: 10 * TICK,
-    lag: 3 * TICK,
-    cold: None,
-    apart: 0,
-    delay: 2,
-    proxy: None,
-    is_mature: false,
-};
+/// The plots count time in *ticks*, which are tenths of the grace. A primary lease lasts two and a
+/// half of them.
+pub(super) fn setup(rng: &mut SeededRng) -> Setup {
+    let (topology, tick) =
+        if rng.is(40) { (Topology::Sentinel, 1200) } else { (Topology::Address, 3200) };
+    Setup {
+        topology: Some(topology),
+        nodes: 1,
+        replicas: 3,
+        partitions: 1,
+        grace: 10 * tick,
+        lag: 3 * tick,
+        cold: rng.is(20).then_some(false),
+        apart: 0,
+        delay: 2,
+        proxy: None,
+        is_mature: false,
+    }
+}
 
 /// How often the plot advances, and a holder looks at its guard.
 const MOMENT: Ms = 100;
@@ -177,9 +177,10 @@ struct Plot<'a> {
 
 /// Plays one plot, and returns the workers.
 pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
-    let mut steps = draw(&mut stage.rng);
+    let tick = stage.setup.grace / 10;
+    let mut steps = draw(&mut stage.rng, tick);
     let resource = stage.rng.pick(&[0, 0, 0, SEMAPHORES]);
-    let holds = stage.rng.pick(&[2 * TICK, 10 * TICK, 100 * TICK, 100 * TICK]);
+    let holds = stage.rng.pick(&[2 * tick, 10 * tick, 100 * tick, 100 * tick]);
     let mut plot = Plot {
         stage,
         primaries: vec![(0, 0)],
@@ -200,7 +201,7 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     plot.stage.mature().await;
     plot.take(Start(0));
 
-    let end = steps.iter().map(|(at, _)| *at).max().unwrap_or(0) + 20 * TICK;
+    let end = steps.iter().map(|(at, _)| *at).max().unwrap_or(0) + 20 * tick;
     for now in (0..end).step_by(MOMENT as usize) {
         let due = steps.iter().filter(|(at, _)| (now..now + MOMENT).contains(at));
         due.for_each(|(_, step)| plot.take(*step));
@@ -216,11 +217,11 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
 }
 
 /// The steps of a run, each with its time in milliseconds.
-fn draw(rng: &mut SeededRng) -> Vec<(Ms, Step)> {
-    let jitter = rng.pick(&[0, TICK / 2, TICK, 2 * TICK]);
+fn draw(rng: &mut SeededRng, tick: Ms) -> Vec<(Ms, Step)> {
+    let jitter = rng.pick(&[0, tick / 2, tick, 2 * tick]);
     let plot = rng.pick(PLOTS).iter();
     let mut steps: Vec<_> =
-        plot.map(|(tick, step)| (tick * TICK + rng.below(jitter), *step)).collect();
+        plot.map(|(ticks, step)| (ticks * tick + rng.below(jitter), *step)).collect();
     for _ in 0..rng.pick(&[0, 0, 1, 3, 10]) {
         let (client, server) = (rng.below(CLIENTS as u64) as usize, rng.below(4) as usize);
         let (other, ticks) = (rng.below(4) as usize, rng.pick(&[1, 2, 4, 8, 14]));
@@ -254,7 +255,7 @@ fn draw(rng: &mut SeededRng) -> Vec<(Ms, Step)> {
             Start(client),
         ];
         let step = rng.pick(&[&for_servers[..], &for_clients, &for_links].concat());
-        steps.push((rng.below(25 * TICK), step));
+        steps.push((rng.below(25 * tick), step));
     }
     steps
 }
@@ -262,6 +263,7 @@ fn draw(rng: &mut SeededRng) -> Vec<(Ms, Step)> {
 impl Plot<'_> {
     /// Takes a step, unless it is impossible or breaks an assumption.
     fn take(&mut self, step: Step) {
+        let tick = self.stage.setup.grace / 10;
         let (sim, network) = (self.stage.sim.clone(), self.stage.network());
         let (now, primary) = (sim.now(), self.primaries[self.primaries.len() - 1].0);
         sim.note(What::Fault("plot", format!("{step:?}")));
@@ -294,16 +296,20 @@ impl Plot<'_> {
                 self.may_relapse &= server != 0;
                 network.change(|state| events::restart(state, server, keeps));
             }
-            Hang(server, ticks) => sim.with(|world| events::hang(world, server, ticks * TICK)),
+            Hang(server, ticks) => sim.with(|world| events::hang(world, server, ticks * tick)),
             // No look-up has led to server 0 for a takeover delay.
             Relapse
                 if self.may_relapse
                     && primary != 0
-                    && is_settled(self.stage.setup.lag + LONGEST_DELAY) =>
+                    && is_settled(self.stage.setup.lag + self.stage.takeover_delay()) =>
             {
-                (self.may_relapse, self.relapses_until) = (false, now + 8 * TICK);
+                (self.may_relapse, self.relapses_until) = (false, now + 8 * tick);
             }
-            Rename(server) if has_sentinels && server != primary && is_settled(LONGEST_DELAY) => {
+            Rename(server)
+                if has_sentinels
+                    && server != primary
+                    && is_settled(self.stage.takeover_delay()) =>
+            {
                 self.primaries.push((server, now));
                 network.change(|state| {
                     events::restart(state, server, Keeps::Nothing);
@@ -353,11 +359,11 @@ impl Plot<'_> {
                 })
             }
             Follow(..) | Restore | Restart(..) | Relapse | Rename(_) => {}
-            Ahead(server) => network.state().fleet.servers[server].step = 5000 * TICK as i64,
+            Ahead(server) => network.state().fleet.servers[server].step = 5000 * tick as i64,
             Start(client) => self.start(client),
             Rest(client) => self.rests[client].store(true, Ordering::Relaxed),
             Leave(client) | Abandon(client) => {
-                let limit = Duration::from_millis(if let Leave(_) = step { TICK } else { 0 });
+                let limit = Duration::from_millis(if let Leave(_) = step { tick } else { 0 });
                 self.rests[client].fetch_or(!limit.is_zero(), Ordering::Relaxed);
                 let Process { redlock, life } = self.stage.processes[client].clone();
                 let shutdown = async move {
@@ -369,14 +375,14 @@ impl Plot<'_> {
             }
             Kill(client) => sim.with(|world| chaos::die(world, client, String::new())),
             Freeze(client, ticks) => {
-                sim.with(|world| chaos::pause(world, client, ticks * TICK, String::new()))
+                sim.with(|world| chaos::pause(world, client, ticks * tick, String::new()))
             }
             Cut(client, server) | Heal(client, server) => network.change(|state| {
                 let (link, is_cut) = (state.link(client, server), matches!(step, Cut(..)));
                 (link.blocks_commands, link.blocks_replies) = (is_cut, is_cut);
             }),
             SlowDns(client) => {
-                network.state().hosts[client].dns_delay = Duration::from_millis(2 * TICK)
+                network.state().hosts[client].dns_delay = Duration::from_millis(2 * tick)
             }
             Slow(client, server) => {
                 network.state().link(client, server).delay = routes::link((150, 240)).delay
@@ -388,7 +394,9 @@ impl Plot<'_> {
     /// Whether a restart of a server behind an address stays within the assumptions.
     fn may_restart(&self, server: ServerId, keeps: Keeps) -> bool {
         let (now, network) = (self.stage.sim.now(), self.stage.network());
-        let is_new = |(it, since): &(ServerId, Ms)| *it == server && now < since + LONGEST_DELAY;
+        let is_new = |(it, since): &(ServerId, Ms)| {
+            *it == server && now < since + self.stage.takeover_delay()
+        };
         let has_record =
             network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"));
         // Without `cold_start_grace`, only the term record shows that a server has restarted.
@@ -398,13 +406,14 @@ impl Plot<'_> {
 
     /// See [`Ticket`].
     fn ticket(&self, client: usize) {
+        let tick = self.stage.setup.grace / 10;
         let Process { redlock, life } = &self.stage.processes[client];
-        let request = redlock.lock(format!("own{client}"), Duration::from_millis(10 * TICK));
+        let request = redlock.lock(format!("own{client}"), Duration::from_millis(10 * tick));
         let work = async move {
             let Ok(mut ticket) = request.enqueue().await else { return };
-            sleep(Duration::from_millis(3 * TICK)).await;
+            sleep(Duration::from_millis(3 * tick)).await;
             let _guard = ticket.acquire().await;
-            sleep(Duration::from_millis(15 * TICK)).await;
+            sleep(Duration::from_millis(15 * tick)).await;
         };
         tokio::spawn(life.gate(Part::Callers, Box::pin(work)));
     }
@@ -429,6 +438,7 @@ impl Plot<'_> {
 
     /// Starts a worker on the host of `client`, and a new process unless the last one still serves.
     fn start(&mut self, client: usize) {
+        let tick = self.stage.setup.grace / 10;
         let Process { redlock, life } = &self.stage.processes[client];
         if life.is_dead() || redlock.client.table.is_shut_down() {
             self.stage.sim.with(|world| {
@@ -444,7 +454,7 @@ impl Plot<'_> {
             (self.rests[client].clone(), self.stage.rng.fork(), self.resource, self.holds);
         let work = async move {
             while !rests.load(Ordering::Relaxed) && !redlock.client.table.is_shut_down() {
-                let ttl = rng.pick(&[4 * TICK, 10 * TICK, 10 * TICK]);
+                let ttl = rng.pick(&[4 * tick, 10 * tick, 10 * tick]);
                 let permits = (resource == SEMAPHORES).then_some((2, 3));
                 let shared = permits.is_some() || rng.is(15);
                 let call = Call { shared, permits, ..Call::new(client, resource, Kind::Lock, ttl) };
