@@ -407,7 +407,14 @@ impl RequestInfo {
 
     /// When the request was made, by its client's clock. A holder may have got the lock much later.
     pub fn requested_at(&self) -> Option<SystemTime> {
-        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(Origin::of(&self.id)?.unix_millis))
+        SystemTime::UNIX_EPOCH
+            .checked_add(Duration::from_millis(Origin::of(&self.id)?.made.unix_millis))
+    }
+
+    /// The request's [`min_hold`](crate::LockRequest::min_hold), or zero. While that runs,
+    /// [`remaining`](Self::remaining) falls whether or not the holder is still working.
+    pub fn min_hold(&self) -> Duration {
+        Origin::of(&self.id).map_or(Duration::ZERO, |origin| origin.made.min_hold)
     }
 
     /// The time left on a holder's lease, or on a waiter's place, unless its client renews it.

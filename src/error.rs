@@ -329,7 +329,7 @@ pub enum WrongServer {
     /// The password is missing or wrong.
     #[error("the password is missing or wrong")]
     NeedsAuthentication,
-    /// The user lacks permission to run this command.
+    /// The user lacks permission for this command, or this pattern of keys.
     #[error("the user lacks permission for `{0}`")]
     MissingRights(String),
     /// The TLS handshake failed for this reason, such as a certificate that is untrusted, expired

@@ -269,6 +269,22 @@ impl Entry {
             .map_err(|kind| kind.for_name(self.name()))
     }
 
+    /// Whether the replicas of a quorum have the lease as those nodes confirmed it in `round`.
+    pub(crate) async fn is_replicated(&self, round: u32) -> bool {
+        let table = self.table();
+        let (mut nodes, mut missing) = (FuturesUnordered::new(), table.quorum().size());
+        for (index, node) in table.nodes.iter().enumerate() {
+            let session_id = self.look(|request, cx| request.confirmed_over(index, round, cx));
+            nodes.extend(session_id.map(|id| node.replicate(id)));
+        }
+        while missing > 0
+            && let Some(has_it) = nodes.next().await
+        {
+            missing -= usize::from(has_it);
+        }
+        missing == 0
+    }
+
     pub(crate) fn watch(&self) -> Watch {
         let table = &self.driver.table;
         Watch {

@@ -56,11 +56,16 @@ impl Client {
         let limit = clock.now().plus(limit);
         self.admit(Admits::Nested);
         // Work under a lease in one partition may take a lock in another, which had already
-        // drained.
+        // finished.
         while let Some(table) =
-            self.tables().find(|table| clock.now() < limit && !table.is_drained())
+            self.tables().find(|table| clock.now() < limit && table.has_guards())
         {
-            table.drain(limit).await;
+            table.finish_work(limit).await;
+        }
+        if clock.now() < limit {
+            // No work is left that could need another lock.
+            self.admit(Admits::None);
+            join_all(self.tables().map(|table| table.drain(limit)).collect::<Vec<_>>()).await;
         }
         let names: BTreeSet<String> = self.tables().flat_map(Table::unreleased).collect();
         self.admit(Admits::None);

@@ -413,6 +413,20 @@ impl Table {
         }))
     }
 
+    /// Whether a quorum can vote, and would not mistake an earlier request of this client on `name`
+    /// for a rival.
+    pub(crate) fn can_try(&self, name: &str) -> bool {
+        self.with_state(|state| {
+            let is_in_the_way = |it: &Request| {
+                it.resource().name() == name
+                    && it.ended().is_some()
+                    && !it.blocks_nobody(state.cx())
+            };
+            state.known.quorum_grace_end().is_some_and(|end| end <= state.now)
+                && !state.rows.values().any(|row| is_in_the_way(&row.request))
+        })
+    }
+
     /// Ends the leases on `name` as if the nodes had lost them.
     #[cfg(feature = "test-util")]
     pub(crate) fn lose_leases(&self, name: &str) {
@@ -474,14 +488,16 @@ impl Table {
         self.lock().admits != Admits::All
     }
 
-    /// Whether no request waits, holds or blocks anybody.
-    pub(crate) fn is_drained(&self) -> bool {
-        self.with_state(|state| {
-            state.rows.values().all(|row| self.is_released(&row.request, state.cx()))
-        })
+    pub(crate) fn has_guards(&self) -> bool {
+        self.lock().rows.values().any(|row| row.request.has_guard())
     }
 
-    /// Waits until the table is drained, or until `limit`.
+    /// Waits until no guard has a lease, or until `limit`.
+    pub(crate) async fn finish_work(&self, limit: Time) {
+        self.wait_for_all(|request, _| !request.has_guard(), limit).await;
+    }
+
+    /// Waits until no request waits, holds or blocks anybody, or until `limit`.
     pub(crate) async fn drain(&self, limit: Time) {
         self.wait_for_all(|request, cx| self.is_released(request, cx), limit).await;
     }
@@ -766,8 +782,17 @@ impl State {
             after[*node].is_some() && session_id(after[*node]) != session_id(before[*node])
         };
         let reconnected: PerNode<_> = self.known.indices().filter(is_new).collect();
-        self.update_all(|request, _| {
-            reconnected.iter().for_each(|node| request.handle_reconnect(*node))
+        // A failover restores the order by itself, because the term stays closed until then.
+        let is_return = |node: &&NodeIndex| {
+            session_id(after[**node]) > Some(1) && !self.known.is_reclaiming(**node, self.now)
+        };
+        let kept = after.iter().flatten().count() - reconnected.len();
+        let returned =
+            reconnected.iter().find(is_return).filter(|_| kept < self.known.quorum().size());
+        let had_failed = returned.map(|node| !outages_before[*node].1);
+        self.update_all(|request, cx| {
+            reconnected.iter().for_each(|node| request.handle_reconnect(*node));
+            had_failed.inspect(|had_failed| request.handle_return(*had_failed, cx));
         });
     }
 

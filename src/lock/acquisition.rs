@@ -6,6 +6,8 @@
 //! Finally it raises every name's counter to the highest of the tokens, so that one token serves
 //! them all (S2).
 //!
+//! With a `min_hold`, the call then waits until that is durable (S10).
+//!
 //! All state is in the [`Acquisition`], so a future that works on it can be dropped and recreated
 //! (C2). Dropping the acquisition gives up its places and leases (C5).
 
@@ -27,6 +29,7 @@ use crate::{
     driver::{Entry, Watch},
     error::{Error, ErrorKind, LeaseLost},
     proto::{
+        id::Kind,
         request::{Hold, Limit, Request, Wait},
         resource::Resource,
         time::Time,
@@ -78,6 +81,11 @@ impl Acquisition {
 
     /// Takes a place in the queue of the first name, and waits until a quorum has recorded it.
     pub(crate) async fn enqueue(mut self) -> Result<Self, Error> {
+        let is_permit = matches!(self.options.kind, Kind::Permit { .. });
+        if is_permit && self.limit.is_attempt && self.options.client.table.nodes.len() > 1 {
+            let reason = "on several nodes, a ticket for permits needs a wait_timeout above zero";
+            return Err(self.options.error(ErrorKind::invalid(reason)));
+        }
         self.ask_next()?;
         let entry = &self.asked[0];
         let most = entry.table().settings.fifo_queue_length.map_or(u64::MAX, u64::from);
@@ -102,7 +110,7 @@ impl Acquisition {
     /// Waits for the guard. A single attempt fails with `TimedOut` if another request is in its
     /// way.
     pub(crate) async fn guard(&mut self) -> Result<LockGuard, Error> {
-        if let [resource] = &self.resources[..] {
+        if let ([resource], Duration::ZERO) = (&self.resources[..], self.options.hold.min_hold) {
             if self.asked.is_empty() {
                 self.asked.push_back(self.options.ask(resource, self.limit.is_attempt)?);
             }
@@ -133,7 +141,10 @@ impl Acquisition {
     async fn all_names(&mut self, attendance: &Attendance) -> Result<LockGuard, Error> {
         loop {
             self.collect(attendance).await?;
-            let token = self.common_token().await?;
+            let token = match self.common_token().await? {
+                Some(token) if self.make_durable().await? => Some(token),
+                _ => None,
+            };
             let hand_out = |(entry, _): &(Entry, u64)| {
                 entry.update(|it, cx| it.hold(self.options.hold, cx.now))
             };
@@ -151,7 +162,9 @@ impl Acquisition {
             // Each new request starts its own time limit, so the call itself must limit the time
             // spent on restarts.
             let now = self.clock().now();
-            if self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
+            // An attempt that starts again much later could outlast another client's `min_hold`.
+            let is_late = self.limit.is_attempt && !self.options.hold.min_hold.is_zero();
+            if is_late || self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
                 return Err(self.out_of_time());
             }
         }
@@ -165,7 +178,9 @@ impl Acquisition {
                     break;
                 }
                 let next = self.resources[self.held.len()..].iter().take(self.window);
-                self.asked = next.map(|it| self.options.ask(it, true)).collect::<Result<_, _>>()?;
+                let is_try = self.limit.is_attempt || self.resources.len() > 1;
+                self.asked =
+                    next.map(|it| self.options.ask(it, is_try)).collect::<Result<_, _>>()?;
                 self.last_tries = (self.held.len(), self.clock().now());
             }
             let is_try = self.asked[0].look(|request, _| request.is_try());
@@ -251,6 +266,34 @@ impl Acquisition {
         match raised.as_ref().map_err(Error::kind) {
             Err(ErrorKind::Lost(_)) => Ok(None),
             _ => raised.map(|_| Some(highest)),
+        }
+    }
+
+    /// Waits until the `min_hold` of every name is on a quorum of the nodes, and on their replicas.
+    /// Returns false if a lease is lost first.
+    async fn make_durable(&self) -> Result<bool, Error> {
+        let (min_hold, clock) = (self.options.hold.min_hold, self.clock());
+        if min_hold.is_zero() {
+            return Ok(true);
+        }
+        let store = |index: usize| async move {
+            let (entry, _) = &self.held[index];
+            loop {
+                let round = entry.update(|it, cx| it.prepare_hold(min_hold, cx.now));
+                entry.wait(|it, cx| it.poll_confirm(round, Time::NEVER, cx)).await?;
+                if entry.is_replicated(round).await && !entry.remaining().is_zero() {
+                    return Ok::<_, Error>(());
+                }
+            }
+        };
+        let stored = tokio::select! {
+            biased;
+            stored = try_join_all((0..self.held.len()).map(store)) => stored,
+            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time()),
+        };
+        match stored.as_ref().map_err(Error::kind) {
+            Err(ErrorKind::Lost(_)) => Ok(false),
+            _ => stored.map(|_| true),
         }
     }
 

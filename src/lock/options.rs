@@ -6,9 +6,10 @@ use crate::{
     driver::{Entry, partitions::Client},
     error::{Error, ErrorKind},
     proto::{
-        id::{HolderId, Kind, is_printable},
+        id::{HolderId, Kind, Made, is_printable},
         request::{Cx, Hold, Limit, Polled, Request, Wait},
         resource::Resource,
+        time::Time,
         timing::{MAX_TTL, PAUSE, valid_ttl},
     },
     runtime::Rng,
@@ -102,6 +103,11 @@ impl Options {
         if self.hold.max_hold.is_some_and(|max_hold| max_hold < self.hold.min_hold) {
             return refuse("min_hold must not be longer than max_hold");
         }
+        if !self.hold.min_hold.is_zero() && self.server_wait >= self.hold.min_hold {
+            return refuse(
+                "wait_for_servers must be shorter than min_hold, or a job can run twice",
+            );
+        }
         if self.label.as_ref().is_some_and(|label| !is_printable(label, MAX_LABEL)) {
             return refuse("a label must have 1 to 256 bytes, and no control characters");
         }
@@ -113,8 +119,14 @@ impl Options {
         let (partition, ttl) = (self.client.partition_of(resource.name()), valid_ttl(self.ttl)?);
         let (period, now) =
             (partition.table.settings.timing.period(ttl), partition.table.clock.unix_millis());
-        let id =
-            HolderId::new(Rng.uuid(), &partition.id, self.label.as_deref(), self.kind, period, now);
+        let id = HolderId::new(
+            Rng.uuid(),
+            &partition.id,
+            self.label.as_deref(),
+            self.kind,
+            period,
+            Made { unix_millis: now, min_hold: self.hold.min_hold },
+        );
         let request = |cx: Cx<'_>| Request::new(resource.clone(), id, ttl, is_try, cx);
         partition.request(resource, self.is_nested, request)
     }
@@ -130,9 +142,28 @@ impl Options {
         }
     }
 
+    /// After a single attempt has failed with `error`, waits until the servers could decide a fresh
+    /// one. Returns false if that does not happen within `server_wait` of `since`.
+    pub(crate) async fn wait_for_servers(&self, error: &Error, since: Time) -> bool {
+        let (table, limit) = (&self.client.table, since.plus(self.server_wait));
+        let is_undecided = match error.kind() {
+            ErrorKind::NoQuorum { .. } => error.is_retryable(),
+            kind => matches!(kind, ErrorKind::Lost(_)),
+        };
+        let is_ready = |name: &String| self.client.partition_of(name).table.can_try(name);
+        while is_undecided && self.wait() == Wait::ONE_ATTEMPT && table.clock.now() < limit {
+            table.pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
+            if table.is_shut_down() || table.clock.now() < limit && self.names.iter().all(is_ready)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Polls a request until it is ready. A call that does not wait makes up to `retry_count`
-    /// attempts, or more within `server_wait`, as long as too few nodes reply. All attempts use the
-    /// same request, because a new one would mistake the previous attempt's votes for a rival's.
+    /// attempts as long as too few nodes reply. All of them use the same request, because a new one
+    /// would mistake the previous attempt's votes for a rival's.
     pub(crate) async fn attempts<T>(
         &self,
         entry: &Entry,
@@ -140,7 +171,7 @@ impl Options {
     ) -> Result<T, Error> {
         let (table, settings) = (entry.table(), &entry.table().settings);
         let is_attempt = self.wait() == Wait::ONE_ATTEMPT;
-        let (mut made, mut first_failure) = (0_u32, None);
+        let mut made = 0_u32;
         loop {
             let error = match entry.wait(&poll).await {
                 Err(error) if is_attempt && matches!(error.kind(), ErrorKind::NoQuorum { .. }) => {
@@ -148,11 +179,8 @@ impl Options {
                 }
                 outcome => return outcome,
             };
-            let now = table.clock.now();
-            let is_patient = now < first_failure.get_or_insert(now).plus(self.server_wait)
-                && error.is_retryable();
             made = made.saturating_add(1);
-            if made >= settings.retry_count && !is_patient {
+            if made >= settings.retry_count {
                 return Err(error);
             }
             table.pause(settings.timing.retry_delay.max(PAUSE), self.is_nested).await;

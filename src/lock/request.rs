@@ -123,9 +123,10 @@ impl LockRequest {
     /// with a late clock does not run it again. It must be longer than the clocks differ plus
     /// [`wait_for_servers`](Self::wait_for_servers), and no longer than `max_hold`.
     ///
-    /// The key is prolonged in the background, just after the lock is acquired. A release or a
-    /// shutdown makes sure of that, and then leaves the key to expire. A server that loses its data
-    /// forgets the key.
+    /// The guard is returned only when a majority of the nodes and their replicas have the hold
+    /// ([S10](crate::docs::guarantees#safety)). That takes one more round trip, or about six with
+    /// replicas. If a replica has just left or hangs, it takes up to 13 s. A server that restarts
+    /// without its data forgets the hold.
     ///
     /// # Examples
     ///
@@ -150,9 +151,9 @@ impl LockRequest {
     /// locks are paused after a restart or a failover. It still does not wait for a holder.
     ///
     /// Defaults to zero, because a caller that cannot wait for a holder usually cannot wait at all.
-    /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. Keep
-    /// `limit` below [`min_hold`](Self::min_hold), or a replica that reconnects late repeats the
-    /// job. The other ways to acquire a lock wait for the servers anyway.
+    /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. With a
+    /// [`min_hold`](Self::min_hold), `limit` must be shorter than that, because a replica that
+    /// reconnects late would repeat the job. The other ways to acquire a lock wait for the servers anyway.
     pub fn wait_for_servers(self, limit: Duration) -> Self {
         self.set(|options| options.server_wait = limit)
     }
@@ -264,7 +265,8 @@ impl LockRequest {
     /// # Errors
     ///
     /// [`ErrorKind::NoQuorum`] if too few nodes replied in `retry_count` attempts, or if they have
-    /// restarted too recently to vote. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
+    /// restarted too recently to vote. [`ErrorKind::Lost`] if a lease ended while the call waited
+    /// for other names, or for its `min_hold`. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
     /// [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples
@@ -423,7 +425,15 @@ async fn lock(options: &Options) -> Result<LockGuard, Error> {
 }
 
 async fn acquire(options: &Options) -> Result<LockGuard, Error> {
-    Acquisition::start(options).await?.guard().await
+    let since = options.client.table.clock.now();
+    loop {
+        let outcome = Acquisition::start(options).await?.guard().await;
+        match outcome {
+            // Box this rare path, so that it does not enlarge the future of every call.
+            Err(error) if Box::pin(options.wait_for_servers(&error, since)).await => {}
+            outcome => return outcome,
+        }
+    }
 }
 
 impl Future for LockRequest {

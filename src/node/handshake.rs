@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join3;
+use futures::future::join4;
 use redis::{Cmd, RedisResult, Value, cmd};
 
 use super::{
@@ -17,7 +17,7 @@ use crate::{
     proto::{
         id::digest,
         nodes::{Incarnation, NodeClock},
-        resource::term_keys,
+        resource::{Resource, term_keys},
     },
     runtime::Rng,
     settings::Settings,
@@ -105,8 +105,14 @@ pub(super) async fn handshake(
         [Script::Batch, Script::Term].map(|it| PinnedScript::of(it, incarnation.id));
     // The probe follows the subscription, which it must see (R4).
     let (subscribe, probe) = (subscribe(connection, context, listen), probe(connection, context));
-    let (loaded, is_subscribed, is_heard) =
-        join3(connection.request(&batch.load()), subscribe, probe).await;
+    let (loaded, is_subscribed, is_heard, has_keys) = join4(
+        connection.request(&batch.load()),
+        subscribe,
+        probe,
+        check_key_patterns(connection, context),
+    )
+    .await;
+    has_keys?;
     error::required(loaded, "script|load")?;
     let listens = is_heard? & is_subscribed?;
     let clock = NodeClock { micros: millis * 1000, at: received };
@@ -187,6 +193,21 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeE
             })
         }
         _ => Err(error::not_redis()),
+    }
+}
+
+/// Fails if the user may access a lock's key, but not its queue, whose key begins with a brace. A
+/// user who may access neither may still have access to the real names.
+async fn check_key_patterns(connection: &Connection, context: &Context) -> Result<(), NodeError> {
+    let prefix = &context.settings.key_prefix;
+    let Ok(resource) = Resource::lock(prefix, "redlock-fifo-probe") else { return Ok(()) };
+    let exists = |key: &&str| cmd("EXISTS").arg(connection.key(key)).clone();
+    let replies = connection.requests(resource.keys()[..2].iter().map(exists).collect()).await;
+    match replies.as_deref() {
+        Ok([Ok(_), Err(error)]) if error.code() == Some("NOPERM") => {
+            Err(error::lacking(&format!("~{{{prefix}*")))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -140,8 +140,10 @@ impl Session {
             // Box this rare path, so that it does not enlarge the future of every call.
             Err(error) if error.code() == Some("NOSCRIPT") => {
                 Box::pin(async {
+                    let unfinished = EndsSession(&self.liveness);
                     let server = self.connection.request(&info::command("server")).await;
                     self.expect_same_incarnation(&server.map_err(failed)?)?;
+                    std::mem::forget(unfinished);
                     self.connection.load_and_run(pinned.load(), call).await.map_err(failed)
                 })
                 .await
@@ -228,6 +230,16 @@ impl Session {
         if waited <= self.node_timeout + TIMER_SLACK {
             self.liveness.unanswered(started, waited, self.node_timeout);
         }
+    }
+}
+
+/// Ends a session if it is dropped. A call with a short deadline may never get to reload a script,
+/// but the next handshake loads it.
+struct EndsSession<'a>(&'a Liveness);
+
+impl Drop for EndsSession<'_> {
+    fn drop(&mut self) {
+        self.0.lose(SessionEnd::Broken);
     }
 }
 

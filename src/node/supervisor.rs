@@ -6,7 +6,7 @@
 
 use std::{pin::pin, sync::Arc};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use redis::Value;
 use tokio::{sync::watch, time::timeout};
 
@@ -145,6 +145,14 @@ impl Node {
     pub(crate) async fn leave(&self, max_counter: u64) {
         self.leaves.send_replace(Some(max_counter));
         let _ = self.is_member.clone().wait_for(|is_member| !is_member).await;
+    }
+
+    /// Waits until the replicas have what was written over the session `session_id`. Returns false if
+    /// that session has ended.
+    pub(crate) async fn replicate(&self, session_id: u64) -> bool {
+        let primary =
+            self.state.borrow().live().ok().filter(|it| it.session.id == session_id).cloned();
+        OptionFuture::from(primary.as_deref().map(Primary::replicate)).await == Some(true)
     }
 
     /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when it

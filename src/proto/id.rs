@@ -4,8 +4,8 @@
 //! `:shared` for a reader and by `:<weight>/<limit>` for a permit. The uuid identifies the request,
 //! and breaks ties between tickets at random. `<client>` is twelve hexadecimal digits that name the
 //! client's channel. `<period>` is the lease period in milliseconds, which is how long a vote from
-//! a handoff lasts (R3). A label follows the client name after a tab. The name, label and time are
-//! only for inspection.
+//! a handoff lasts (R3). A label follows the client name after a tab. A `min_hold` follows the time after a `+`, in
+//! milliseconds. The name, label, time and `min_hold` are only for inspection.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -68,6 +68,13 @@ impl ClientId {
     }
 }
 
+/// When a request was made, and with which `min_hold`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Made {
+    pub(crate) unix_millis: u64,
+    pub(crate) min_hold: Duration,
+}
+
 /// Identifies one request on the nodes.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct HolderId {
@@ -84,7 +91,7 @@ impl HolderId {
         label: Option<&str>,
         kind: Kind,
         period: Duration,
-        unix_millis: u64,
+        Made { unix_millis, min_hold }: Made,
     ) -> Self {
         let ClientId { name, digits } = client;
         let suffix = match kind {
@@ -92,6 +99,8 @@ impl HolderId {
             Kind::Shared => ":shared".to_owned(),
             Kind::Permit { weight, limit } => format!(":{weight}/{limit}"),
         };
+        let hold =
+            if min_hold.is_zero() { String::new() } else { format!("+{}", as_millis(min_hold)) };
         let (tab, label) = label.map_or(("", ""), |label| ("\t", label));
         // `format!` would take three times as long.
         let (mut uuid_text, mut numbers) = (Uuid::encode_buffer(), [itoa::Buffer::new(); 2]);
@@ -111,6 +120,7 @@ impl HolderId {
             label,
             ":",
             time_text,
+            &hold,
             &suffix,
         ]
         .concat();
@@ -159,7 +169,7 @@ pub(crate) fn uuid_of(id: &str) -> Option<Uuid> {
 pub(crate) struct Origin<'a> {
     pub(crate) client_name: &'a str,
     pub(crate) label: Option<&'a str>,
-    pub(crate) unix_millis: u64,
+    pub(crate) made: Made,
 }
 
 impl<'a> Origin<'a> {
@@ -167,14 +177,18 @@ impl<'a> Origin<'a> {
     /// redsync.
     pub(crate) fn of(id: &'a str) -> Option<Self> {
         let (_, id) = Kind::split(id);
-        let (id, unix_millis) = id.rsplit_once(':')?;
+        let (id, time) = id.rsplit_once(':')?;
+        let (unix_millis, min_hold) = time.split_once('+').unwrap_or((time, "0"));
         let mut parts = id.splitn(4, ':');
         parts.next()?.parse::<Uuid>().ok()?;
         let mut text = parts.nth(2)?.splitn(2, '\t');
         Some(Self {
             client_name: text.next()?,
             label: text.next(),
-            unix_millis: unix_millis.parse().ok()?,
+            made: Made {
+                unix_millis: unix_millis.parse().ok()?,
+                min_hold: Duration::from_millis(min_hold.parse().ok()?),
+            },
         })
     }
 }
@@ -199,21 +213,12 @@ mod tests {
         let uuid = Uuid::from_u128(7);
         let client = ClientId::new(uuid, "web-1:3/4");
         for kind in [Kind::Exclusive, Kind::Shared, Kind::Permit { weight: 2, limit: 10 }] {
-            let id = HolderId::new(
-                uuid,
-                &client,
-                Some("a:shared"),
-                kind,
-                Duration::from_secs(1),
-                1_700_000,
-            );
+            let made = Made { unix_millis: 1_700_000, min_hold: Duration::from_secs(60) };
+            let id =
+                HolderId::new(uuid, &client, Some("a:shared"), kind, Duration::from_secs(1), made);
             assert_eq!(Kind::split(id.text()).0, kind);
             assert_eq!(uuid_of(id.text()), Some(uuid));
-            let origin = Origin {
-                client_name: "web-1:3/4",
-                label: Some("a:shared"),
-                unix_millis: 1_700_000,
-            };
+            let origin = Origin { client_name: "web-1:3/4", label: Some("a:shared"), made };
             assert_eq!(Origin::of(id.text()), Some(origin));
         }
     }

@@ -153,12 +153,9 @@ impl Nodes {
         if self.deployed.is_none() && self.has_heard_all() {
             self.deployed = self.common_start(timing);
         }
-        // An older server may know of leases that the others have forgotten.
-        let is_oldest = |(_, latest): &(Time, Time)| {
-            self.first_incarnations()
-                .all(|incarnation| latest.since(incarnation.earliest_start) <= TOGETHER)
-        };
-        self.deployed = self.deployed.filter(is_oldest);
+        // An older server may know of leases that the others have forgotten. A younger one makes
+        // later clients wait for the grace, and their votes would block this client until then.
+        self.deployed = self.deployed.filter(|_| self.common_start(timing).is_some());
         for index in self.indices() {
             let Ok(SessionInfo { incarnation, takeover, .. }) = self.status[index].session else {
                 continue;
@@ -250,6 +247,12 @@ impl Nodes {
     /// back first.
     pub(crate) fn tickets_from(&self, index: NodeIndex) -> Time {
         if self.has_failed_over(index) { self.renews_from(index) } else { Time::ORIGIN }
+    }
+
+    /// Whether the client has just joined a term that a failover has begun.
+    pub(crate) fn is_reclaiming(&self, index: NodeIndex, now: Time) -> bool {
+        let takeover = self.session(index).ok().and_then(|session| session.takeover);
+        takeover.is_some_and(|it| it.is_failover && now < it.renews_from)
     }
 
     pub(crate) fn has_failed_over(&self, index: NodeIndex) -> bool {
@@ -412,10 +415,10 @@ mod tests {
     }
 
     #[test]
-    fn s5_an_older_incarnation_ends_the_exemption_and_a_later_one_is_not_exempt() {
+    fn s5_an_older_or_a_younger_incarnation_ends_the_exemption() {
         let two = || [up(1, 99), up(1, 99), down(Some(100))];
         assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 50)]]), [0; 0]);
-        assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 110)]]), [0, 1]);
+        assert_eq!(exempt(&[two(), [up(1, 99), up(1, 99), up(1, 110)]]), [0; 0]);
     }
 
     #[test]

@@ -50,6 +50,9 @@ pub(crate) const HINT_LIFE: Duration = millis(100);
 /// within this time.
 pub(crate) const TOGETHER: Duration = millis(5000);
 
+/// Clients that reconnect within this time of each other keep their order in the queue (F2).
+pub(crate) const RETURN_TIME: Duration = millis(1000);
+
 /// How long a request waits for the other nodes' pushes after the first, before it queries them.
 pub(crate) const PUSH_WAIT: Duration = millis(10);
 

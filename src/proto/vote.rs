@@ -137,6 +137,11 @@ impl Vote {
         self.backing.is_none_or(|(on, until)| on == session_id && until >= relied_on)
     }
 
+    /// The session on which the node last reported a vote or a place.
+    pub(crate) fn backed_by(&self) -> Option<u64> {
+        Some(self.backing?.0)
+    }
+
     /// Whether the request neither counts this node, nor can have anything on it.
     pub(crate) fn is_void(&self, now: Time) -> bool {
         self.validity(now).is_none() && !self.is_open() && self.expires <= now

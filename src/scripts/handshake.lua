@@ -13,7 +13,7 @@ local calls = {
   { 'DEL', KEYS[1] }, { 'EXISTS', KEYS[1] }, { 'ZADD', KEYS[2], 'XX', 0, '' }, { 'ZREM', KEYS[2], '' },
   { 'ZCARD', KEYS[2] }, { 'ZRANGE', KEYS[2], 0, 0 }, { 'ZRANK', KEYS[2], '' },
   { 'ZRANGEBYSCORE', KEYS[2], 0, 0, 'LIMIT', 0, 1 }, { 'ZSCORE', KEYS[2], '' },
-  { 'ZREMRANGEBYSCORE', KEYS[2], 0, 0 }, { 'TIME' },
+  { 'ZREMRANGEBYSCORE', KEYS[2], 0, 0 }, { 'TIME' }, { 'SET', KEYS[1], '', 'XX', 'PXAT', 1, name = 'PXAT' },
 }
 -- A denied key proves nothing about the user's own names, and the other states may pass.
 local EXCUSES = { 'key', 'OOM', 'READONLY', 'MISCONF', 'NOREPLICAS' }
@@ -23,7 +23,7 @@ for _, call in ipairs(calls) do
   for _, excuse in ipairs(EXCUSES) do refusal = refusal and not string.find(refusal, excuse, 1, true) and refusal end
   if refusal then
     local is_denied = string.find(refusal, "can't run this command", 1, true) or string.find(refusal, 'no permissions', 1, true)
-    return is_denied and call[1] or call[1] .. ' unknown'
+    return is_denied and call[1] or (call.name or call[1]) .. ' unknown'
   end
 end
 local receivers = redis.pcall('PUBLISH', ARGV[1], '')

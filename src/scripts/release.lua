@@ -5,7 +5,12 @@
 
 local function release(lock, command)
   local had_vote = lock.kind.remove(lock, command.id)
-  if had_vote and command.ttl then lock.kind.give(lock, command.id, command.ttl) end
+  if had_vote and command.ttl then
+    lock.kind.give(lock, command.id, command.ttl)
+    -- No script runs when the vote expires, so the first waiter must learn when to poll.
+    local head = head_of(lock)
+    if head then push(lock, head, 0, 0) end
+  end
   local had_place = not had_vote and remove_place(lock, command.id)
   if not had_vote and not had_place then redis.call('ZREM', lock.waiters, REVOKED .. command.id) end
   hand_off(lock, command.hint)

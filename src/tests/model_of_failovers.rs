@@ -227,7 +227,9 @@ impl World {
     fn refresh(&mut self, model: &Failovers, client: usize, index: u8) -> Option<()> {
         let serial = match self.entry(client, index) {
             Some(serial) => serial,
-            None => self.join(model, client, index)?,
+            None if model.has(Rule::Reclaim) => self.join(model, client, index)?,
+            // The client's first renewal would restore its vote in the same step.
+            None => return self.join(model, client, index).map(drop),
         };
         let (server, me) = (&mut self.servers[usize::from(index)], &mut self.clients[client]);
         let record = &mut server.record;

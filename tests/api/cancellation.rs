@@ -67,7 +67,9 @@ impl NodeFault {
         match self {
             Self::None => Duration::ZERO,
             Self::OneRefuses | Self::OneIsSlow | Self::OneHangs => NODE_TIMEOUT,
-            Self::AllAreSlow | Self::AllHang => NODE_TIMEOUT * 2,
+            Self::AllAreSlow => NODE_TIMEOUT * 2,
+            // After an outage, a waiter gives earlier ones a second and a timeout to return (F2).
+            Self::AllHang => NODE_TIMEOUT * 3 + Duration::from_secs(1),
         }
     }
 }

@@ -60,6 +60,8 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
     assert!(redlock.try_lock("r", TTL).await.unwrap().is_some());
     assert_invalid(redlock.lock("r", TTL).min_hold(secs(u64::MAX)).await, "min_hold");
     assert_invalid(redlock.lock("r", TTL).min_hold(secs(2)).max_hold(secs(1)).await, "max_hold");
+    let late = redlock.lock("r", TTL).min_hold(secs(60)).wait_for_servers(secs(60));
+    assert_invalid(late.try_acquire().await, "wait_for_servers");
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,7 +70,7 @@ async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
     cluster.fail_over();
     let host = async |limit| {
         let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
-        let lock = redlock.lock("job", TTL).min_hold(secs(60)).wait_for_servers(limit);
+        let lock = redlock.lock("job", TTL).min_hold(secs(90)).wait_for_servers(limit);
         let ran = lock.try_acquire().await.map(|guard| guard.is_some());
         redlock.shutdown(TTL).await.unwrap();
         ran
@@ -76,4 +78,57 @@ async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
     assert!(host(secs(5)).await.unwrap_err().to_string().starts_with("lock `job`: failover"));
     let ran = join_all([secs(60); 3].map(host)).await;
     assert_eq!(ran.into_iter().map(Result::unwrap).filter(|ran| *ran).count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn s10_a_hold_is_on_the_nodes_before_the_guard_is_returned() {
+    let cluster = MemoryCluster::new(1);
+    let _guard = client(&cluster).await.lock("r", TTL).min_hold(secs(3600)).await.unwrap();
+    assert_eq!(cluster.node(0).command(&["PTTL", "r"]).unwrap().unwrap(), "3600000");
+}
+
+#[tokio::test(start_paused = true)]
+async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
+    let cluster = MemoryCluster::new(1);
+    let redlock = client(&cluster).await;
+    cluster.node(0).set_latency(millis(50));
+    for limit in (50..400).step_by(25) {
+        let request = redlock.lock(format!("r{limit}"), TTL).min_hold(secs(3600));
+        let has_guard = tokio::time::timeout(millis(limit), request).await.is_ok();
+        sleep(secs(1)).await;
+        assert_eq!(redlock.try_lock(format!("r{limit}"), TTL).await.unwrap().is_none(), has_guard);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_follow_each_other_as_soon_as_a_hold_ends() {
+    let (redlock, since) = (client(&MemoryCluster::new(1)).await, Instant::now());
+    let turn = async |_| drop(redlock.lock("r", TTL).min_hold(millis(100)).await.unwrap());
+    join_all((0..20).map(turn)).await;
+    assert!(since.elapsed() < millis(2200), "{:?}", since.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_try_does_not_report_a_holder_while_locks_are_paused() {
+    let cluster = MemoryCluster::replicated(Topology::Address);
+    cluster.fail_over();
+    let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
+    let _waiter = tokio::spawn(redlock.lock("job", TTL));
+    sleep(secs(20)).await;
+    assert!(redlock.try_lock("job", TTL).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_does_not_wait_for_a_ticket_that_work_has_left_behind() {
+    let (redlock, since) = (client(&MemoryCluster::new(1)).await, Instant::now());
+    let _ticket =
+        redlock.lock("a", TTL).run(|_| async { redlock.lock("b", TTL).enqueue().await }).await;
+    redlock.shutdown(secs(25)).await.unwrap();
+    assert!(since.elapsed() < secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ticket_for_permits_needs_time_on_several_nodes() {
+    let request = client(&MemoryCluster::new(3)).await.semaphore("r", 2).acquire(TTL);
+    assert_invalid(request.wait_timeout(secs(0)).enqueue().await, "wait_timeout");
 }

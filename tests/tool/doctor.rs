@@ -130,8 +130,9 @@ fn the_documented_user_passes_and_each_missing_right_is_found() {
     with("+subscribe", "", "", &["warning rights: cannot be notified"]);
     with("+pubsub|numsub", "", "", &["warning rights: a waiter has died"]);
     with("~*", "~app:* ~{app:*", "--key-prefix app: a", &[]);
-    with("~*", "~app:*", "--key-prefix app:", &["warning rights: may not access the key {app:"]);
-    with("~*", "~app:*", "--key-prefix app: a", &["error rights: may not access the key {app:a}"]);
+    with("~*", "~app:*", "--key-prefix app:", &["error rights: lacks permission for `~{app:*`"]);
+    with("~*", "~app:a", "--key-prefix app:", &["warning rights: may not access the key app:"]);
+    with("~*", "~app:a", "--key-prefix app: a", &["error rights: may not access the key {app:a}"]);
 
     let refused = ["error rights: password is missing or wrong"];
     with(SECRET, "another", "", &refused);

@@ -258,9 +258,10 @@ pub(crate) struct RunArgs {
     #[arg(long, short, aliases = ["nonblock", "nb"], conflicts_with = "timeout")]
     pub(crate) no_wait: bool,
     /// With --no-wait: how long to wait while Redis is unreachable, or locks are paused after a
-    /// restart or a failover
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "60s")]
-    pub(crate) server_timeout: Duration,
+    /// restart or a failover; it must be below --min-hold [default: 60s, or at most three quarters of
+    /// --min-hold]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    server_timeout: Option<Duration>,
     /// The exit code if the lock was busy
     #[arg(long, short = 'E', value_name = "CODE", default_value = "1")]
     pub(crate) conflict_exit_code: u8,
@@ -303,7 +304,18 @@ impl RunArgs {
         if self.max_hold.is_some_and(|most| most.is_zero() || most < self.min_hold) {
             return Err(Failure::usage("--max-hold must be above zero, and at least --min-hold"));
         }
+        if !self.min_hold.is_zero() && self.server_timeout() >= self.min_hold {
+            return Err(Failure::usage(
+                "--server-timeout must be below --min-hold, or the command can run twice",
+            ));
+        }
         Ok(())
+    }
+
+    /// The default leaves a quarter of `min_hold` for the difference between the hosts' clocks.
+    pub(crate) fn server_timeout(&self) -> Duration {
+        let most = if self.min_hold.is_zero() { Duration::MAX } else { self.min_hold / 4 * 3 };
+        self.server_timeout.unwrap_or(Duration::from_secs(60).min(most))
     }
 
     /// The program and its arguments; never empty.

@@ -39,6 +39,7 @@ struct RequestJson {
     revoked: bool,
     asked_unix_ms: Option<u64>,
     ttl_ms: u64,
+    min_hold_ms: u64,
 }
 
 #[derive(Serialize)]
@@ -96,6 +97,7 @@ fn requests(requests: &[admin::RequestInfo]) -> Vec<RequestJson> {
             revoked: request.is_revoked(),
             asked_unix_ms: unix_ms(request.requested_at()),
             ttl_ms: millis(request.remaining()),
+            min_hold_ms: millis(request.min_hold()),
         }
     };
     requests.iter().map(request).collect()

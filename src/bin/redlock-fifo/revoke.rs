@@ -17,6 +17,14 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
     let (handoff, then) =
         if args.now { (Handoff::Now, NOW) } else { (Handoff::AfterTtl, AFTER_TTL) };
     let target = target(&args, seen.holders());
+    let is_kept = |it: &&RequestInfo| Ok(it.id()) == target && !it.min_hold().is_zero();
+    let then = match seen.holders().iter().find(is_kept).filter(|_| !args.now) {
+        Some(holder) => format!(
+            "The lock stays taken for {:.0?}, the rest of its min_hold. With --now it is free at once, and the job may run again.",
+            holder.remaining()
+        ),
+        None => then.to_owned(),
+    };
     let revoked = match target {
         Ok(id) => admin.revoke(name, id, handoff).await?,
         Err(_) => false,

@@ -109,6 +109,12 @@ pub(crate) fn describe(name: &str, seen: &Inspection, ids: bool) -> String {
     }
     for holder in seen.holders() {
         lines.push(format!("  {before} {}, ttl {:.1?}", detailed(holder), holder.remaining()));
+        if !holder.min_hold().is_zero() {
+            let hold = humantime::format_duration(holder.min_hold());
+            lines.push(format!(
+                "     min_hold {hold}: the ttl falls whether the job is running or done"
+            ));
+        }
         lines.extend(id(holder));
     }
     for (place, waiter) in (1..).zip(seen.waiters()) {

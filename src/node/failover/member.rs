@@ -58,6 +58,19 @@ enum Admission {
     Admitted,
 }
 
+/// How far the replicas have got, as a refresh has found.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    /// When the refresh was sent.
+    pub(super) sent: Time,
+    /// The primary's offset then, and the lowest that a replica has acknowledged. Replicas that have
+    /// fallen silent are left out.
+    pub(super) offset: u64,
+    pub(super) acknowledged: u64,
+    /// Only a look-up from this time on shows that no replica has been promoted.
+    pub(super) settles: Time,
+}
+
 /// What a client knows of a server besides its term record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Server {
@@ -248,6 +261,28 @@ impl Member {
         *self.leaves.get_or_insert(self.settles) <= self.reading.heard
     }
 
+    /// What the refresh sent at `sent` has found. The record also shows replicas that left before
+    /// this client joined.
+    pub(super) fn progress(&self, sent: Time, server: &Server) -> Progress {
+        let Reading { heard, record, replication } = &self.reading;
+        let steady_for = Duration::from_millis(record.now.abs_diff(record.reattached));
+        let left = server.timing.unsettled.checked_sub(steady_for);
+        let offsets = replication.replicas.iter().filter(|it| it.is_heard).map(|it| it.offset);
+        // A replica may have fallen silent just before this client joined.
+        let is_silent = replication.heard_replicas() < replication.replicas.len();
+        let noticed =
+            if is_silent { self.joined.plus(server.timing.unsettled) } else { Time::ORIGIN };
+        Progress {
+            sent,
+            offset: replication.offset,
+            acknowledged: offsets.min().unwrap_or(u64::MAX),
+            settles: left
+                .map_or(Time::ORIGIN, |left| heard.plus(left))
+                .max(noticed)
+                .max(self.settles),
+        }
+    }
+
     /// Whether the last refresh calls for a look-up.
     pub(super) fn must_look_up(&self) -> bool {
         self.reading.record.looks_up || self.is_unsettled() && self.reading.age() > LOOK_UP_AGE / 2
@@ -376,6 +411,7 @@ mod tests {
             entry,
             refreshed: 99_000,
             steady_attachments: "1/1/0".to_owned(),
+            reattached: 0,
             recovery: Recovery::Awaiting(Vec::new()),
         };
         let replicas = vec![Replica { host: String::new(), port: 1, offset: 7, is_heard: true }];

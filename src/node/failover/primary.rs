@@ -4,21 +4,31 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use futures::{FutureExt, future::join};
 use redis::Value;
-use tokio::sync::Notify;
+use tokio::{
+    sync::{Notify, watch},
+    time::{sleep, timeout},
+};
 
 use super::{
     kind::{Evidence, Kind},
     lease::PrimaryLease,
-    member::Server,
-    timing::{LONE_CHECK_AGE, TermTiming},
+    member::{Progress, Server},
+    timing::{LONE_CHECK_AGE, LOOK_UP_AGE, LOOK_UP_GAP, TermTiming},
 };
 use crate::{
     error::NodeError,
     node::{
-        codec::Invocation, context::Context, discovery::Discovery, history::KnownServers, info,
-        liveness::SessionEnd, session::Session, timing::timeout_at, transport::Endpoint,
+        codec::Invocation,
+        context::Context,
+        discovery::Discovery,
+        history::KnownServers,
+        info,
+        liveness::SessionEnd,
+        session::Session,
+        timing::{SILENT_REPLICA, timeout_at},
+        transport::Endpoint,
     },
-    proto::time::Time,
+    proto::{time::Time, timing::PAUSE},
     runtime::{Clock, lock},
 };
 
@@ -31,6 +41,8 @@ pub(in crate::node) struct Primary {
     pub(super) reclaimed: OnceLock<u64>,
     /// Prompts a member's next refresh.
     pub(super) wants_refresh: Notify,
+    /// What the last refresh found. It has receivers while a write waits for the replicas.
+    pub(super) progress: watch::Sender<Progress>,
     /// When the last heartbeat began that found a server without terms unchanged.
     checked: Mutex<Time>,
     clock: Clock,
@@ -80,8 +92,19 @@ impl Primary {
             session.found.incarnation.earliest_start = Time::ORIGIN;
         }
         primary_lease.start(kind, server.timing.primary_lease, asked);
-        let (checked, (reclaimed, wants_refresh)) = (Mutex::new(began), Default::default());
-        Ok(Self { session, kind, server, primary_lease, reclaimed, wants_refresh, checked, clock })
+        let (checked, (reclaimed, wants_refresh, progress)) =
+            (Mutex::new(began), Default::default());
+        Ok(Self {
+            session,
+            kind,
+            server,
+            primary_lease,
+            reclaimed,
+            wants_refresh,
+            progress,
+            checked,
+            clock,
+        })
     }
 
     /// Lets the client check in, because the server has all its valid votes and its places.
@@ -133,6 +156,33 @@ impl Primary {
                 .map_err(|_| primary_lease.error())?;
         }
         Ok(replies)
+    }
+
+    /// Waits until a successor would have all writes so far: the replicas have acknowledged them, and
+    /// none that has left has been promoted (S10). Returns false if the session has ended.
+    ///
+    /// A replica that hangs or keeps leaving must not stop the caller, so the wait has a limit.
+    pub(in crate::node) async fn replicate(&self) -> bool {
+        if self.kind != Kind::Member {
+            return true;
+        }
+        let (began, mut readings, mut needed) = (self.clock.now(), self.progress.subscribe(), None);
+        let limit = began.plus(SILENT_REPLICA + self.server.timing.unsettled + LOOK_UP_AGE);
+        while self.session.liveness.cause().is_none() {
+            self.wants_refresh.notify_one();
+            let is_fresh = timeout(LOOK_UP_GAP, readings.changed()).await.is_ok();
+            let (progress, now) = (*readings.borrow(), self.clock.now());
+            if !is_fresh || progress.sent < began {
+                continue;
+            }
+            let has_spread = progress.acknowledged >= *needed.get_or_insert(progress.offset);
+            if has_spread && self.primary_lease.get().confirmed >= progress.settles || limit <= now
+            {
+                return true;
+            }
+            sleep((now.since(began) / 2).clamp(PAUSE, LOOK_UP_GAP)).await;
+        }
+        false
     }
 
     /// Sends a heartbeat, which also checks a server without terms. That server may have got a

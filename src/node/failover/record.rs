@@ -53,6 +53,8 @@ pub(crate) struct TermRecord {
     /// await it.
     pub(crate) refreshed: u64,
     pub(crate) steady_attachments: String,
+    /// When a replica last came or went.
+    pub(crate) reattached: u64,
     pub(crate) recovery: Recovery,
 }
 
@@ -95,6 +97,7 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
                 entry,
                 refreshed,
                 attachments,
+                reattached,
                 recovery,
                 awaited,
             ],
@@ -121,6 +124,7 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
             },
             refreshed: number(refreshed)?,
             steady_attachments: shown(attachments)?,
+            reattached: number(reattached)?,
             recovery: match text(recovery)? {
                 "early" => Recovery::Early,
                 "awaiting" => Recovery::Awaiting(
@@ -156,7 +160,7 @@ mod tests {
     fn a_term_record_is_read_strictly() {
         let read = |answer| parse(Value::Array(vec![Value::Int(9), Value::Array(answer)]));
         let term = |words| read([answer(words), vec![Value::Array(answer("id:web-1"))]].concat());
-        let awaiting = term("term t failover 12 8 0 2 1 admitted 7 l awaiting");
+        let awaiting = term("term t failover 12 8 0 2 1 admitted 7 l 0 awaiting");
         let awaiting = awaiting.expect("a reply").expect("a record");
         assert_eq!((awaiting.begins, awaiting.entry), (12, MemberEntry::Admitted));
         assert_eq!(awaiting.recovery, Recovery::Awaiting(vec!["web-1".to_owned()]));
@@ -165,10 +169,10 @@ mod tests {
         for words in [
             "over",
             "term t failover 12 8 0 2 1 admitted 7 early",
-            "term t failover -1 8 0 2 1 admitted 7 l early",
-            "term t whim 12 8 0 2 1 admitted 7 l early",
-            "term t failover 12 8 0 2 1 welcome 7 l early",
-            "term t failover 12 8 0 2 1 admitted 7 l soon",
+            "term t failover -1 8 0 2 1 admitted 7 l 0 early",
+            "term t whim 12 8 0 2 1 admitted 7 l 0 early",
+            "term t failover 12 8 0 2 1 welcome 7 l 0 early",
+            "term t failover 12 8 0 2 1 admitted 7 l 0 soon",
         ] {
             assert_eq!(term(words), Err(NodeError::Garbled), "{words}");
         }

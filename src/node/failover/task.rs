@@ -207,6 +207,9 @@ impl Task<'_> {
                         .then(|| member.joined.plus(server.timing.entry_ttl)),
                 }),
                 Err(error) if error.is_deposed() => return SessionEnd::Deposed,
+                // Later replies may belong to other calls, and no caller would notice.
+                Err(NodeError::Garbled) => return SessionEnd::Garbled,
+                Err(NodeError::TimedOut) if !member.is_admitted() => return SessionEnd::Silent,
                 // A failover may be under way, and must not wait for an idle client.
                 Err(_) => {
                     primary_lease.need();
@@ -216,7 +219,7 @@ impl Task<'_> {
             if member.must_look_up() {
                 is_due.notify_one();
             }
-            if !member.is_admitted() {
+            if !member.is_admitted() || self.primary.progress.receiver_count() > 0 {
                 self.prompt_replicas(&member.reading.replication).await;
             }
             tokio::select! {
@@ -267,6 +270,7 @@ impl Task<'_> {
             primary_lease
                 .confirm(sent.minus(settings.timing.by_a_slow_clock(member.reading.age())));
             primary_lease.refresh(sent);
+            self.primary.progress.send_replace(member.progress(sent, server));
         }
         Ok(member.reading.record.entry)
     }
@@ -339,7 +343,7 @@ impl Task<'_> {
     /// Makes the replicas acknowledge now, instead of within a second. The server may refuse.
     async fn prompt_replicas(&self, replication: &Replication) {
         let limit = ACKNOWLEDGEMENT.min(self.context.settings.timing.node_timeout / 2);
-        let wait = cmd("WAIT").arg(replication.replicas.len()).arg(as_millis(limit)).clone();
+        let wait = cmd("WAIT").arg(replication.heard_replicas()).arg(as_millis(limit)).clone();
         let _ =
             self.in_time(async { Ok(self.primary.session.connection.request(&wait).await) }).await;
     }

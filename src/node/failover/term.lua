@@ -10,7 +10,7 @@
 --         awaited    sorted set: the predecessor's `refreshes`, less the members that have checked in
 -- ARGV    an action, and then pairs of a name and a value; see each action. Times are in ms.
 -- reply   {clock, {'term', id, cause, begins, confirmed, looks_up, newcomer, inherited, entry,
---                  refreshed, attachments, recovery, {the first awaited members}}}
+--                  refreshed, attachments, reattached, recovery, {the first awaited members}}}
 --           confirmed    the latest look-up along the caller's route
 --           looks_up     1 if it is the caller's turn to make the next look-up
 --           newcomer     the highest serial if that is not admitted yet, or else 0
@@ -254,6 +254,6 @@ return {
   now,
   {
     'term', term.id, term.cause, term.begins, confirmed(term), looks_up, newcomer, term.inherited, entry,
-    refreshed, attachments, term.recovery, awaited,
+    refreshed, attachments, term.reattached, term.recovery, awaited,
   },
 }

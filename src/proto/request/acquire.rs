@@ -77,7 +77,8 @@ impl Request {
         };
         let fatal = obstacles.failures.iter().filter(is_fatal).count();
         // A try reports that the lock is taken only if it has seen another request.
-        let is_unknown = is_over && self.is_try && !self.has_seen_rival_since(Time::ORIGIN);
+        let is_unknown =
+            is_over && self.is_try && !self.has_seen_rival_since(cx.nodes.paused_until());
         Step::Ready(Err(match self.ended() {
             Some(End::NotFree) => self.timed_out(limit, cx),
             Some(_) => ErrorKind::ShutDown.into(),
@@ -161,7 +162,8 @@ impl Request {
     pub(super) fn grant(&self, now: Time) -> Option<u64> {
         let Phase::Waiting { scan, .. } = &self.phase else { return None };
         let has_room = || scan.as_ref().is_some_and(|scan| scan.has_room(self.listed()));
-        self.token(now).filter(|_| !self.needs_scan() || has_room())
+        let is_current = || self.resumes == Time::ORIGIN || self.known_as_of() >= self.resumes;
+        self.token(now).filter(|_| is_current() && (!self.needs_scan() || has_room()))
     }
 
     /// Like `grant`, but only while half of the validity is left. After a pause, the next replies
@@ -242,6 +244,9 @@ impl Request {
     fn obstacles(&self, cx: Cx<'_>) -> Tally {
         self.tally(cx, |node, vote| match (self.failure(node, cx), &vote.standing) {
             (Some(error), _) => Verdict::Fails(error.clone()),
+            (None, Standing::Waiting { .. }) if cx.nodes.quorum_grace_end() > Some(cx.now) => {
+                cx.nodes.grace(node, cx.now).map_or(Verdict::Agrees, Verdict::Fails)
+            }
             // A request that stands aside has only sent releases.
             (None, Standing::Waiting { .. } | Standing::Released { .. }) => Verdict::Agrees,
             (None, Standing::Voted { counter, .. }) => match cx.nodes.grace(node, cx.now) {
@@ -318,6 +323,12 @@ impl Request {
         let shows_rival = |vote: &Vote| vote.is_denied() && vote.known_as_of >= time;
         self.votes.iter().any(shows_rival)
             || matches!(&self.phase, Phase::Waiting { scan: Some(scan), .. } if scan.is_full(self.listed()))
+    }
+
+    /// Whether the request last saw the queue while locks were paused. The votes in its way may then
+    /// be ones that do not count, of requests that will give up (L1).
+    pub(super) fn may_see_a_pause(&self, cx: Cx<'_>) -> bool {
+        self.known_as_of() < cx.nodes.paused_until()
     }
 
     /// The time as of which the request knows the queue on a quorum of the nodes.

@@ -9,6 +9,7 @@ use crate::{
         quorum::NodeIndex,
         scan::{self, Scan},
         time::Time,
+        timing::RETURN_TIME,
         vote::{Standing, Vote},
     },
 };
@@ -44,6 +45,16 @@ impl Request {
     /// R7).
     pub(crate) fn handle_reconnect(&mut self, node: NodeIndex) {
         self.votes[node].ask_again();
+    }
+
+    /// The client has a quorum of connections again, after an attempt `had_failed` or at once.
+    ///
+    /// The nodes may have dropped earlier waiters whose clients are not back yet. A waiter therefore
+    /// gives them time to return, and then finds out whether it is outranked (F2).
+    pub(crate) fn handle_return(&mut self, had_failed: bool, cx: Cx<'_>) {
+        if self.waits() && !self.is_try && (had_failed || self.position.is_some()) {
+            self.resumes = cx.now.plus(RETURN_TIME + cx.timing.timeout(self.ttl));
+        }
     }
 
     /// Makes the transitions that follow from the present state and time.
@@ -137,7 +148,7 @@ impl Request {
     }
 
     fn advance_waiter(&mut self, cx: Cx<'_>) {
-        if self.is_try && self.is_blocked() {
+        if self.is_try && self.is_blocked() && !self.may_see_a_pause(cx) {
             return self.end(End::NotFree, cx);
         }
         self.agree(cx);
@@ -194,7 +205,8 @@ impl Request {
         };
         match self.position.replace(position) {
             None => self.events.push(EventKind::InQueue { position }),
-            Some(before) if position < before => self.moved = now,
+            // After an outage, earlier waiters return, and the position may rise first.
+            Some(before) if position != before => self.moved = now,
             Some(_) => {}
         }
     }

@@ -6,6 +6,7 @@ use super::{CallFailure, Cx, Hold, LeaseState, Phase, Polled, Request, Step, Tal
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     proto::{
+        quorum::NodeIndex,
         time::Time,
         timing::whole_millis_up,
         vote::{Standing, Vote},
@@ -47,6 +48,21 @@ impl Request {
             lease.keep_until = lease.keep_until.max(now.plus(ttl));
         }
         self.ask_all()
+    }
+
+    /// Makes the votes last for `min_hold`, but unlike [`hold`](Self::hold) lets a release remove
+    /// them (S10). Returns the round to pass to [`poll_confirm`](Self::poll_confirm).
+    pub(crate) fn prepare_hold(&mut self, min_hold: Duration, now: Time) -> u32 {
+        if let Phase::Held(lease) = &mut self.phase {
+            lease.keep_until = lease.keep_until.max(now.plus(min_hold));
+        }
+        self.ask_all()
+    }
+
+    /// The session over which a node has confirmed the lease in `round` or later.
+    pub(crate) fn confirmed_over(&self, node: NodeIndex, round: u32, cx: Cx<'_>) -> Option<u64> {
+        let (Phase::Held(lease), vote) = (&self.phase, &self.votes[node]) else { return None };
+        vote.backed_by().filter(|_| confirmed_in(vote, lease, cx) >= Some(round))
     }
 
     pub(crate) fn set_auto_extend(&mut self, auto_extend: bool) {

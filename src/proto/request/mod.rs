@@ -14,7 +14,7 @@
 //!
 //! | module | used by | methods |
 //! |---|---|---|
-//! | [`handle`] | the driver | `handle_reply`, `handle_push`, `handle_reconnect`, `handle_timeout` |
+//! | [`handle`] | the driver | `handle_reply`, `handle_push`, `handle_reconnect`, `handle_return`, `handle_timeout` |
 //! | [`transmit`] | the driver | `poll_transmit`, `poll_timeout` |
 //! | [`acquire`] | a waiting caller | `poll_acquire`, `poll_enqueue`; this is where a waiter gives up |
 //! | [`hold`] | a guard | `extend`, `poll_confirm` |
@@ -100,6 +100,8 @@ pub(crate) struct Request {
     checked: Option<Time>,
     /// When the request last lost its quorum, and when it was last seen to be without one.
     outage: Option<(Time, Time)>,
+    /// After an outage, the request takes the lock only by commands that were sent from then on.
+    resumes: Time,
     /// How many waiters are ahead; `None` if the request has never had to wait.
     position: Option<u64>,
     /// Until when the votes stay on the nodes even after a release; see `min_hold`.
@@ -270,6 +272,7 @@ impl Request {
             moved: cx.now,
             checked: None,
             outage: None,
+            resumes: Time::ORIGIN,
             position: None,
             taken_until: Time::ORIGIN,
             is_foreign: false,
@@ -312,6 +315,10 @@ impl Request {
     /// Whether the request is still waiting: it is not the holder and has not ended.
     pub(crate) fn waits(&self) -> bool {
         matches!(self.phase, Phase::Waiting { .. } | Phase::Aside(_))
+    }
+
+    pub(crate) fn has_guard(&self) -> bool {
+        matches!(&self.phase, Phase::Held(lease) if lease.has_guard)
     }
 
     pub(crate) fn is_granted(&self) -> bool {

@@ -57,7 +57,7 @@ impl Request {
 
     /// Ends the request, unless a guard has its lease.
     pub(crate) fn withdraw(&mut self, end: End, cx: Cx<'_>) {
-        if !matches!(&self.phase, Phase::Held(lease) if lease.has_guard) {
+        if !self.has_guard() {
             self.end(end, cx);
         }
     }

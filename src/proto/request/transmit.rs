@@ -126,6 +126,9 @@ impl Request {
         let free_from = vote.free_from().filter(|_| cx.nodes.session(node).is_ok())?;
         let routine = match &self.phase {
             Phase::Waiting { .. } if cx.nodes.clock_error(node).is_some() => None,
+            Phase::Waiting { .. } if vote.last().is_some_and(|last| last.at < self.resumes) => {
+                Some(self.waiter_due(node, cx).min(self.resumes))
+            }
             Phase::Waiting { .. } => Some(self.waiter_due(node, cx)),
             Phase::Held(lease) => self.holder_due(lease, node, cx),
             // These releases also detect when the nodes reply again (R2).

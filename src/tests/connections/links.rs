@@ -49,7 +49,8 @@ async fn l1_a_client_replaces_connections_that_a_firewall_has_forgotten() {
     let client = connect(&cluster).await;
     let forget = |connection: &mut Socket| connection.last_reply = std::time::Duration::MAX;
     cluster.network.state().connections.values_mut().for_each(forget);
-    drop(client.lock("r", TTL).wait_timeout(secs(3)).await.unwrap());
+    // This allows three seconds, and the time for earlier waiters to return (F2).
+    drop(client.lock("r", TTL).wait_timeout(millis(4500)).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,4 +160,13 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
     assert!(warnings.len() == 3 && warnings.iter().all(|it| it.get("cause").contains("refused")));
     let refused = client.try_lock("r", TTL).await.unwrap_err();
     assert_eq!(refused.to_string().matches("connection refused").count(), 3, "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn l1_a_client_recovers_if_its_calls_are_too_short_to_reload_the_scripts() {
+    let cluster = servers(1).await;
+    let client = connect(&cluster).await;
+    cluster.node(0).set_latency(millis(100));
+    cluster.network.state().fleet.servers[0].scripts.clear();
+    drop(client.lock("r", millis(500)).wait_timeout(secs(5)).await.unwrap());
 }

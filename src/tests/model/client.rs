@@ -89,7 +89,14 @@ impl Client {
             Kind::Exclusive | Kind::Shared => Resource::lock("", "r"),
         };
         let resource = Arc::new(resource.expect("a name"));
-        let id = HolderId::new(uuid(me), &ClientId::new(uuid(me), "c"), None, ask.kind, TTL, 0);
+        let id = HolderId::new(
+            uuid(me),
+            &ClientId::new(uuid(me), "c"),
+            None,
+            ask.kind,
+            TTL,
+            Default::default(),
+        );
         let cx = cx(&self.nodes, now);
         self.request = Some(Request::new(resource, id, TTL, ask.is_try, cx));
     }

@@ -225,7 +225,14 @@ pub(super) fn id(name: &str) -> HolderId {
     let mut bytes = [0; 16];
     bytes[..name.len()].copy_from_slice(name.as_bytes());
     let period = Duration::from_millis(PERIOD * MINUTE);
-    HolderId::new(Uuid::from_bytes(bytes), &client_of(name), None, kind, period, 1_700_000_000_000)
+    HolderId::new(
+        Uuid::from_bytes(bytes),
+        &client_of(name),
+        None,
+        kind,
+        period,
+        crate::proto::id::Made { unix_millis: 1_700_000_000_000, ..Default::default() },
+    )
 }
 
 pub(super) fn client_of(name: &str) -> ClientId {

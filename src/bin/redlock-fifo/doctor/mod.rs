@@ -105,10 +105,9 @@ fn unusable(error: &NodeError, report: &mut Report) {
         NodeError::WrongServer(WrongServer::NeedsAuthentication) => {
             ("rights", "Put the password in REDISCLI_AUTH, and the username in --user.")
         }
-        NodeError::WrongServer(WrongServer::MissingRights(_)) => (
-            "rights",
-            "Allow it with ACL SETUSER <user> +<command>. The manual's settings page lists all commands.",
-        ),
+        NodeError::WrongServer(WrongServer::MissingRights(_)) => {
+            ("rights", "Allow it with ACL SETUSER. The manual's settings page lists all commands.")
+        }
         NodeError::WrongServer(WrongServer::Tls(_)) => {
             ("tls", "Check the host name and the certificates; see --cacert, --cert and --key.")
         }

@@ -135,7 +135,7 @@ impl Holder<'_> {
         };
         let request = request.min_hold(self.args.min_hold);
         let request = if self.args.no_wait {
-            request.wait_for_servers(self.args.server_timeout)
+            request.wait_for_servers(self.args.server_timeout())
         } else {
             request
         };

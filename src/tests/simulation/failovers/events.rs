@@ -435,6 +435,15 @@ pub(super) fn blind(world: &mut World, client: usize, lasts: Ms) {
     }
 }
 
+/// Makes a client's new connections fail at once.
+pub(super) fn refuse(world: &mut World, client: usize, lasts: Ms) {
+    let names = std::mem::take(&mut world.network.state().hosts[client].names);
+    let servers = world.network.state().fleet.servers.len();
+    let nowhere = (0..servers).map(host_name).chain(names.keys().cloned());
+    world.network.state().hosts[client].names = nowhere.map(|name| (name, [].into())).collect();
+    world.after(lasts, move |world| world.network.state().hosts[client].names = names);
+}
+
 /// Blocks the commands, the replies, or both.
 pub(super) fn cut(world: &mut World, route: (usize, ServerId), directions: [bool; 2], lasts: Ms) {
     world.fault(CUT, format!("client and server {route:?}, {directions:?}, {lasts} ms"));

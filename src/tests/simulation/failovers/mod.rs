@@ -3,13 +3,15 @@
 //!
 //! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of
 //! waiters through one failover, has others attempt a `takeover` from a holder that stays behind,
-//! has clients come and go as in a `deploy`, or plays a `plot`. `SCENARIO` chooses one. The validators judge what the callers see, and
+//! has clients come and go as in a `deploy`, runs a scheduled job at `ticks`, takes a queue through an
+//! `outage` without a failover, or plays a `plot`. `SCENARIO` chooses one. The validators judge what the callers see, and
 //! [`invariant`] watches the servers. All faults stay within the assumptions.
 
 mod directed;
 mod events;
 mod invariant;
 mod plots;
+mod ticks;
 
 use std::{sync::Arc, time::Duration};
 
@@ -70,6 +72,8 @@ pub(super) const EXPECTED: &[&str] = &[
     RESET,
     "failback",
     "a proxy moves a connection",
+    ticks::RAN,
+    OUTAGE,
     "order checked",
     "pause checked",
     "a term has opened early",
@@ -78,11 +82,13 @@ pub(super) const EXPECTED: &[&str] = &[
 /// The promises that are judged. `order` is F1, F5 and F7 for a queue; `pause` is that locks resume
 /// within seconds if all clients are alive, and that a planned failover costs no lease.
 const PROMISES: &[&str] =
-    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "L1", "order", "pause", BACKED];
+    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "S10", "L1", "order", "pause", BACKED];
 
 const CHURN: &str = "a client ends, and another one starts";
 
 const DEPLOY: &str = "a client shuts down during a failover";
+
+const OUTAGE: &str = "all clients lose their connections";
 
 const CLIENTS: usize = 3;
 
@@ -141,13 +147,14 @@ struct Stage {
 
 async fn play(mut rng: SeededRng) -> History {
     let drawn = rng.pick(&[
-        "storm", "queue", "queue", "takeover", "deploy", "plot", "plot", "plot", "plot", "plot",
+        "storm", "queue", "queue", "takeover", "deploy", "ticks", "outage", "plot", "plot", "plot",
+        "plot", "plot",
     ]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
     let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
     let (is_takeover, is_storm) = (scenario == "takeover", scenario == "storm");
     let topology = Some(rng.pick(&topologies))
-        .filter(|_| matches!(&*scenario, "queue" | "deploy") || rng.is(85));
+        .filter(|_| matches!(&*scenario, "queue" | "deploy" | "ticks") || rng.is(85));
     let proxies = match topology {
         Some(Topology::Address) => [Some(Proxy::Mesh), Some(Proxy::Switch), None, None],
         Some(Topology::Sentinel) if is_takeover => [Some(Proxy::Mesh), None, None, None],
@@ -156,7 +163,14 @@ async fn play(mut rng: SeededRng) -> History {
     let grace = rng.pick(&[3000, 6000, 12_000, 30_000, 30_000]);
     let setup = Setup {
         topology,
-        nodes: if is_storm && topology == Some(Topology::Address) && rng.is(30) { 3 } else { 1 },
+        nodes: if (is_storm || scenario == "ticks")
+            && topology == Some(Topology::Address)
+            && rng.is(30)
+        {
+            3
+        } else {
+            1
+        },
         replicas: rng.pick(&[1, 2, 2]),
         partitions: if scenario == "queue" { 1 } else { rng.pick(&[1, 1, 4]) },
         grace,
@@ -169,6 +183,7 @@ async fn play(mut rng: SeededRng) -> History {
     };
     let setup = match &*scenario {
         "plot" => plots::setup(&mut rng),
+        "ticks" => Setup { is_mature: true, proxy: None, ..setup },
         "deploy" => {
             Setup { grace: 30_000, lag: 5000, apart: 0, proxy: None, is_mature: true, ..setup }
         }
@@ -180,6 +195,8 @@ async fn play(mut rng: SeededRng) -> History {
         "storm" => stage.storm().await,
         "queue" => stage.queue().await,
         "deploy" => stage.deploy().await,
+        "ticks" => ticks::play(&mut stage).await,
+        "outage" => stage.outage().await,
         "plot" => plots::play(&mut stage).await,
         _ => stage.takeover().await,
     };
@@ -481,6 +498,32 @@ impl Stage {
                     check_kept(world, calls[0]);
                 }
             });
+        })]
+    }
+
+    /// Takes a holder and its waiters through an outage that all clients share. The holder releases
+    /// meanwhile, and the outage may outlast the places.
+    async fn outage(&mut self) -> Vec<JoinHandle<()>> {
+        let (resource, lasts) =
+            (self.rng.pick(&[0, 0, SEMAPHORES]), self.rng.pick(&[0, 1000, 7000]));
+        let mut waiters = vec![self.enqueue(0, resource, 12_000, 500).await];
+        for client in [2, 1, 0, 2, 1] {
+            waiters.push(self.enqueue(client, resource, 12_000, 100).await);
+        }
+        self.sim.with(|world| {
+            world.fault(OUTAGE, format!("{lasts} ms"));
+            let servers = world.network.state().fleet.servers.len();
+            for client in 0..CLIENTS {
+                let back = lasts + world.rng.below(800);
+                (0..servers).for_each(|server| world.reset(client, server));
+                events::refuse(world, client, back);
+            }
+        });
+        let ((calls, tasks), sim): ((Vec<u16>, Vec<_>), _) =
+            (waiters.into_iter().unzip(), self.sim.clone());
+        vec![tokio::spawn(async move {
+            join_all(tasks).await.into_iter().for_each(Result::unwrap);
+            sim.with(|world| check_order(world, &calls));
         })]
     }
 
