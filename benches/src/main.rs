@@ -1,5 +1,5 @@
 //! Measures redlock-fifo beside other locks, on servers that it starts itself. A run takes about
-//! a quarter of an hour.
+//! twenty minutes.
 //!
 //! ```text
 //! apt-get install redis-server postgresql etcd-server valgrind
@@ -13,6 +13,7 @@ mod billing;
 mod chart;
 mod client;
 mod etcd;
+mod fleet;
 mod names;
 mod recovery;
 mod relay;
@@ -28,7 +29,7 @@ use crate::{
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const WORKLOADS: [&str; 11] = [
+const WORKLOADS: [&str; 12] = [
     "free",
     "names",
     "instructions",
@@ -39,6 +40,7 @@ const WORKLOADS: [&str; 11] = [
     "sick",
     "failover",
     "recovery",
+    "fleet",
     "billing",
 ];
 
@@ -98,6 +100,9 @@ async fn run(names: Vec<String>) -> Result<()> {
     }
     if is_wanted("recovery") {
         publish(recovery::recovery().await?);
+    }
+    if is_wanted("fleet") {
+        publish(fleet::fleet().await?);
     }
     if is_wanted("billing") {
         publish(billing::billing().await?);

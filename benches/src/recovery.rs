@@ -57,7 +57,7 @@ pub async fn recovery() -> Result<String> {
     play("maintenance: a new replica takes over, and the old primary is gone before the address moves", Box::pin(pairs[1].replace())).await?;
     play("a crash, promoted after 3.5 s", Box::pin(pairs[2].crash(Duration::from_millis(3500))))
         .await?;
-    play("a crash, promoted after 18 s", Box::pin(pairs[3].crash(Duration::from_secs(18)))).await?;
+    play("a crash, promoted after 13 s", Box::pin(pairs[3].crash(Duration::from_secs(13)))).await?;
     play("`SENTINEL FAILOVER`", Box::pin(done(groups[0].fail_over()))).await?;
     play("a crash under Sentinel, `down-after` 1 s", Box::pin(done(groups[1].crash()))).await?;
     let shard = |index: usize| clusters[index].shard_of(&clusters[index].record());
@@ -82,7 +82,7 @@ async fn done(event: impl Future<Output = ()>) -> Result<()> {
 }
 
 /// Plays `event`, which ends when the new primary is reachable.
-async fn measure(
+pub async fn measure(
     clients: &[FifoRedlock],
     event: impl Future<Output = Result<()>>,
 ) -> Result<String> {

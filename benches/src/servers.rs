@@ -95,7 +95,7 @@ impl Address {
 /// A Redis primary and its replica, behind an address that follows the primary.
 pub struct Pair {
     pub address: Relay,
-    primary: Server,
+    pub primary: Server,
     replica: Server,
 }
 
