@@ -32,6 +32,9 @@ async fn compute(key: &str) -> String {
 
 /// Ten callers miss the same entry, and all get the first one's value.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
+    let [_, shut_down] = crate::broken().await?;
+    assert!(cached(&shut_down, &Cache::default(), "a").await.is_err());
+
     let cache = Cache::default();
     let callers = (0..10).map(|_| crate::spawnable(cached(redlock, &cache, "prices")));
     let values = futures::future::try_join_all(callers).await?;

@@ -45,6 +45,9 @@ async fn deploy(_fencing_token: u64) {}
 
 /// A caller watches its deploy move up behind two others.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
+    let [_, shut_down] = crate::broken().await?;
+    assert!(deploy_in_turn(&shut_down, |_| {}).await.is_err());
+
     let routes = axum::Router::new().route("/deploy", axum::routing::post(post_deploy));
     let address = crate::http::spawn(routes.with_state(redlock.clone())).await?;
 

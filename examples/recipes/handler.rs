@@ -41,6 +41,10 @@ async fn charge(bank: Bank, invoice: u64, _fencing_token: u64) {
 /// lease.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     use crate::{http, until_waiting};
+    for broken in crate::broken().await? {
+        let refused = pay(State((broken, Bank::default())), Path(7)).await;
+        assert_eq!(refused, Err(StatusCode::SERVICE_UNAVAILABLE));
+    }
 
     let bank = Bank::default();
     let routes = axum::Router::new().route("/pay/{invoice}", axum::routing::post(pay));

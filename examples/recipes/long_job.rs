@@ -26,6 +26,8 @@ async fn import_row(_fencing_token: u64) {
 /// An operator revokes the lease after the job has outlasted its ttl.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     use redlock_fifo::{ErrorKind, LeaseLost};
+    let [_, shut_down] = crate::broken().await?;
+    assert!(import(&shut_down, Duration::from_secs(1), &mut 0).await.is_err());
 
     let (ttl, mut rows) = (Duration::from_secs(1), 0);
     let job = crate::spawnable(import(redlock, ttl, &mut rows));

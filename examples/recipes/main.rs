@@ -78,6 +78,17 @@ async fn connect() -> Result<FifoRedlock, BuildError> {
     }
 }
 
+/// A client whose server is down, and one that is shut down. Neither waits long by default.
+async fn broken() -> Outcome<[FifoRedlock; 2]> {
+    let builder = FifoRedlock::builder().nodes("redis://127.0.0.1:1");
+    let builder = builder
+        .wait_timeout(Duration::from_millis(100))
+        .connect_timeout(Duration::from_millis(100));
+    let (down, shut_down) = (builder.clone().connect_lazy()?, builder.connect_lazy()?);
+    shut_down.shutdown(Duration::ZERO).await?;
+    Ok([down, shut_down])
+}
+
 /// Checks at compile time that a recipe also works inside `tokio::spawn` or an axum handler.
 fn spawnable<F: Future + Send>(recipe: F) -> F {
     recipe

@@ -18,6 +18,10 @@ async fn write_report(_fencing_token: u64) {}
 
 /// Two replicas start at the same moment, and a third after they have finished.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
+    for broken in crate::broken().await? {
+        assert!(on_tick(&broken, Duration::from_millis(600)).await.is_err());
+    }
+
     let replica = || crate::spawnable(on_tick(redlock, Duration::from_secs(20)));
     let (first, second) = tokio::try_join!(replica(), replica())?;
     assert!(first != second && !replica().await?);

@@ -16,6 +16,8 @@ async fn with_scratch_space<T>(
 /// Two jobs fit together. A large one has to wait for them, and a small one does not overtake it.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     use tokio::sync::{Mutex, watch};
+    let [_, shut_down] = crate::broken().await?;
+    assert!(with_scratch_space(&shut_down, 1, async {}).await.is_err());
 
     let (started, finish) = (Mutex::new(Vec::new()), watch::Sender::new(false));
     let job = async |gigabytes| {

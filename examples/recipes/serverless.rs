@@ -16,6 +16,10 @@ async fn bill(_fencing_token: u64) {}
 
 /// The lock is free as soon as the invocation returns.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
+    for broken in crate::broken().await? {
+        assert!(invoke(&broken, 1).await.is_err());
+    }
+
     crate::spawnable(invoke(redlock, 7)).await?;
     assert!(redlock.admin().inspect("account:7").await?.holders().is_empty());
     println!("the invocation left no lock behind");

@@ -10,10 +10,12 @@ use axum::{
     http::StatusCode,
     routing::post,
 };
-use redlock_fifo::{Error, ErrorKind, FifoRedlock};
+use redlock_fifo::{Error, FifoRedlock};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
+    sync::oneshot,
+    time::{Instant, timeout},
 };
 
 const TTL: Duration = Duration::from_secs(10);
@@ -21,20 +23,32 @@ const TTL: Duration = Duration::from_secs(10);
 async fn serve(redlock: FifoRedlock, listener: TcpListener) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let routes = Router::new().route("/order/{id}", post(order)).with_state(redlock.clone());
-    let stop = async move {
-        terminate.recv().await;
-        if let Err(still_held) = redlock.shutdown(Duration::from_secs(25)).await {
-            eprintln!("work was cut short: {still_held}");
-        }
-    };
-    axum::serve(listener, routes).with_graceful_shutdown(stop).await
+    let (stop, stopping) = oneshot::channel::<()>();
+    let server = axum::serve(listener, routes).with_graceful_shutdown(async { _ = stopping.await });
+    let server = tokio::spawn(server.into_future());
+    terminate.recv().await;
+    let deadline = Instant::now() + Duration::from_secs(28);
+    // First let the requests in flight finish, including those that wait for a lock.
+    drop(stop);
+    let _ = timeout(Duration::from_secs(15), server).await;
+    if let Err(still_held) = redlock.shutdown(deadline - Instant::now()).await {
+        eprintln!("work was cut short: {still_held}");
+    }
+    Ok(())
 }
 
 async fn order(State(redlock): State<FifoRedlock>, Path(id): Path<u64>) -> StatusCode {
-    match redlock.lock(format!("order:{id}"), TTL).run(|_| fulfil(&redlock, id)).await {
+    let guard = match redlock.lock(format!("order:{id}"), TTL).await {
+        Ok(guard) => guard,
+        Err(error) => {
+            // The work never started, so another replica can take the order.
+            eprintln!("order {id} was refused: {error}");
+            return StatusCode::SERVICE_UNAVAILABLE;
+        }
+    };
+    let work = tokio::spawn(guard.run(move |_| fulfil(redlock, id)));
+    match work.await.expect("the work panicked") {
         Ok(Ok(())) => StatusCode::OK,
-        // The work never started, so another replica can take the order.
-        Err(error) if *error.kind() == ErrorKind::ShutDown => StatusCode::SERVICE_UNAVAILABLE,
         Ok(Err(error)) | Err(error) => {
             eprintln!("order {id} failed: {error}");
             StatusCode::INTERNAL_SERVER_ERROR
@@ -43,14 +57,14 @@ async fn order(State(redlock): State<FifoRedlock>, Path(id): Path<u64>) -> Statu
 }
 
 /// This runs inside `run`, so its requests are still served during the shutdown.
-async fn fulfil(redlock: &FifoRedlock, id: u64) -> Result<(), Error> {
+async fn fulfil(redlock: FifoRedlock, id: u64) -> Result<(), Error> {
     redlock.lock("stock", TTL).run(|_| async { println!("reserved order {id}") }).await?;
     let vendor = redlock.semaphore("vendor", 3);
     vendor.acquire(TTL).run(|_| async { println!("shipped order {id}") }).await
 }
 
 /// SIGTERM arrives while one request is halfway through its work, and another waits for the same
-/// order.
+/// order. The first caller then hangs up.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     use crate::{http, until_waiting};
 
@@ -60,14 +74,17 @@ pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
     let service = tokio::spawn(serve(crate::connect().await?, listener));
     if crate::argument().is_none() {
         let stock = redlock.lock("stock", TTL).await?;
-        let mut working = http::post(address, "/order/7").await?;
+        let working = http::post(address, "/order/7").await?;
         until_waiting(redlock, "stock", 1).await?;
         let mut waiting = http::post(address, "/order/7").await?;
         until_waiting(redlock, "order:7", 1).await?;
         crate::send_sigterm()?;
-        assert_eq!(waiting.status().await?, 503);
+        working.hang_up().await?;
         stock.release().await?;
-        assert_eq!(working.status().await?, 200);
+        assert_eq!(waiting.status().await?, 200);
+        for broken in crate::broken().await? {
+            assert_eq!(order(State(broken), Path(8)).await, StatusCode::SERVICE_UNAVAILABLE);
+        }
     }
     Ok(service.await??)
 }

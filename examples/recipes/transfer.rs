@@ -35,6 +35,10 @@ impl Bank {
 
 /// Transfers run in both directions at once, first with `lock_all` and then the naive way.
 pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
+    for broken in crate::broken().await? {
+        assert!(transfer(&broken, &Bank(Mutex::default()), "a", "b", 1).await.is_err());
+    }
+
     let balances = |alice, bob| HashMap::from([("alice".into(), alice), ("bob".into(), bob)]);
     let bank = Bank(Mutex::new(balances(100, 100)));
     let orders = [("alice", "bob", 3), ("bob", "alice", 1)].repeat(10);

@@ -132,7 +132,7 @@ async fn a_service_starts_without_its_servers_and_healthz_follows_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_sigterm_waiters_are_refused_and_work_gets_its_further_locks() {
+async fn on_sigterm_the_requests_in_flight_are_served() {
     let servers = servers(3);
     let redlock = client(&servers).await;
     let mut service = Program::start("sigterm", &servers, &["127.0.0.1:0"]);
@@ -144,11 +144,10 @@ async fn on_sigterm_waiters_are_refused_and_work_gets_its_further_locks() {
     until_waiting(&redlock, "order:7", 1).await;
 
     service.signal("TERM");
-    assert_eq!(status(waiting).await, 503);
-    assert_eq!(status(send(&address, "POST /order/8").await).await, 503);
+    eventually("it stops listening", async || TcpStream::connect(&address).await.is_err()).await;
     stock.release().await.expect("held");
-    assert_eq!(status(working).await, 200);
-    assert_eq!(service.ends(), ["reserved order 7", "shipped order 7"]);
+    assert_eq!((status(working).await, status(waiting).await), (200, 200));
+    assert_eq!(service.ends(), ["reserved order 7", "shipped order 7"].repeat(2));
     assert_eq!(redlock.admin().list().await.expect("a quorum"), [""; 0]);
 }
 
