@@ -211,6 +211,7 @@ impl fmt::Debug for Admin {
 
 /// When the next waiter may get a lock whose lease is [revoked](Admin::revoke).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Handoff {
     /// After the holder's remaining ttl. The holder learns of the loss earlier, at its next
     /// renewal, so there is never a second holder. Until the ttl ends, [`Admin::inspect`] shows a
@@ -443,6 +444,7 @@ impl fmt::Debug for RequestInfo {
 
 /// What a [`RequestInfo`] is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Mode {
     /// The lock, for this request alone.
     Exclusive,

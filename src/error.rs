@@ -46,17 +46,21 @@ impl Error {
     /// Whether the same call may succeed later, without a change to the program or the servers'
     /// setup.
     ///
-    /// This is true if the lock was busy or Redis was unreachable. It is also true after a
-    /// [shutdown](ErrorKind::ShutDown), but then only another replica can serve the call, so a
-    /// retry loop must stop at that kind. It is false for a wrong password or argument, and for a
-    /// lost lease, whose work may be half done.
+    /// This is true if the lock was busy or Redis was unreachable. It is false after a
+    /// [shutdown](ErrorKind::ShutDown), for a wrong password or argument, and for a lost lease, whose
+    /// work may be half done.
     pub fn is_retryable(&self) -> bool {
         match &self.kind {
-            ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } | ErrorKind::ShutDown => true,
+            ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,
+            ErrorKind::Build(error) => matches!(**error, BuildError::Unreachable { .. }),
             ErrorKind::NoQuorum { nodes, needed, failures, .. } => {
                 needed + failures.iter().filter(|(_, error)| error.is_lasting()).count() <= *nodes
             }
-            ErrorKind::Lost(_) | ErrorKind::Stopped | ErrorKind::InvalidArgument(_) => false,
+            ErrorKind::Lost(_)
+            | ErrorKind::ShutDown
+            | ErrorKind::Stopped
+            | ErrorKind::StillHeld(_)
+            | ErrorKind::InvalidArgument(_) => false,
         }
     }
 
@@ -78,6 +82,18 @@ impl Error {
 impl From<ErrorKind> for Error {
     fn from(kind: ErrorKind) -> Self {
         Self { name: None, kind }
+    }
+}
+
+impl From<BuildError> for Error {
+    fn from(error: BuildError) -> Self {
+        ErrorKind::Build(Box::new(error)).into()
+    }
+}
+
+impl From<StillHeld> for Error {
+    fn from(error: StillHeld) -> Self {
+        ErrorKind::StillHeld(error).into()
     }
 }
 
@@ -142,6 +158,12 @@ pub enum ErrorKind {
     /// An argument was refused before anything was sent. The text says why.
     #[error("{0}")]
     InvalidArgument(String),
+    /// The error of `connect`, converted so that `?` works beside the calls on locks.
+    #[error("{0}")]
+    Build(Box<BuildError>),
+    /// The error of `shutdown`, converted likewise.
+    #[error("{0}")]
+    StillHeld(StillHeld),
 }
 
 impl ErrorKind {

@@ -24,7 +24,7 @@ pub struct Health {
 impl Health {
     /// Whether a free lock would be granted now: a quorum of the nodes can vote, and the client is
     /// not shut down. With several [`partitions`](crate::Builder::partitions), this must hold for
-    /// each partition that the client has used.
+    /// each partition.
     ///
     /// This does not check that the user may access the locks' keys; `redlock-fifo doctor` does.
     pub fn is_ready(&self) -> bool {
@@ -36,7 +36,7 @@ impl Health {
     }
 
     /// The state of each node, in the order in which the nodes were given. With several partitions,
-    /// the nodes are listed once for each partition that the client has used.
+    /// the nodes are listed once for each partition.
     pub fn nodes(&self) -> &[NodeHealth] {
         &self.nodes
     }
@@ -71,7 +71,8 @@ impl NodeHealth {
 
     /// Why the node cannot vote; `None` if it can.
     ///
-    /// The node is unreachable ([`Down`](NodeError::Down)), has restarted
+    /// The node is unreachable ([`Down`](NodeError::Down),
+    /// [`ConnectionRefused`](NodeError::ConnectionRefused)), is a [`Replica`](NodeError::Replica), has restarted
     /// ([`RestartGrace`](NodeError::RestartGrace)), has a new primary
     /// ([`Failover`](NodeError::Failover)), refuses writes or is out of memory
     /// ([`Refused`](NodeError::Refused)), or is set up wrongly

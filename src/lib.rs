@@ -124,6 +124,8 @@ pub use lock::ticket::{Positions, Ticket};
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use node::probe;
+/// The version of redis-rs whose connections [`Builder::connection`] takes.
+pub use redis;
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file
 // links at the end of the page, which are for reading the repository.

@@ -93,7 +93,8 @@ impl Builder {
         self
     }
 
-    /// Adds a node that is reached through your own `ConnectionManager`. Prefer
+    /// Adds a node that is reached through your own `ConnectionManager`, of the version of
+    /// [`redis`] that this crate re-exports. Prefer
     /// [`nodes`](Self::nodes) if you have a URL.
     ///
     /// Every safety promise holds for such a node, if its server never has a replica. A manager
@@ -427,6 +428,16 @@ impl Builder {
         Ok((self.label(), futures::future::join_all(probes).await))
     }
 
+    /// For the tool: the name that a client would give its connections, and the first node's list of
+    /// clients.
+    #[cfg(feature = "cli")]
+    #[doc(hidden)]
+    pub async fn client_list(self) -> Option<(String, String)> {
+        let Opened { context, .. } = Opened::new(&self.settings(), 0, "doctor");
+        let list = crate::node::probe::client_list(self.sources.first()?.clone(), context).await?;
+        Some((self.label(), list))
+    }
+
     fn label(&self) -> String {
         let names = self.sources.iter().enumerate().map(|(index, source)| source.name(index));
         label(&self.settings(), names.collect())
@@ -525,20 +536,26 @@ impl fmt::Debug for Builder {
 
 /// One URL or a list of them: a `&str`, a `String`, or anything that iterates over strings.
 ///
-/// The compiler infers `Shape`, which only keeps the two implementations apart.
+/// The compiler infers `Shape`, which only keeps the two cases apart. The trait is sealed.
 #[diagnostic::on_unimplemented(message = "expected a URL or a list of URLs, found `{Self}`")]
-pub trait IntoUrls<Shape> {
-    /// The strings, each of which may hold several URLs.
-    fn into_urls(self) -> Vec<String>;
+pub trait IntoUrls<Shape>: sealed::Urls<Shape> {}
+
+impl<Shape, T: sealed::Urls<Shape>> IntoUrls<Shape> for T {}
+
+mod sealed {
+    pub trait Urls<Shape> {
+        /// The strings, each of which may hold several URLs.
+        fn into_urls(self) -> Vec<String>;
+    }
 }
 
-impl<T: AsRef<str>> IntoUrls<String> for T {
+impl<T: AsRef<str>> sealed::Urls<String> for T {
     fn into_urls(self) -> Vec<String> {
         vec![self.as_ref().to_owned()]
     }
 }
 
-impl<T: IntoIterator<Item: AsRef<str>>> IntoUrls<Vec<String>> for T {
+impl<T: IntoIterator<Item: AsRef<str>>> sealed::Urls<Vec<String>> for T {
     fn into_urls(self) -> Vec<String> {
         self.into_iter().map(|url| url.as_ref().to_owned()).collect()
     }

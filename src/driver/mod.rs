@@ -264,9 +264,12 @@ impl Entry {
             Some(Step::Until(time)) => Step::Until(time),
             None => Step::Until(Time::NEVER),
         };
-        wait(&self.signal.changed, table.clock, poll)
-            .await
-            .map_err(|kind| kind.for_name(self.name()))
+        let outcome = wait(&self.signal.changed, table.clock, poll).await;
+        if outcome.is_err() {
+            // A caller that retries a call that fails at once must not starve the runtime.
+            consume_budget().await;
+        }
+        outcome.map_err(|kind| kind.for_name(self.name()))
     }
 
     /// Whether the replicas of a quorum have the lease as those nodes confirmed it in `round`.

@@ -29,7 +29,7 @@ use super::{
     url::{Address, Target},
 };
 use crate::{
-    error::NodeError,
+    error::{NodeError, WrongServer},
     proto::{
         quorum::{NodeIndex, Quorum},
         resource::{self, has_tag},
@@ -83,6 +83,9 @@ struct View {
     voter: String,
     /// How many voters exist, as far as this one knows.
     voters: usize,
+    /// For how long a sentinel lets the primary be silent.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+    down_after: Option<u64>,
     line: Line,
 }
 
@@ -106,6 +109,8 @@ pub struct Sentinels {
     pub reached: usize,
     /// How many exist, according to those.
     pub known: usize,
+    /// The longest `down-after-milliseconds` among them.
+    pub down_after: Duration,
     /// Why some addresses name no primary.
     pub failures: Vec<NodeError>,
 }
@@ -161,6 +166,16 @@ impl Discovery {
     /// primaries need not, because a failover changes the set.
     pub(super) fn lag(&self) -> Duration {
         if self.has_sentinels() { Duration::ZERO } else { self.context.settings.address_lag }
+    }
+
+    /// Adds the address of `endpoint` to its `error`, if the node's name does not show it.
+    pub(super) fn locate(&self, endpoint: &Endpoint, error: NodeError) -> NodeError {
+        match endpoint.address() {
+            Some(address) if self.is_group() && !error.is_lasting() => {
+                error::at("the announced primary", address.server(), error)
+            }
+            _ => error,
+        }
     }
 
     /// The primaries of the cluster, if the node is in one.
@@ -227,7 +242,13 @@ impl Discovery {
         if poll.views.len() + poll.failures.len() < poll.voters {
             replies(MOST_LINES).await.into_iter().flatten().for_each(|view| poll.add(Ok(view)));
         }
-        Some(Sentinels { reached: poll.views.len(), known: poll.voters, failures: poll.failures })
+        let down_after = poll.views.values().filter_map(|it| it.down_after).max().unwrap_or(0);
+        Some(Sentinels {
+            reached: poll.views.len(),
+            known: poll.voters,
+            down_after: Duration::from_millis(down_after),
+            failures: poll.failures,
+        })
     }
 
     /// A query for each of the first `lines` connections to each address.
@@ -241,7 +262,13 @@ impl Discovery {
         let lines = (0..lines).flat_map(|number| sentinels.iter().map(move |it| (it, number)));
         lines.map(move |(sentinel, number)| async move {
             let view = self.primary(sentinel, self.line(sentinel, number), service, login).await;
-            view.map_err(|error| error::at("sentinel", sentinel.server(), error))
+            let explain = |error| match error {
+                NodeError::WrongServer(WrongServer::NeedsAuthentication) => error::unsupported(
+                    "the password is missing or wrong (add ?sentinel_password=… to the URL)",
+                ),
+                error => error,
+            };
+            view.map_err(|error| error::at("sentinel", sentinel.server(), explain(error)))
         })
     }
 
@@ -276,6 +303,7 @@ impl Discovery {
             primary: primary.certified_as(sentinel.host_name()),
             known_as: KnownAs { epoch: Some(number("config-epoch")?), process },
             voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
+            down_after: number("down-after-milliseconds").ok(),
             voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
             line,
         })
@@ -345,7 +373,14 @@ impl Discovery {
         *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
         let primary = address(owner).ok_or(NodeError::Garbled)?;
         let known_as = KnownAs { epoch: None, process: owner.id.map(str::to_owned) };
-        Ok(View { primary, known_as, voter: member.server().to_owned(), voters: 0, line })
+        Ok(View {
+            primary,
+            known_as,
+            voter: member.server().to_owned(),
+            voters: 0,
+            down_after: None,
+            line,
+        })
     }
 
     /// Sends `commands`, each with the permission that it needs, over a connection that is kept for

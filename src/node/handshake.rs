@@ -54,6 +54,7 @@ pub(super) async fn handshake(
     connection: &Connection,
     context: &Context,
     listen: bool,
+    is_reconnect: bool,
 ) -> Result<ServerInfo, NodeError> {
     let first = [
         info::command("server"),
@@ -65,7 +66,8 @@ pub(super) async fn handshake(
     ];
     let mut cmds: Vec<_> = first.into_iter().chain(Script::PRELOADED.map(Script::load)).collect();
     if !connection.is_supplied() {
-        cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
+        let name = format!("{}{}", context.label, if is_reconnect { ":again" } else { "" });
+        cmds.push(cmd("CLIENT").arg("SETNAME").arg(name).clone());
     }
     cmds.extend(connection.tag().map(|_| cmd("CLUSTER").arg("MYID").clone()));
     let sent = context.clock.now();
@@ -239,7 +241,7 @@ fn is_word(text: &str) -> bool {
 /// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST`
 /// shows whether they do. The name is
 /// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag in ms>:<partitions>`.
-/// The key prefix and the nodes appear as digests, because a connection's name may contain only
+/// A reconnect adds `:again`. The key prefix and the nodes appear as digests, because a connection's name may contain only
 /// printable ASCII without spaces.
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();

@@ -27,6 +27,8 @@ pub(super) struct NodeLog {
     /// replication.
     is_polled: bool,
     hides_replication: bool,
+    /// The last server's incarnation.
+    incarnation: Option<u64>,
     /// The id of the last term, and whether locks are known to be paused in it.
     term: Option<String>,
     is_paused: bool,
@@ -41,6 +43,7 @@ impl NodeLog {
             causes: Vec::new(),
             is_polled: false,
             hides_replication: false,
+            incarnation: None,
             term: None,
             is_paused: false,
         }
@@ -62,6 +65,13 @@ impl NodeLog {
         }
         if found.replication.is_none() && !std::mem::replace(&mut self.hides_replication, true) {
             telemetry::replication_unknown(&self.name);
+        }
+        let is_another = self
+            .incarnation
+            .replace(found.incarnation.id)
+            .is_some_and(|it| it != found.incarnation.id);
+        if is_another && !found.replication.as_ref().is_some_and(|it| it.has_peers()) {
+            telemetry::restarted(&self.name);
         }
         let away = self.down_since.take().map(|down| now.since(down));
         let connected = Connected::new(self.name.clone(), session.id, away, is_news(short_lived));

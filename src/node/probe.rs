@@ -14,7 +14,7 @@ use super::{
     context::Context,
     discovery::Discovery,
     error,
-    failover::{Primary, Task},
+    failover::{Primary, Task, TermState},
     handshake,
     history::KnownServers,
     info::{self, Replica},
@@ -25,7 +25,10 @@ use super::{
 use crate::{
     error::{NodeError, WrongServer},
     health::Recovery,
-    proto::resource::{Resource, shared_counter, term_keys},
+    proto::{
+        nodes::{Nodes, Status},
+        resource::{Resource, shared_counter, term_keys},
+    },
 };
 
 /// How many extra connections the probe opens to find out whether an address leads to several
@@ -69,7 +72,13 @@ pub struct ProbedServer {
     pub terms: Option<([String; 5], Duration)>,
     /// The key of the counter that all names share if there are fewer than three nodes.
     pub shared_counter: String,
-    /// What has become of the last failover that clients have seen.
+    /// Why the server's votes do not count yet for a new client.
+    pub pause: Option<NodeError>,
+    /// Whether a client has begun the server's term, and so its pause.
+    pub is_term_begun: bool,
+    /// How many replicas are still syncing, or have stopped acknowledging.
+    pub silent_replicas: usize,
+    /// What has become of the last failover.
     pub recovery: Option<Recovery>,
     /// Whether the server hides how often replicas have attached.
     pub hides_attachments: bool,
@@ -100,20 +109,33 @@ pub(crate) async fn probe(target: Target, context: Context) -> Probe {
     Probe { node, server, sentinels: discovery.survey().await }
 }
 
+/// The reply of the node's server to `CLIENT LIST`, if it gives one.
+pub(crate) async fn client_list(target: Target, context: Context) -> Option<String> {
+    let endpoint = Discovery::new(target, context.clone(), Default::default()).find().await.ok()?;
+    let mut connection = endpoint.open(&context).await.ok()?.detach()?;
+    redis::cmd("CLIENT").arg("LIST").query_async(&mut connection).await.ok()
+}
+
 async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, NodeError> {
     let asked = context.clock.now();
     let mut endpoint = discovery.find().await?;
-    endpoint.resolve(context).await?;
+    endpoint.resolve(context).await.map_err(|error| discovery.locate(&endpoint, error))?;
     let look_up_time = context.clock.now().since(asked);
     let known = KnownServers::default();
     let primary =
-        Primary::open(&endpoint, context.clock.now(), 0, discovery, &known, context).await?;
+        Primary::open(&endpoint, context.clock.now(), 0, discovery, &known, context).await;
+    let primary = primary.map_err(|error| discovery.locate(&endpoint, error))?;
     let delay = primary.term_lease();
-    let term = Task { primary: &primary, discovery, context }
-        .inspect()
-        .await
-        .ok()
-        .filter(|_| delay.is_some());
+    let task = Task { primary: &primary, discovery, context };
+    let term = if delay.is_some() { task.inspect().await? } else { TermState::default() };
+    // What a new client would make of this server alone.
+    let (now, timing) = (context.clock.now(), &context.settings.timing);
+    let status = Status {
+        session: Ok(primary.session.info(term.takeover)),
+        attempt: Some(now),
+        resumes: None,
+    };
+    let pause = Nodes::new(vec![status], timing).grace(0, now);
     let Session { found, connection, .. } = primary.session;
     let stats = info::command("stats");
     let stats = timeout(endpoint.connect_timeout(context), connection.request(&stats)).await;
@@ -149,7 +171,14 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         replicas,
         terms: delay.map(|delay| (term_keys(&context.settings.key_prefix), delay)),
         shared_counter: shared_counter(&context.settings.key_prefix),
-        recovery: term.filter(|it| !it.id.is_empty()).and_then(|it| it.recovery),
+        pause,
+        is_term_begun: !term.id.is_empty(),
+        recovery: term.recovery,
+        silent_replicas: found
+            .replication
+            .iter()
+            .map(|it| it.replicas.len() - it.heard_replicas())
+            .sum(),
         hides_attachments: attachments.is_none(),
         shards: discovery.shards().len(),
         is_group: discovery.is_group(),

@@ -81,7 +81,7 @@ impl Session {
         let Some(mut connection) = endpoint.connect(context, on_push).await? else {
             return Ok(None);
         };
-        let found = handshake::handshake(&connection, context, listens).await?;
+        let found = handshake::handshake(&connection, context, listens, id > 1).await?;
         connection.tie_to(found.run_id.as_deref())?;
         Ok((found.listens == listens).then(|| Self {
             write: handshake::empty_write(&connection, context),

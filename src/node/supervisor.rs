@@ -247,7 +247,10 @@ impl Supervisor {
                         {
                             NodeError::Down(error.to_string())
                         }
-                        NodeError::WrongServer(_) | NodeError::Down(_) => error,
+                        NodeError::WrongServer(_)
+                        | NodeError::Down(_)
+                        | NodeError::ConnectionRefused
+                        | NodeError::Replica => error,
                         other => NodeError::Down(other.to_string()),
                     };
                     log.failed(&error, clock.now());
@@ -283,13 +286,7 @@ impl Supervisor {
         self.resolve(&mut endpoint).await?;
         let opened =
             Primary::open(&endpoint, asked, self.sessions + 1, discovery, known, context).await;
-        let primary = opened.map_err(|error| match endpoint.address() {
-            // The node's name does not show which server of a group has failed.
-            Some(address) if discovery.is_group() && !error.is_lasting() => {
-                error::at("primary", address.server(), error)
-            }
-            _ => error,
-        })?;
+        let primary = opened.map_err(|error| discovery.locate(&endpoint, error))?;
         known.claim(context.index, &self.name, primary.session.found.run_id.as_deref()).map_err(
             |other| {
                 error::unsupported(format!(

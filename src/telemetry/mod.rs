@@ -136,7 +136,11 @@ impl CallSpan {
             Ok(value) => {
                 self.span.record("fencing_token", token(value));
             }
-            Err(error) => self.span.in_scope(|| self.refused(error)),
+            Err(error) => {
+                self.span.in_scope(|| self.refused(error));
+                // A caller that retries a call that fails at once must not starve the runtime.
+                tokio::task::coop::consume_budget().await;
+            }
         }
         outcome
     }
@@ -149,7 +153,7 @@ impl CallSpan {
             ErrorKind::NoQuorum { .. } => Some("no_quorum"),
             ErrorKind::ShutDown => Some("shut_down"),
             ErrorKind::Stopped => Some("stopped"),
-            ErrorKind::Lost(_) | ErrorKind::InvalidArgument(_) => None,
+            _ => None,
         };
         if let Some(reason) = reason {
             Meter::Mode(self.mode).count(meter::REFUSALS, 1, Some(("reason", reason)));
@@ -430,9 +434,22 @@ pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
 /// this client does not check in.
 pub(crate) fn failover(node: &str, left: Duration, recovery: &Recovery, objection: Option<&str>) {
     Meter::Node(node).count(meter::FAILOVERS, 1, None);
-    let help = "nothing to do: locks resume after resumes_in_ms, or within about a second if `recovery` awaits clients \
-                and all of them reach the new primary";
-    warn!(target: TARGET, node, resumes_in_ms = millis(left), %recovery, objection = objection.unwrap_or("none"), help, "failover");
+    let is_quick =
+        objection.is_none() && matches!(recovery, Recovery::Awaiting(_) | Recovery::Early);
+    let expected = if is_quick {
+        "about a second, once all clients have checked in"
+    } else {
+        "the full pause"
+    };
+    let help = "nothing to do: new locks wait as `expected` says, and for at_most_ms if a client is missing";
+    warn!(target: TARGET, node, expected, %recovery, objection = objection.unwrap_or("none"), at_most_ms = millis(left), help, "failover");
+}
+
+/// A node's address leads to another process than before, and nothing shows a failover.
+pub(crate) fn restarted(node: &str) {
+    let help = "its votes count again after restart_grace; on a single node, new locks pause for that long, \
+                and leases end unless the server has kept its data";
+    warn!(target: TARGET, node, help, "server has restarted");
 }
 
 /// The pause after a failover has ended, `paused` after this client reached the new primary.

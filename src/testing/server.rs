@@ -63,7 +63,7 @@ pub(crate) struct Server {
     /// The server whose host name the sentinels and the cluster announce for this one.
     pub(crate) announced_as: ServerId,
     pub(crate) run_id: u128,
-    scripts: BTreeMap<String, Script>,
+    pub(crate) scripts: BTreeMap<String, Script>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,7 @@ async fn a_label_shows_whatever_it_looks_like() {
             let request = |mode| match mode {
                 Mode::Exclusive => redlock.lock("r", TTL),
                 Mode::Shared => redlock.lock("r", TTL).shared(),
-                Mode::Permits { .. } => redlock.semaphore("r", 3).acquire_many(2, TTL),
+                _ => redlock.semaphore("r", 3).acquire_many(2, TTL),
             };
             let guard = request(mode).label(label).await.unwrap();
             let next = if mode == Mode::Shared { Mode::Exclusive } else { mode };

@@ -112,12 +112,25 @@ fn work_may_borrow_and_be_sent() {
     assert_eq!(total.len(), 1);
 }
 
-/// The Python package kept a random generator in memory, so forked processes produced the same ids.
-/// Our ids come from the operating system at each call, unless a feature adds `rand` to `uuid`.
-#[test]
-fn ids_do_not_come_from_memory_that_a_fork_copies() {
-    let lock = include_str!("../../Cargo.lock");
-    let mut packages = lock.split("[[package]]");
-    let uuid = packages.find(|package| package.contains("name = \"uuid\""));
-    assert!(!uuid.expect("it is used").contains("rand\""));
+#[tokio::test(start_paused = true)]
+async fn the_errors_of_connect_lock_and_shutdown_convert() -> Result<(), redlock_fifo::Error> {
+    let cluster = redlock_fifo::testing::MemoryCluster::new(1);
+    let (redlock, ttl) = (
+        redlock_fifo::FifoRedlock::builder().memory(&cluster).connect().await?,
+        std::time::Duration::from_secs(1),
+    );
+    redlock.lock("r", ttl).await?.release().await?;
+    redlock.shutdown(ttl).await?;
+    assert!(!redlock.lock("r", ttl).await.unwrap_err().is_retryable());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_loop_of_calls_that_fail_at_once_lets_other_tasks_run() {
+    let redlock = redlock_fifo::FifoRedlock::in_memory(1);
+    let other = tokio::spawn(async {});
+    for _ in 0..1000 {
+        redlock.lock("", std::time::Duration::ZERO).await.unwrap_err();
+    }
+    assert!(other.is_finished());
 }

@@ -195,38 +195,54 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     let sentinels = sentinels(&primary);
     let hosts = sentinels.each_ref().map(host).join(",");
     let (direct, group) = (primary.url(), format!("redis+sentinel://{hosts}/locks"));
-    finds(&group, "", &["warning replication: has no replica"]);
+    // The long grace keeps the young server paused, however slow this machine is.
+    let (long, paused) =
+        ("--restart-grace 600", "error pause: started recently, so locks resume in");
+    let (bare, slow) =
+        ("warning sentinel: 2 of 2 known", "warning replication: down-after-milliseconds is 30s");
+    finds(&group, long, &[paused, bare, slow, "warning replication: has no replica"]);
+    sentinels.iter().for_each(|it| run(it, "SENTINEL SET locks down-after-milliseconds 10000"));
 
     let replica = Server::start_tcp(&[]);
-    run(&replica, &format!("REPLICAOF {}", host(&primary).replace(':', " ")));
-    let info = |server: &Server| server.text(&["INFO", "replication"]);
-    until("the replica is online", || info(&replica).contains("master_link_status:up")).await;
-    let pause = |nodes: &str, options: &str| {
-        let server = &finds(nodes, options, &[])["servers"][0];
+    replica.follow(&primary).await;
+    until("the replica is online", || primary.text(&["INFO", "replication"]).contains("online"))
+        .await;
+    until("sentinels watch", || primary.text(&["CLIENT", "LIST"]).contains("name=sentinel-")).await;
+    let pause = |nodes: &str, options: &str, expected: &[&str]| {
+        let server = &finds(nodes, options, expected)["servers"][0];
         assert_eq!((text(&server["address"]), &server["replicas"]), (&*host(&primary), &json!(1)));
         server["failover_pause_ms"].as_u64().expect("a pause")
     };
-    let watched = pause(&group, "");
-    assert!((30_001..40_000).contains(&watched), "{watched}");
-    // Only a client without sentinels must wait for the address to follow.
-    assert_eq!(
-        pause(&direct, "--cold-start-grace --restart-grace 40 --address-lag 7"),
-        watched + 17_000
-    );
+    assert_eq!(pause(&group, long, &[paused, bare]), 603_000);
+    // A client without sentinels must wait for the address to follow, and for a slow resolver.
+    let options = "--cold-start-grace --restart-grace 600 --address-lag 20";
+    assert_eq!(pause(&direct, options, &[paused]), 628_000);
     for look in ["list", "show r", "top", "revoke r"] {
         let words = Vec::from_iter(look.split(' ').chain(["--nodes", &direct]));
         outcome(command(&[], &words).spawn().expect("it runs"));
     }
     assert_eq!(primary.keys(), [""; 0], "looking joins no term");
 
-    finds(&direct, "", &["warning nodes: cold_start_grace is off"]);
-    finds(&group, "--restart-grace 0", &["warning replication: restart_grace is zero"]);
+    finds(
+        &direct,
+        long,
+        &[paused, "warning nodes: cold_start_grace is off", "warning replication: sentinels watch"],
+    );
+    finds(&group, "--restart-grace 0", &[bare, "warning replication: restart_grace is zero"]);
     finds(&replica.url(), "", &["error replication: is a replica"]);
     let with_dead = format!("redis+sentinel://{hosts},127.0.0.1:1/locks");
-    finds(&with_dead, "", &["warning sentinel: 127.0.0.1:1"]);
+    finds(
+        &with_dead,
+        long,
+        &[paused, "warning sentinel: 127.0.0.1:1", "warning sentinel: 2 of 3 known"],
+    );
     run(&replica, "CONFIG SET maxmemory 1gb");
     run(&replica, "CONFIG SET maxmemory-policy allkeys-lru");
-    finds(&group, "", &[&format!("error eviction: the replica {} evicts", host(&replica))]);
+    finds(
+        &group,
+        long,
+        &[paused, bare, &format!("error eviction: the replica {} evicts", host(&replica))],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -250,6 +266,33 @@ async fn clients_that_disagree_are_found() {
     let settings = ["restart_grace", "cold_start_grace", "address_lag", "partitions"];
     let [a, b, c, d] = settings.map(|setting| format!("error clients: {setting} is "));
     finds(&nodes, "", &[list, &a, &b, &c, &d]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_tool_reads_the_services_variables_and_says_if_the_clients_disagree() {
+    let servers = servers(1);
+    let service = connect(builder(&servers).key_prefix("app:")).await;
+    let _guard = service.lock("r", TTL).await.expect("free");
+    finds(&servers[0].url(), "", &["warning clients: another key_prefix"]);
+    let show = |variables: &[(&str, &str)]| {
+        let mut tool = command(&[], &["show", "r"]);
+        tool.env("LOCK_NODES", servers[0].url()).envs(variables.iter().copied());
+        let (_, complaints, code) = outcome(tool.spawn().expect("it runs"));
+        (complaints, code)
+    };
+    assert!(show(&[]).0.contains("another key_prefix"));
+    assert_eq!(show(&[("LOCK_KEY_PREFIX", "app:")]), (String::new(), Some(0)));
+    let (complaints, _) = show(&[("LOCK_KEY_PREFIX", "app:"), ("LOCK_ADDRESS_LAG", "9s")]);
+    assert!(complaints.contains("address_lag is 5s for a connected client"), "{complaints}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_that_pauses_only_the_connected_clients_is_found() {
+    let servers = servers(1);
+    let service = connect(builder(&servers).restart_grace(Duration::from_secs(600))).await;
+    servers[0].restart();
+    until("the client is back", || service.health().to_string().contains("recently")).await;
+    finds(&servers[0].url(), "--restart-grace 600", &["error pause: the server has restarted"]);
 }
 
 #[test]
@@ -281,6 +324,7 @@ fn wrong_keys_under_the_prefix_are_found_and_left_alone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_checked_in_all_partitions() {
     let server = cluster().await;
+    run(&server, "CONFIG SET cluster-node-timeout 10000");
     let (url, options) = (
         format!("redis+cluster://{}", host(&server)),
         "--key-prefix app: --partitions 3 --restart-grace 0",

@@ -19,7 +19,7 @@ pub(crate) const SHUTDOWN_LIMIT: Duration = Duration::from_secs(25);
 
 const EXAMPLES: &str = "\
 Examples:
-  export REDIS_URLS=redis://a,redis://b,redis://c
+  export LOCK_NODES=redis://a,redis://b,redis://c
   redlock-fifo doctor
   redlock-fifo run nightly --timeout 5m -- ./backup.sh
   redlock-fifo list
@@ -48,13 +48,13 @@ pub(crate) struct Args {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Nodes")]
 pub(crate) struct NodeArgs {
-    /// The URLs of all nodes that the lock's clients use. Put the password in REDISCLI_AUTH,
-    /// because other users of this machine can see the command line
+    /// The URLs of all nodes that the lock's clients use; REDIS_URLS is read too. Put the password in
+    /// LOCK_PASSWORD or REDISCLI_AUTH, because other users of this machine can see the command line
     #[arg(
         long,
         value_name = "URL,URL,…",
         global = true,
-        env = "REDIS_URLS",
+        env = "LOCK_NODES",
         hide_env_values = true
     )]
     nodes: Option<String>,
@@ -62,30 +62,46 @@ pub(crate) struct NodeArgs {
     #[arg(
         long,
         value_name = "PREFIX",
+        env = "LOCK_KEY_PREFIX",
         global = true,
         default_value = "",
         hide_default_value = true
     )]
     pub(crate) key_prefix: String,
     /// The `partitions` setting of the lock's clients, which spreads the locks over a cluster
-    #[arg(long, value_name = "N", global = true, default_value = "1")]
+    #[arg(long, value_name = "N", env = "LOCK_PARTITIONS", global = true, default_value = "1")]
     partitions: usize,
     /// The `restart_grace` that the lock's clients use
-    #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "30s")]
+    #[arg(long, value_name = "DURATION", env = "LOCK_RESTART_GRACE", global = true, value_parser = duration, default_value = "30s")]
     pub(crate) restart_grace: Duration,
     /// The `cold_start_grace` that the lock's clients use (default: true, unless all nodes are local)
-    #[arg(long, value_name = "BOOL", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", env = "LOCK_COLD_START_GRACE", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_start_grace: Option<bool>,
     /// The `address_lag` that the lock's clients use
-    #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "5s")]
+    #[arg(long, value_name = "DURATION", env = "LOCK_ADDRESS_LAG", global = true, value_parser = duration, default_value = "5s")]
     address_lag: Duration,
+    /// The `clock_drift_factor` that the lock's clients use
+    #[arg(
+        long,
+        value_name = "FACTOR",
+        env = "LOCK_CLOCK_DRIFT_FACTOR",
+        global = true,
+        default_value = "0.01"
+    )]
+    clock_drift_factor: f64,
     /// How long a node has to reply
-    #[arg(long, value_name = "DURATION", global = true, value_parser = duration, default_value = "500ms")]
+    #[arg(long, value_name = "DURATION", env = "LOCK_NODE_TIMEOUT", global = true, value_parser = duration, default_value = "500ms")]
     pub(crate) node_timeout: Duration,
-    /// The username for the password in REDISCLI_AUTH. That password applies to all nodes, but is
-    /// ignored if any URL contains a password. Sentinels get only the `sentinel_password` of their
+    /// The username for the password in LOCK_PASSWORD. That password applies to all nodes. Sentinels get only the `sentinel_password` of their
     /// URL
-    #[arg(long, value_name = "NAME", global = true, default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "LOCK_USERNAME",
+        global = true,
+        default_value = "",
+        hide_default_value = true
+    )]
     user: String,
     /// The CA certificate (PEM) for rediss:// nodes, if the system does not trust it
     #[cfg(feature = "tls")]
@@ -337,10 +353,10 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
 
 impl NodeArgs {
     pub(crate) fn builder(&self) -> Result<Builder, Failure> {
-        let nodes = self.nodes.as_deref().unwrap_or_default();
+        let nodes = self.nodes.clone().or(env::var("REDIS_URLS").ok()).unwrap_or_default();
         let urls = nodes.trim_matches(|it: char| it == ',' || it.is_whitespace());
         if urls.is_empty() {
-            let missing = "no nodes: set REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
+            let missing = "no nodes: set LOCK_NODES or REDIS_URLS, or pass --nodes redis://a,redis://b,redis://c";
             return Err(Failure::usage(missing));
         }
         let mut builder = FifoRedlock::builder()
@@ -348,9 +364,12 @@ impl NodeArgs {
             .partitions(self.partitions)
             .restart_grace(self.restart_grace)
             .address_lag(self.address_lag)
+            .clock_drift_factor(self.clock_drift_factor)
             .node_timeout(self.node_timeout)
             .connect_timeout(CONNECT_TIMEOUT);
-        builder = self.cold_start_grace.into_iter().fold(builder, Builder::cold_start_grace);
+        if let Some(cold_start_grace) = self.cold_start_grace {
+            builder = builder.cold_start_grace(cold_start_grace);
+        }
         #[cfg(feature = "tls")]
         {
             let read = |file: &std::path::Path| {
@@ -369,9 +388,13 @@ impl NodeArgs {
                 _ => return Err(Failure::usage("--cert and --key must be used together")),
             }
         }
-        // redis-cli reads the same variable.
-        let password = env::var("REDISCLI_AUTH").unwrap_or_default();
-        if !password.is_empty() && !urls.split("://").any(has_password) {
+        // As in the service, LOCK_PASSWORD replaces the URLs' passwords. As in redis-cli, REDISCLI_AUTH
+        // does not.
+        let fallback =
+            env::var("REDISCLI_AUTH").ok().filter(|_| !urls.split("://").any(has_password));
+        if let Some(password) =
+            env::var("LOCK_PASSWORD").ok().or(fallback).filter(|it| !it.is_empty())
+        {
             let user = self.user.clone();
             builder = builder.credentials(move || (user.clone(), password.clone()));
         }

@@ -83,9 +83,9 @@ impl Shown {
 fn requests(requests: &[admin::RequestInfo]) -> Vec<RequestJson> {
     let request = |request: &admin::RequestInfo| {
         let (mode, permits) = match request.mode() {
-            Mode::Exclusive => ("exclusive", None),
             Mode::Shared => ("shared", None),
             Mode::Permits { count, total } => ("permits", Some((count, total))),
+            _ => ("exclusive", None),
         };
         RequestJson {
             id: request.id().into(),

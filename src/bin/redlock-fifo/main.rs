@@ -42,7 +42,10 @@ async fn main() -> ExitCode {
 /// Returns the exit code.
 async fn carry_out(args: Args) -> Result<u8, Failure> {
     let nodes = &args.nodes;
-    let admin = async || Ok::<_, Failure>(nodes.builder()?.observe().await?);
+    let admin = async || {
+        doctor::warn_of_disagreement(nodes).await;
+        Ok::<_, Failure>(nodes.builder()?.observe().await?)
+    };
     match args.command {
         #[cfg(unix)]
         Action::Run(run) => match args.wrapper {

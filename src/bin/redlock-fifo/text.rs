@@ -52,9 +52,9 @@ fn kinds(holders: &[RequestInfo]) -> String {
     let (mut readers, mut used, mut limit) = (0, 0, 0);
     for holder in holders {
         match holder.mode() {
-            Mode::Exclusive => {}
             Mode::Shared => readers += 1,
             Mode::Permits { count, total } => (used, limit) = (used + u64::from(count), total),
+            _ => {}
         }
     }
     let readers = (readers > 0).then(|| counted(readers, "reader"));
@@ -79,9 +79,9 @@ fn named(request: &RequestInfo) -> String {
 /// Describes a request by its name, mode and age.
 fn detailed(request: &RequestInfo) -> String {
     let mode = match request.mode() {
-        Mode::Exclusive => String::new(),
         Mode::Shared => " (shared)".into(),
         Mode::Permits { count, .. } => format!(" ({})", counted(count.into(), "permit")),
+        _ => String::new(),
     };
     // The time is the client's. Other Redlock clients record none.
     let age = request.requested_at().map(|since| since.elapsed().unwrap_or_default());

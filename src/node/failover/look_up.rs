@@ -54,7 +54,7 @@ pub(super) async fn finds(
             found.zip(session.found.run_id.as_ref()).is_some_and(|(found, own)| found != *own);
         // Only a server that can be a node takes the place of this one.
         if is_another {
-            handshake::handshake(&connection, context, false).await?;
+            handshake::handshake(&connection, context, false, false).await?;
         }
         Ok(!is_another)
     };

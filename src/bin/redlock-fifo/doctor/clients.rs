@@ -8,6 +8,9 @@ use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 use super::{report::Report, server::Examined};
 use crate::text::counted;
 
+const OTHER_PREFIX: &str =
+    "all connected clients use another key_prefix, so these are not their locks";
+
 /// A client's settings, as encoded in its connection name.
 #[derive(Clone, Default)]
 pub(super) struct ClientSettings {
@@ -18,6 +21,8 @@ pub(super) struct ClientSettings {
     pub(super) cold_start_grace: bool,
     pub(super) address_lag: Duration,
     pub(super) partitions: usize,
+    /// Whether the client was connected before, perhaps to an earlier process.
+    pub(super) has_reconnected: bool,
 }
 
 pub(super) struct ListedClient {
@@ -26,7 +31,7 @@ pub(super) struct ListedClient {
     pub(super) is_remote: bool,
     /// Whether the client uses the database that the tool's URL names.
     has_same_db: bool,
-    setup: ClientSettings,
+    pub(super) setup: ClientSettings,
 }
 
 impl ClientSettings {
@@ -42,6 +47,7 @@ impl ClientSettings {
             cold_start_grace: cold == "1",
             address_lag: Duration::from_millis(lag.parse().ok()?),
             partitions: partitions.parse().ok()?,
+            has_reconnected: name.ends_with(":again"),
         })
     }
 
@@ -75,6 +81,19 @@ pub(super) async fn connected(
     Ok((list.lines().filter_map(client).collect(), list.contains(" name=sentinel-")))
 }
 
+/// How the clients in a reply to `CLIENT LIST` differ from one with the connection name `label`.
+pub(super) fn disagreement(label: &str, list: &str) -> Option<String> {
+    let own = ClientSettings::parse(label)?;
+    let all =
+        Vec::from_iter(list.lines().filter_map(|it| ClientSettings::parse(field(it, "name=")?)));
+    let Some(peer) = all.iter().find(|it| it.prefix == own.prefix) else {
+        return all.first().map(|_| OTHER_PREFIX.to_owned());
+    };
+    let (its, own) =
+        peer.settings().into_iter().zip(own.settings()).find(|(its, own)| its != own)?;
+    Some(format!("{} is {} for a connected client, but {} here", own.0, its.1, own.1))
+}
+
 fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {
     line.split(' ').find_map(|field| field.strip_prefix(key))
 }
@@ -95,8 +114,11 @@ pub(super) fn compare(
         report.note("clients", problem, "Locks in different databases do not exclude each other.");
     }
     let Some(first) = clients.first() else {
-        let advice = "Run doctor while the clients are running, with their --key-prefix.";
-        report.note("clients", "no client was found to compare", advice);
+        let advice = "Run doctor while the clients are running, with their LOCK_KEY_PREFIX.";
+        match servers.iter().any(|it| !it.clients.is_empty()) && elsewhere.is_empty() {
+            true => report.warning("clients", OTHER_PREFIX, advice),
+            false => report.note("clients", "no client was found to compare", advice),
+        }
         return own;
     };
     let others: Vec<_> = clients.iter().copied().filter(|it| it.setup.nodes != own.nodes).collect();

@@ -67,7 +67,8 @@ async fn steps(one: &FifoRedlock, other: &FifoRedlock, mut pass: impl FnMut()) -
     one.disconnect(&name);
     sleep(TTL * 4 / 3).await;
     second.release().await?;
-    one.lock(&name, TTL).await?.release().await?;
+    // A service that hides its uptime has a grace after each reconnect.
+    one.lock(&name, TTL).wait_timeout(FIRST_WAIT).await?.release().await?;
     pass();
     Ok(())
 }

@@ -17,18 +17,31 @@ use redlock_fifo::{
     NodeError, WrongServer,
     probe::{Probe, Sentinels},
 };
+use tokio::time::timeout;
 
 use self::{clients::ClientSettings, report::Report, server::Examined};
 use crate::{
     args::{Doctor, NodeArgs},
     failure::{Failure, NOTHING},
     json,
-    text::print,
+    text::{complain, print},
 };
 
 /// Time synchronization keeps clocks far closer than this, so a larger difference means that it is
 /// not working.
 const CLOCKS_APART: Duration = Duration::from_secs(1);
+
+/// For the other commands: says if the connected clients use other settings than the tool.
+pub(crate) async fn warn_of_disagreement(nodes: &NodeArgs) {
+    let Ok(builder) = nodes.builder() else { return };
+    if let Ok(Some((label, list))) = timeout(nodes.node_timeout * 2, builder.client_list()).await
+        && let Some(problem) = clients::disagreement(&label, &list)
+    {
+        complain(format!(
+            "warning: {problem}; set LOCK_KEY_PREFIX and the like as the service does"
+        ));
+    }
+}
 
 pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure> {
     if let Some(name) = args.names.iter().find(|it| keys::of(nodes, it).is_empty()) {
@@ -57,8 +70,15 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
     clocks(&servers, &setup, &mut report);
     for server in &servers {
         server.describe(&setup, &mut report);
+        // The exercise waits for the pause, and then shows whether locks work.
+        if !args.exercise {
+            server.report_pause(&setup, &mut report);
+        }
     }
     if args.exercise && !servers.is_empty() {
+        if servers.iter().any(Examined::is_paused) {
+            complain("waiting for the pause to end");
+        }
         exercise::exercise(nodes.builder()?, &mut report).await;
     }
     // A closed pipe must not turn a problem into the exit code 0.
@@ -86,7 +106,11 @@ async fn examine(
     (node, report, examined)
 }
 
-fn check_sentinels(Sentinels { reached, known, failures }: Sentinels, report: &mut Report) {
+fn check_sentinels(
+    Sentinels { reached, known, down_after, failures }: Sentinels,
+    report: &mut Report,
+) {
+    server::failover_timeout("down-after-milliseconds", down_after, report);
     for error in failures {
         let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
         report.warning("sentinel", error, advice);
@@ -95,16 +119,17 @@ fn check_sentinels(Sentinels { reached, known, failures }: Sentinels, report: &m
         let finding =
             format!("{reached} of {known} known sentinels reply, so locks stop if one more fails");
         let advice = "Run at least three sentinels, and list them all. If some no longer exist, run SENTINEL RESET on each of the others in turn.";
-        report.warning("sentinel-majority", finding, advice);
+        report.warning("sentinel", finding, advice);
     }
 }
 
 /// Reports why clients cannot use a node.
 fn unusable(error: &NodeError, report: &mut Report) {
     let (check, advice) = match error {
-        NodeError::WrongServer(WrongServer::NeedsAuthentication) => {
-            ("rights", "Put the password in REDISCLI_AUTH, and the username in --user.")
-        }
+        NodeError::WrongServer(WrongServer::NeedsAuthentication) => (
+            "rights",
+            "Put the password in LOCK_PASSWORD or REDISCLI_AUTH, and the username in --user.",
+        ),
         NodeError::WrongServer(WrongServer::MissingRights(_)) => {
             ("rights", "Allow it with ACL SETUSER. The manual's settings page lists all commands.")
         }
@@ -113,8 +138,31 @@ fn unusable(error: &NodeError, report: &mut Report) {
         }
         NodeError::WrongServer(_) => (
             "server",
-            "Use Redis 6.2+ or Valkey with Lua, and a URL as the manual's page \"Which Redis?\" shows it.",
+            "Change that. The manual's page \"Which Redis?\" lists the servers and URLs that work.",
         ),
+        NodeError::Refused(code) if code == "CLUSTERDOWN" => {
+            ("reach", "Bring the failed shard back; CLUSTER NODES names it.")
+        }
+        NodeError::Refused(code) if code == "BUSY" => {
+            ("reach", "Another client's script blocks the server; run SCRIPT KILL.")
+        }
+        NodeError::TimedOut => (
+            "reach",
+            "Check the network, and whether the server hangs or was paused by CLIENT PAUSE.",
+        ),
+        NodeError::Down(cause) if cause.contains("DNS") => {
+            ("dns", "Check the host name, and this machine's name servers.")
+        }
+        NodeError::Down(cause) if cause.contains("maxclients") => {
+            ("reach", "Check maxclients, and whether the URL needs rediss://.")
+        }
+        NodeError::Down(cause) if cause.starts_with("the announced") => (
+            "reach",
+            "Wait for the failover, or have the servers announce addresses that clients can reach.",
+        ),
+        NodeError::Down(cause) if cause.contains("sentinels") => {
+            ("sentinel", "Bring a majority of the sentinels back, and list them all in the URL.")
+        }
         NodeError::Refused(code) if code == "OOM" => ("writes", "Free memory, or raise maxmemory."),
         NodeError::Refused(code) if code == "MISCONF" => {
             ("writes", "Repair the server's disk, or set stop-writes-on-bgsave-error no.")

@@ -25,6 +25,9 @@ const SLOW_LOOK_UP: Duration = Duration::from_secs(1);
 /// The longest that sentinels take to demote an old primary that they can reach.
 const DEMOTION: Duration = Duration::from_secs(20);
 
+/// After a longer detection time, a crash ends most leases, and often causes the full pause.
+const SLOW_FAILOVER: Duration = Duration::from_secs(10);
+
 /// The results for one server that must be compared with other servers or with the clients'
 /// settings.
 pub(super) struct Examined {
@@ -37,6 +40,7 @@ pub(super) struct Examined {
     is_watched: bool,
     server: ProbedServer,
     version: String,
+    uptime: Option<u64>,
     round_trip: Duration,
 }
 
@@ -74,6 +78,7 @@ pub(super) async fn examine(
         let advice = "Check the name servers. With replicas, locks stop if a look-up takes 8s, or 3s with sentinels or a cluster.";
         report.warning("dns", problem, advice);
     }
+    let uptime = about.get::<u64>("uptime_in_seconds");
     if about.get::<i64>("uptime_in_seconds").is_none() {
         let problem =
             "INFO has no uptime, so each new connection pauses new locks for restart_grace";
@@ -82,6 +87,12 @@ pub(super) async fn examine(
         report.warning("server", problem, advice);
     }
     server.refusal.iter().for_each(|refusal| unusable(refusal, report));
+    let setting = cmd("CONFIG").arg(&["GET", "cluster-node-timeout"]).clone();
+    if server.shards > 0
+        && let Ok((name, millis)) = setting.query_async::<(String, u64)>(&mut connection).await
+    {
+        failover_timeout(&name, Duration::from_millis(millis), report);
+    }
     pushes(&server, &mut connection, report).await;
     eviction("the server", &mut connection, report).await;
     if version.starts_with("Redis 6.") && !server.replicas.is_empty() {
@@ -106,7 +117,15 @@ pub(super) async fn examine(
         report.note("keys", problem, "Run doctor as a user who may run SCAN and TYPE.");
     }
     let (node, run_id) = (node.to_owned(), about.get("run_id"));
-    Ok(Examined { node, run_id, clocks, clients, is_watched, server, version, round_trip })
+    Ok(Examined { node, run_id, clocks, clients, is_watched, server, version, uptime, round_trip })
+}
+
+/// Checks the `setting` that says how long a primary may be silent before it is replaced.
+pub(super) fn failover_timeout(setting: &str, timeout: Duration, report: &mut Report) {
+    if timeout > SLOW_FAILOVER {
+        let problem = format!("{setting} is {timeout:?}, so a crash can stop locks for a minute");
+        report.warning("replication", problem, "Set it to 5000.");
+    }
 }
 
 /// Checks the optional permissions, which make handoffs quick.
@@ -155,6 +174,11 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
             "Attach a replica. Until then, locks work, but nothing can take over from this server.";
         report.warning("replication", problem, advice);
     }
+    if server.silent_replicas > 0 {
+        let problem =
+            "a replica is still syncing or has hung, which can delay new clients and min_hold";
+        report.warning("replication", problem, "Check the replica, unless it has just started.");
+    }
     if server.terms.is_some() && server.hides_attachments {
         let problem =
             "INFO stats lacks sync_full, so a new client waits until another one admits it";
@@ -198,6 +222,44 @@ impl Examined {
             && (!self.server.replicas.is_empty() || self.clients.iter().any(is_remote))
     }
 
+    pub(super) fn is_paused(&self) -> bool {
+        self.server.pause.is_some()
+    }
+
+    /// Reports if the server's votes do not count now for clients with this `setup`.
+    pub(super) fn report_pause(&self, setup: &ClientSettings, report: &mut Report) {
+        let ProbedServer { pause, recovery, terms, is_term_begun, .. } = &self.server;
+        let (node, wait) =
+            (&self.node, "Wait: the pause keeps a second holder out, and ends by itself.");
+        let grace_left =
+            self.uptime.and_then(|it| setup.restart_grace.checked_sub(Duration::from_secs(it)));
+        let has_seen_restart = self.clients.iter().any(|it| it.setup.has_reconnected);
+        match (pause, recovery, grace_left) {
+            _ if setup.restart_grace.is_zero() && terms.is_none() => {}
+            (Some(pause), Some(_), _) if !is_term_begun => {
+                let advice = "Start a client, or run doctor --exercise: the pause begins when the first one connects.";
+                report.error(
+                    "pause",
+                    format!("{node}: {pause}, but no client has reached the new primary"),
+                    advice,
+                );
+            }
+            (Some(pause), Some(recovery), _) => {
+                report.error("pause", format!("{node}: {pause}; {recovery}"), wait)
+            }
+            (Some(pause), ..) => report.error("pause", format!("{node}: {pause}"), wait),
+            (None, _, Some(left))
+                if terms.is_none() && (has_seen_restart || setup.cold_start_grace) =>
+            {
+                let problem = format!(
+                    "{node}: the server has restarted, so the connected clients' locks resume in {left:?}"
+                );
+                report.error("pause", problem, wait);
+            }
+            _ => {}
+        }
+    }
+
     /// Lists the server, with the pause that a failover causes for clients with this `setup`.
     pub(super) fn describe(&self, setup: &ClientSettings, report: &mut Report) {
         let ProbedServer { address, replicas, terms, has_lag, recovery, .. } = &self.server;
@@ -233,7 +295,10 @@ impl Examined {
                 replicas: replicas.len() as u64,
                 failover_pause_ms: primary_lease
                     .map(|it| (it + lag + setup.restart_grace).as_millis()),
-                last_failover: recovery.as_ref().map(ToString::to_string),
+                last_failover: recovery
+                    .as_ref()
+                    .filter(|_| self.server.is_term_begun)
+                    .map(ToString::to_string),
             });
         }
     }

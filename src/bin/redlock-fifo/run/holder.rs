@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     args::{CONNECT_TIMEOUT, NodeArgs, RunArgs, SHUTDOWN_LIMIT},
+    doctor,
     failure::{Failure, LOST},
     signals::{Signals, exit_code},
     text::{complain, plain, who},
@@ -53,7 +54,11 @@ pub(crate) async fn hold(wrapper: i32, nodes: &NodeArgs, args: &RunArgs) -> Resu
     // `show` must name the process that the user started, because only that one passes signals on.
     let host = uname().nodename().to_string_lossy().replace(char::is_control, "");
     let builder = nodes.builder()?.client_name(format!("{host}:{wrapper}"));
-    let (signals, redlock) = (prepare()?, builder.connect_lazy()?);
+    let signals = prepare()?;
+    if !args.quiet {
+        doctor::warn_of_disagreement(nodes).await;
+    }
+    let redlock = builder.connect_lazy()?;
     let period = match nodes.restart_grace {
         Duration::ZERO => args.ttl,
         grace => args.ttl.min(grace),

@@ -359,7 +359,7 @@ fn l1_a_default_lock_waits_through_a_failover_that_is_reported_once() {
         let (listener, _listening) = Listener::listen();
         stage.fail_over(CRASH, &[0]);
         drop(stage.processes[0].redlock.lock("free", Duration::from_secs(3)).await.unwrap());
-        assert!(listener.only("failover").number("resumes_in_ms") > 12_000);
+        assert!(listener.only("failover").number("at_most_ms") > 12_000);
         pass(1100).await; // The supervisor logs with its next refresh.
         assert!(listener.only("locks resume").number("paused_ms") > 12_000);
         let health = stage.health(0);
