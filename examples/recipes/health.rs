@@ -38,12 +38,12 @@ pub(crate) async fn demo(_: &FifoRedlock) -> crate::Outcome {
     if let Ok(urls) = std::env::var("REDIS_URLS") {
         service = http::spawn(routes(start(&format!("nodes = '{urls}'"))?)).await?;
     } else {
-        let cluster = redlock_fifo::testing::MemoryCluster::new(3);
-        cluster.nodes().for_each(|node| node.stop());
+        let cluster = redlock_fifo::testing::MemoryDeployment::new(3);
+        cluster.servers().for_each(|node| node.stop());
         let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy()?;
         service = http::spawn(routes(redlock)).await?;
         assert_eq!(status(service).await?, 503);
-        cluster.nodes().for_each(|node| node.restart());
+        cluster.servers().for_each(|node| node.restart());
     }
     crate::until("the service is ready", async || Ok(status(service).await? == 200)).await?;
     println!("/healthz answered 503 without nodes, and 200 with them");

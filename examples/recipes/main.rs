@@ -25,7 +25,7 @@ mod transfer;
 use std::{env, error::Error, sync::LazyLock, time::Duration};
 
 use futures::future::LocalBoxFuture;
-use redlock_fifo::{BuildError, FifoRedlock, admin::Handoff, testing::MemoryCluster};
+use redlock_fifo::{BuildError, FifoRedlock, admin::Handoff, testing::MemoryDeployment};
 use rustix::process::{Signal, getpid, kill_process};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -71,7 +71,7 @@ async fn main() -> Outcome {
 
 /// A new client. All clients of this program have the same nodes.
 async fn connect() -> Result<FifoRedlock, BuildError> {
-    static CLUSTER: LazyLock<MemoryCluster> = LazyLock::new(|| MemoryCluster::new(3));
+    static CLUSTER: LazyLock<MemoryDeployment> = LazyLock::new(|| MemoryDeployment::new(3));
     match env::var("REDIS_URLS") {
         Ok(urls) => FifoRedlock::connect(urls).await,
         Err(_) => FifoRedlock::builder().memory(&CLUSTER).connect().await,

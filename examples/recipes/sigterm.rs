@@ -15,7 +15,7 @@ use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
     sync::oneshot,
-    time::{Instant, timeout},
+    time::timeout,
 };
 
 const TTL: Duration = Duration::from_secs(10);
@@ -27,11 +27,10 @@ async fn serve(redlock: FifoRedlock, listener: TcpListener) -> io::Result<()> {
     let server = axum::serve(listener, routes).with_graceful_shutdown(async { _ = stopping.await });
     let server = tokio::spawn(server.into_future());
     terminate.recv().await;
-    let deadline = Instant::now() + Duration::from_secs(28);
     // First let the requests in flight finish, including those that wait for a lock.
     drop(stop);
     let _ = timeout(Duration::from_secs(15), server).await;
-    if let Err(still_held) = redlock.shutdown(deadline - Instant::now()).await {
+    if let Err(still_held) = redlock.shutdown(Duration::from_secs(13)).await {
         eprintln!("work was cut short: {still_held}");
     }
     Ok(())

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 #[cfg(feature = "tls")]
 use crate::node::tls;
 #[cfg(feature = "test-util")]
-use crate::testing::MemoryCluster;
+use crate::testing::MemoryDeployment;
 use crate::{
     client::FifoRedlock,
     driver::{Driver, partitions::Client},
@@ -52,7 +52,7 @@ pub struct Builder {
     /// The first setting that was refused, which `connect` reports.
     refused: Option<BuildError>,
     #[cfg(feature = "test-util")]
-    memory: Option<MemoryCluster>,
+    memory: Option<MemoryDeployment>,
     /// A host of the simulation's network.
     #[cfg(test)]
     pub(crate) transport: Option<Arc<dyn crate::node::Transport>>,
@@ -108,11 +108,11 @@ impl Builder {
         self
     }
 
-    /// Uses the nodes of `cluster`, which other clients can share. Cannot be mixed with real nodes.
+    /// Uses the nodes of `memory`, which other clients can share. Cannot be mixed with real nodes.
     #[cfg(feature = "test-util")]
-    pub fn memory(mut self, cluster: &MemoryCluster) -> Self {
-        self.memory = Some(cluster.clone());
-        self.nodes(cluster.urls())
+    pub fn memory(mut self, memory: &MemoryDeployment) -> Self {
+        self.memory = Some(memory.clone());
+        self.nodes(memory.urls())
     }
 
     /// The name of this client in [`inspect`](crate::admin::Admin::inspect), 1 to 128 bytes.

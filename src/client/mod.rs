@@ -8,7 +8,7 @@ pub(crate) mod semaphore;
 use std::{fmt, sync::Arc, time::Duration};
 
 #[cfg(feature = "test-util")]
-use crate::testing::MemoryCluster;
+use crate::testing::MemoryDeployment;
 use crate::{
     admin::Admin,
     client::{
@@ -227,7 +227,7 @@ impl FifoRedlock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() {
-    /// # let cluster = redlock_fifo::testing::MemoryCluster::new(3);
+    /// # let cluster = redlock_fifo::testing::MemoryDeployment::new(3);
     /// # let redlock = redlock_fifo::FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
     /// let health = redlock.health();
     /// let status = if health.is_ready() { 200 } else { 503 };
@@ -293,7 +293,7 @@ impl FifoRedlock {
         Builder::default()
     }
 
-    /// A client on a fresh [`MemoryCluster`] of `nodes` nodes, for tests and examples.
+    /// A client on a fresh [`MemoryDeployment`] of `nodes` nodes, for tests and examples.
     ///
     /// # Panics
     ///
@@ -313,7 +313,7 @@ impl FifoRedlock {
     #[cfg(feature = "test-util")]
     pub fn in_memory(nodes: usize) -> Self {
         assert!(nodes > 0, "a lock needs at least one node");
-        Self::builder().memory(&MemoryCluster::new(nodes)).start()
+        Self::builder().memory(&MemoryDeployment::new(nodes)).start()
     }
 
     /// Ends this client's leases on `name` at once, as if Redis had lost them. For tests; see the

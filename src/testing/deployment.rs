@@ -17,7 +17,7 @@ pub(crate) const ENDPOINT: &str = "memory-primary";
 /// servers would be in their restart grace.
 const AGE: u64 = 30 * 86_400;
 
-/// How clients find the primary of a [replicated](super::MemoryCluster::replicated) deployment.
+/// How clients find the primary of a [replicated](super::MemoryDeployment::replicated) deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Topology {

@@ -44,14 +44,14 @@ use crate::{
 ///
 /// ```
 /// # use std::time::Duration;
-/// use redlock_fifo::{FifoRedlock, testing::MemoryCluster};
+/// use redlock_fifo::{FifoRedlock, testing::MemoryDeployment};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let cluster = MemoryCluster::new(3);
-/// let billing = FifoRedlock::builder().memory(&cluster).connect().await?;
-/// let reports = FifoRedlock::builder().memory(&cluster).connect().await?;
-/// cluster.node(0).stop();
+/// let memory = MemoryDeployment::new(3);
+/// let billing = FifoRedlock::builder().memory(&memory).connect().await?;
+/// let reports = FifoRedlock::builder().memory(&memory).connect().await?;
+/// memory.server(0).stop();
 ///
 /// let guard = billing.lock("month-end", Duration::from_secs(10)).await?;
 /// assert!(reports.try_lock("month-end", Duration::from_secs(10)).await?.is_none());
@@ -60,7 +60,7 @@ use crate::{
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-pub struct MemoryCluster {
+pub struct MemoryDeployment {
     pub(crate) network: Network,
     setup: Arc<Mutex<Setup>>,
 }
@@ -73,8 +73,8 @@ struct Setup {
     prefixes: BTreeSet<String>,
 }
 
-impl MemoryCluster {
-    /// A cluster of `nodes` fresh nodes. Any odd number makes sense; 3 survives one failure, 5 two.
+impl MemoryDeployment {
+    /// A deployment of `nodes` fresh, independent servers. Any odd number makes sense; 3 survives one failure, 5 two.
     pub fn new(nodes: usize) -> Self {
         let network = Network::new();
         for _ in 0..nodes {
@@ -85,7 +85,7 @@ impl MemoryCluster {
 
     /// Primaries with one replica each, which clients treat as a single node.
     ///
-    /// [`nodes`](Self::nodes) lists all servers, and [`primaries`](Self::primaries) those that have
+    /// [`servers`](Self::servers) lists all servers, and [`primaries`](Self::primaries) those that have
     /// the locks now.
     ///
     /// # Examples
@@ -94,24 +94,24 @@ impl MemoryCluster {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// use redlock_fifo::{FifoRedlock, testing::{MemoryCluster, Topology}};
+    /// use redlock_fifo::{FifoRedlock, testing::{MemoryDeployment, Topology}};
     ///
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let cluster = MemoryCluster::replicated(Topology::Address);
-    /// let redlock = FifoRedlock::builder().memory(&cluster).connect().await?;
+    /// let memory = MemoryDeployment::replicated(Topology::Address);
+    /// let redlock = FifoRedlock::builder().memory(&memory).connect().await?;
     /// let guard = redlock.lock("report", Duration::from_secs(10)).await?;
-    /// cluster.fail_over();
+    /// memory.fail_over();
     /// tokio::time::sleep(Duration::from_secs(60)).await;
     /// assert!(guard.is_held());
     /// # Ok(())
     /// # }
     /// ```
     pub fn replicated(topology: Topology) -> Self {
-        let cluster = Self::new(0);
-        let deployment = Deployment::start(&mut cluster.network.state(), topology, 1);
-        cluster.setup().deployment = Some(deployment);
-        cluster
+        let memory = Self::new(0);
+        let deployment = Deployment::start(&mut memory.network.state(), topology, 1);
+        memory.setup().deployment = Some(deployment);
+        memory
     }
 
     /// Crashes each primary and promotes its replica. The old primary comes back empty, as the new
@@ -119,10 +119,10 @@ impl MemoryCluster {
     ///
     /// # Panics
     ///
-    /// If the cluster is not [replicated](Self::replicated), or a replica is stopped or paused.
+    /// If the deployment is not [replicated](Self::replicated), or a replica is stopped or paused.
     pub fn fail_over(&self) {
         let Some(deployment) = &mut self.setup().deployment else {
-            panic!("only a replicated cluster can fail over");
+            panic!("only a replicated deployment can fail over");
         };
         self.network.change(|state| {
             for (shard, members) in deployment.members.clone().into_iter().enumerate() {
@@ -144,37 +144,37 @@ impl MemoryCluster {
     ///
     /// If called outside a Tokio runtime.
     pub fn outage(&self, duration: Duration) {
-        self.nodes().for_each(|node| node.turn(Condition::Running, Condition::Unreachable));
+        self.servers().for_each(|node| node.turn(Condition::Running, Condition::Unreachable));
         self.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
-        let cluster = self.clone();
+        let memory = self.clone();
         spawn(async move {
             tokio::time::sleep(duration).await;
-            cluster.nodes().for_each(|node| node.turn(Condition::Unreachable, Condition::Running));
+            memory.servers().for_each(|node| node.turn(Condition::Unreachable, Condition::Running));
         });
     }
 
-    /// A handle on the node `index`, from 0.
+    /// A handle on the server `index`, from 0.
     ///
     /// # Panics
     ///
-    /// If there is no such node.
-    pub fn node(&self, index: usize) -> MemoryNode {
-        assert!(index < self.nodes().len(), "there is no node {index}");
-        MemoryNode { cluster: self.clone(), index }
+    /// If there is no such server.
+    pub fn server(&self, index: usize) -> MemoryServer {
+        assert!(index < self.servers().len(), "there is no server {index}");
+        MemoryServer { memory: self.clone(), index }
     }
 
-    /// Handles on all nodes.
-    pub fn nodes(&self) -> impl ExactSizeIterator<Item = MemoryNode> + '_ {
+    /// Handles on all servers.
+    pub fn servers(&self) -> impl ExactSizeIterator<Item = MemoryServer> + '_ {
         let count = self.network.state().fleet.servers.len();
-        (0..count).map(|index| MemoryNode { cluster: self.clone(), index })
+        (0..count).map(|index| MemoryServer { memory: self.clone(), index })
     }
 
     /// Handles on the servers that are primaries now: one for each shard, or all independent nodes.
-    pub fn primaries(&self) -> Vec<MemoryNode> {
+    pub fn primaries(&self) -> Vec<MemoryServer> {
         let shards = self.setup().deployment.as_ref().map(|it| it.shards.clone());
         match shards {
-            Some(shards) => shards.iter().map(|shard| self.node(shard.primary)).collect(),
-            None => self.nodes().collect(),
+            Some(shards) => shards.iter().map(|shard| self.server(shard.primary)).collect(),
+            None => self.servers().collect(),
         }
     }
 
@@ -182,7 +182,7 @@ impl MemoryCluster {
     pub(crate) fn urls(&self) -> Vec<String> {
         match &self.setup().deployment {
             Some(deployment) => vec![deployment.url.clone()],
-            None => self.nodes().map(|it| format!("redis://{}", host_name(it.index))).collect(),
+            None => self.servers().map(|it| format!("redis://{}", host_name(it.index))).collect(),
         }
     }
 
@@ -208,42 +208,42 @@ impl MemoryCluster {
 ///
 /// ```
 /// # use std::time::Duration;
-/// use redlock_fifo::{FifoRedlock, LeaseLost, testing::MemoryCluster};
+/// use redlock_fifo::{FifoRedlock, LeaseLost, testing::MemoryDeployment};
 ///
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let cluster = MemoryCluster::new(3);
-/// let redlock = FifoRedlock::builder().memory(&cluster).connect().await?;
+/// let memory = MemoryDeployment::new(3);
+/// let redlock = FifoRedlock::builder().memory(&memory).connect().await?;
 /// let guard = redlock.lock("report", Duration::from_secs(10)).await?;
-/// cluster.nodes().for_each(|node| node.stop());
+/// memory.servers().for_each(|node| node.stop());
 /// assert_eq!(guard.lost().await, LeaseLost::Expired);
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct MemoryNode {
-    cluster: MemoryCluster,
+pub struct MemoryServer {
+    memory: MemoryDeployment,
     index: ServerId,
 }
 
-impl MemoryNode {
-    /// Stops the node: its connections are reset, and new ones are refused.
+impl MemoryServer {
+    /// Stops the server: its connections are reset, and new ones are refused.
     pub fn stop(&self) {
-        self.cluster.network.change(|state| state.stop(self.index));
+        self.memory.network.change(|state| state.stop(self.index));
     }
 
-    /// Restarts the node with no data, like a server without persistence. The node need not be
+    /// Restarts the server with no data, like a server without persistence. The server need not be
     /// stopped first. Clients reconnect within 250 ms, or a second after a long outage.
     pub fn restart(&self) {
         self.stop();
-        let setup = self.cluster.setup();
-        self.cluster.network.change(|state| {
+        let setup = self.memory.setup();
+        self.memory.network.change(|state| {
             state.fleet.start(self.index);
             setup.deployment.iter().for_each(|it| it.resync(state, self.index));
         });
     }
 
-    /// Hangs the node, as SIGSTOP does: requests are buffered and get no reply.
+    /// Hangs the server, as SIGSTOP does: requests are buffered and get no reply.
     pub fn pause(&self) {
         self.turn(Condition::Running, Condition::Paused);
     }
@@ -251,7 +251,7 @@ impl MemoryNode {
     /// Ends a [`pause`](Self::pause), and runs the pending requests in order.
     pub fn resume(&self) {
         self.turn(Condition::Paused, Condition::Running);
-        self.cluster.network.serve(self.index);
+        self.memory.network.serve(self.index);
     }
 
     /// Forgets the holders and the waiters of the lock and the semaphore `name`, as an eviction
@@ -261,7 +261,7 @@ impl MemoryNode {
     /// As with a real eviction, another request can then get the lock before the holder notices.
     /// While the clock is paused, it can even get the same fencing token.
     pub fn forget(&self, name: &str) {
-        let prefixes = self.cluster.setup().prefixes.clone();
+        let prefixes = self.memory.setup().prefixes.clone();
         let kinds =
             |prefix: &String| [Resource::lock(prefix, name), Resource::semaphore(prefix, name)];
         let resources: Vec<Resource> = prefixes.iter().flat_map(kinds).flatten().collect();
@@ -274,24 +274,32 @@ impl MemoryNode {
         }
     }
 
-    /// Whether the node refuses all writes, like a server with a full disk. Defaults to false.
+    /// Whether the server refuses all writes, like a server with a full disk. Defaults to false.
     pub fn refuse_writes(&self, refuse: bool) {
         self.with_server(|server, _| server.refuses_writes = refuse);
     }
 
-    /// Makes each round trip take `latency`, half of it on the way to the node. Defaults to none.
+    /// Makes each round trip take `latency`, half of it on the way to the server. Defaults to none.
     pub fn set_latency(&self, latency: Duration) {
         self.change_link(|link| link.delay = latency / 2..=latency / 2);
     }
 
-    /// Moves the node's clock by `seconds`, back if negative.
-    pub fn step_clock(&self, seconds: f64) {
-        self.with_server(|server, _| {
-            server.step = server.step.saturating_add((seconds * 1e6) as i64)
-        });
+    /// Sets the server's clock forward by `step`.
+    pub fn set_clock_forward(&self, step: Duration) {
+        self.step_clock(step, i64::saturating_add);
     }
 
-    /// Runs a command on the node's keys, as another program would: `FLUSHALL`, `GET`, `DEL`,
+    /// Sets the server's clock back by `step`.
+    pub fn set_clock_back(&self, step: Duration) {
+        self.step_clock(step, i64::saturating_sub);
+    }
+
+    fn step_clock(&self, step: Duration, apply: fn(i64, i64) -> i64) {
+        let micros = i64::try_from(step.as_micros()).unwrap_or(i64::MAX);
+        self.with_server(|server, _| server.step = apply(server.step, micros));
+    }
+
+    /// Runs a command on the server's keys, as another program would: `FLUSHALL`, `GET`, `DEL`,
     /// `PTTL`, or `SET` with `PX`. Returns the reply as text, or `None` for nil.
     ///
     /// # Errors
@@ -302,7 +310,7 @@ impl MemoryNode {
             state.fleet.replicate();
             state.fleet.access(self.index, state.fleet.now(), words)
         };
-        self.cluster.network.change(run).map(|reply| match reply {
+        self.memory.network.change(run).map(|reply| match reply {
             redis::Value::Okay => Some("OK".to_owned()),
             redis::Value::Int(number) => Some(number.to_string()),
             reply => codec::text(&reply).map(str::to_owned),
@@ -328,12 +336,12 @@ impl MemoryNode {
     }
 
     fn change_link(&self, change: impl FnOnce(&mut Link)) {
-        self.cluster.network.change(|state| change(state.link(0, self.index)));
+        self.memory.network.change(|state| change(state.link(0, self.index)));
     }
 
     /// Runs `act` on the server, with the server's clock in milliseconds.
     fn with_server<T>(&self, act: impl FnOnce(&mut Server, i64) -> T) -> T {
-        self.cluster.network.change(|state| {
+        self.memory.network.change(|state| {
             state.fleet.replicate();
             let (now, server) = (state.fleet.now(), &mut state.fleet.servers[self.index]);
             act(server, server.millis(now))
@@ -341,9 +349,9 @@ impl MemoryNode {
     }
 }
 
-impl fmt::Debug for MemoryNode {
+impl fmt::Debug for MemoryServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MemoryNode").field(&host_name(self.index)).finish()
+        f.debug_tuple("MemoryServer").field(&host_name(self.index)).finish()
     }
 }
 

@@ -3,7 +3,9 @@
 
 use std::{task::Poll, time::Duration};
 
-use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockGuard, Ticket, testing::MemoryCluster};
+use redlock_fifo::{
+    ErrorKind, FifoRedlock, LeaseLost, LockGuard, Ticket, testing::MemoryDeployment,
+};
 use tokio::time::sleep;
 
 use crate::rig::{EPHEMERAL, Outcome, TIMEOUT, TTL, settle};
@@ -35,25 +37,25 @@ impl NodeFault {
         Self::AllHang,
     ];
 
-    fn befall(self, cluster: &MemoryCluster) {
+    fn befall(self, cluster: &MemoryDeployment) {
         let slow = Duration::from_millis(60);
         match self {
             Self::None => {}
-            Self::OneRefuses => cluster.node(1).stop(),
-            Self::OneIsSlow => cluster.node(1).set_latency(slow),
-            Self::OneHangs => cluster.node(1).pause(),
-            Self::AllAreSlow => cluster.nodes().for_each(|node| node.set_latency(slow)),
-            Self::AllHang => cluster.nodes().for_each(|node| node.pause()),
+            Self::OneRefuses => cluster.server(1).stop(),
+            Self::OneIsSlow => cluster.server(1).set_latency(slow),
+            Self::OneHangs => cluster.server(1).pause(),
+            Self::AllAreSlow => cluster.servers().for_each(|node| node.set_latency(slow)),
+            Self::AllHang => cluster.servers().for_each(|node| node.pause()),
         }
     }
 
-    fn heal(self, cluster: &MemoryCluster) {
-        for node in cluster.nodes() {
+    fn heal(self, cluster: &MemoryDeployment) {
+        for node in cluster.servers() {
             node.set_latency(Duration::ZERO);
             node.resume();
         }
         if self == Self::OneRefuses {
-            cluster.node(1).restart();
+            cluster.server(1).restart();
         }
     }
 
@@ -76,14 +78,14 @@ impl NodeFault {
 
 /// Three nodes, a client whose futures are dropped, and another that comes next.
 struct Scene {
-    cluster: MemoryCluster,
+    cluster: MemoryDeployment,
     client: FifoRedlock,
     next: FifoRedlock,
 }
 
 impl Scene {
     async fn new() -> Self {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let client = async || FifoRedlock::builder().memory(&cluster).connect().await;
         let (client, next) = (client().await, client().await);
         Self { client: client.expect("memory nodes"), next: next.expect("memory nodes"), cluster }
@@ -103,7 +105,7 @@ impl Scene {
         fault.heal(&self.cluster);
         self.client.shutdown(TIMEOUT).await.unwrap();
         self.next.shutdown(TIMEOUT).await.unwrap();
-        for node in self.cluster.nodes() {
+        for node in self.cluster.servers() {
             assert!(node.used().is_empty(), "{case}: {node:?} still has {:?}", node.used());
         }
     }
@@ -422,7 +424,7 @@ async fn shutdown_called_again_waits_for_the_same_work() {
     for polls in 1..=3 {
         let scene = Scene::new().await;
         drop(hold(&scene).await);
-        scene.cluster.nodes().for_each(|node| node.pause());
+        scene.cluster.servers().for_each(|node| node.pause());
         assert!(poll_and_drop(polls, scene.client.shutdown(TIMEOUT)).await.is_none());
         let refused = scene.client.lock("r", TTL).await;
         assert!(matches!(refused.kind(), Err(ErrorKind::ShutDown)));
@@ -433,7 +435,7 @@ async fn shutdown_called_again_waits_for_the_same_work() {
 #[tokio::test(start_paused = true)]
 async fn a_future_that_is_never_polled_sends_nothing() {
     let scene = Scene::new().await;
-    let calls = |scene: &Scene| -> u64 { scene.cluster.nodes().map(|node| node.calls()).sum() };
+    let calls = |scene: &Scene| -> u64 { scene.cluster.servers().map(|node| node.calls()).sum() };
     let lock = scene.client.lock("r", TTL).wait_forever();
     let enqueue = scene.client.lock("r", TTL).enqueue();
     sleep(TTL).await;

@@ -3,14 +3,14 @@
 use futures::FutureExt;
 use redlock_fifo::ErrorKind;
 use redlock_fifo::FifoRedlock;
-use redlock_fifo::testing::MemoryCluster;
+use redlock_fifo::testing::MemoryDeployment;
 use std::{pin::pin, time::Duration};
 
 use crate::rig::{Outcome, TIMEOUT, TTL, millis, secs, settle, with_defaults};
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_times_out_after_the_configured_number_of_polls() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = FifoRedlock::builder()
         .memory(&cluster)
         .fifo_retry_count(3)
@@ -31,7 +31,7 @@ async fn a_wait_times_out_after_the_configured_number_of_polls() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_queue_is_reported_as_full() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client =
         FifoRedlock::builder().memory(&cluster).fifo_queue_length(2).connect().await.unwrap();
     let _guard = client.lock("shorts", TTL).await.unwrap();
@@ -46,10 +46,10 @@ async fn a_full_queue_is_reported_as_full() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_nodes_are_named() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
-    cluster.node(0).stop();
-    cluster.node(2).stop();
+    cluster.server(0).stop();
+    cluster.server(2).stop();
     let locked = client.lock("shorts", TTL).wait_timeout(millis(300)).await.map(drop);
     let tried = client.try_lock("shorts", TTL).await.map(drop);
     let queued = client.lock("shorts", TTL).wait_timeout(millis(300)).enqueue().await.map(drop);
@@ -65,7 +65,7 @@ async fn missing_nodes_are_named() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_is_shut_down_says_so() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let guard = other.lock("shorts", TTL).await.unwrap();
     let mine = client.lock("trousers", TTL).await.unwrap();
@@ -96,25 +96,25 @@ async fn a_client_that_is_shut_down_says_so() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unconfirmed_release_is_not_a_lost_lease() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let ttl = Duration::from_secs(2);
     let guard = client.lock("shorts", ttl).await.unwrap();
-    cluster.node(0).stop();
-    cluster.node(1).stop();
+    cluster.server(0).stop();
+    cluster.server(1).stop();
     let outcome = guard.release().await;
     assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn finished_work_is_not_thrown_away_for_an_unconfirmed_release() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let outcome = client
         .lock("shorts", Duration::from_secs(2))
         .run(async |_| {
-            cluster.node(0).stop();
-            cluster.node(1).stop();
+            cluster.server(0).stop();
+            cluster.server(1).stop();
             42
         })
         .await;
@@ -123,7 +123,7 @@ async fn finished_work_is_not_thrown_away_for_an_unconfirmed_release() {
 
 #[tokio::test(start_paused = true)]
 async fn a_held_lock_excludes_and_the_second_caller_learns_why() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let guard = client.lock("shorts", TTL).await.unwrap();
     let refused = other.lock("shorts", TTL).wait_timeout(secs(2)).await;
@@ -142,7 +142,7 @@ async fn a_held_lock_excludes_and_the_second_caller_learns_why() {
 
 #[tokio::test(start_paused = true)]
 async fn the_second_caller_learns_how_many_are_ahead() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let _guard = client.lock("shorts", TTL).await.unwrap();
     let _first = client.lock("shorts", TTL).enqueue().await.unwrap();

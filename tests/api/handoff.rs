@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryCluster};
+use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryDeployment};
 use tokio::{
     task::JoinHandle,
     time::{Instant, advance, sleep, timeout},
@@ -45,7 +45,7 @@ async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
     drop(head);
     // Longer than the first waiter's poll interval. This waiter does not know that it is first.
     sleep(secs(1)).await;
-    let calls = || cluster.nodes().map(|node| node.calls()).sum::<u64>();
+    let calls = || cluster.servers().map(|node| node.calls()).sum::<u64>();
     let before = calls();
     held.release().await.expect("it was held");
     sleep(millis(50)).await;
@@ -54,8 +54,8 @@ async fn a_handoff_takes_one_call_per_node_after_a_long_wait() {
 }
 
 /// Makes the nodes with a set bit slow.
-fn set_latencies(cluster: &MemoryCluster, slow: u32) {
-    for (place, node) in cluster.nodes().enumerate() {
+fn set_latencies(cluster: &MemoryDeployment, slow: u32) {
+    for (place, node) in cluster.servers().enumerate() {
         node.set_latency(if slow >> place & 1 == 1 { SLOW } else { QUICK });
     }
 }
@@ -63,7 +63,7 @@ fn set_latencies(cluster: &MemoryCluster, slow: u32) {
 /// How long a request takes when it races with a release. The nodes in `asked` are slow for the
 /// request, and those in `told` for the release. The two start `delay` apart.
 async fn meet(asked: u32, told: u32, delay: Duration, release_first: bool) -> Duration {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     // No poll or keep-alive is due during the test, so only a push can notify the waiter in time.
     let client = async || {
         let builder = FifoRedlock::builder().memory(&cluster);
@@ -128,7 +128,7 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
         });
         let guard = two.lock("r", ttl).await.unwrap();
         assert!(guard.remaining() > ttl * 13 / 20, "after {waited:?}: {:?}", guard.remaining());
-        let left: Vec<_> = cluster.nodes().map(|node| node.ttl("r")).collect();
+        let left: Vec<_> = cluster.servers().map(|node| node.ttl("r")).collect();
         assert!(left.iter().all(|left| *left > Some(ttl - millis(100))), "{left:?}");
         advance(secs(7)).await;
         assert!(guard.is_held());
@@ -136,7 +136,7 @@ async fn s3_a_lock_that_was_waited_for_starts_with_most_of_its_ttl() {
 }
 
 /// Hands `r` from one client to another, and returns the new guard.
-async fn handed_over(cluster: &MemoryCluster, ttl: Duration) -> LockGuard {
+async fn handed_over(cluster: &MemoryDeployment, ttl: Duration) -> LockGuard {
     let (one, two) = (client(cluster).await, client(cluster).await);
     let held = one.lock("r", ttl).await.unwrap();
     let mut next = two.lock("r", ttl).enqueue().await.unwrap();
@@ -157,7 +157,7 @@ async fn s1_a_deletion_on_one_node_after_a_handoff_lets_no_waiter_in() {
                 let lock = waiting.lock("r", ttl).wait_forever();
                 let waiter = tokio::spawn(lock);
                 sleep(millis(moment)).await;
-                cluster.node(place).delete("r");
+                cluster.server(place).delete("r");
                 sleep(ttl).await;
                 assert!(
                     guard.is_held() && !waiter.is_finished(),
@@ -176,14 +176,14 @@ async fn l5_a_lease_that_was_handed_over_survives_a_restart_of_any_node_at_any_t
         for latencies in [[0, 0, 0], [2, 2, 2], [0, 0, 20]] {
             for moment in [1, 4, 9] {
                 for place in 0..3 {
-                    let cluster = MemoryCluster::new(3);
-                    for (node, latency) in cluster.nodes().zip(latencies) {
+                    let cluster = MemoryDeployment::new(3);
+                    for (node, latency) in cluster.servers().zip(latencies) {
                         node.set_latency(millis(latency));
                     }
                     sleep(secs(100)).await;
                     let guard = handed_over(&cluster, ttl).await;
                     sleep(secs(moment)).await;
-                    cluster.node(place).restart();
+                    cluster.server(place).restart();
                     sleep(2 * ttl).await;
                     assert!(
                         guard.is_held(),
@@ -197,7 +197,7 @@ async fn l5_a_lease_that_was_handed_over_survives_a_restart_of_any_node_at_any_t
 }
 
 /// Starts a request at each interval. The requests are equally near all nodes and give up soon.
-fn newcomers(cluster: &MemoryCluster, latencies: [u64; 3], every: Duration) -> JoinHandle<()> {
+fn newcomers(cluster: &MemoryDeployment, latencies: [u64; 3], every: Duration) -> JoinHandle<()> {
     let cluster = cluster.clone();
     tokio::spawn(async move {
         loop {
@@ -207,7 +207,7 @@ fn newcomers(cluster: &MemoryCluster, latencies: [u64; 3], every: Duration) -> J
             let lock = async move { newcomer.lock("r", TTL).await.map(drop) };
             tokio::spawn(timeout(millis(100), lock));
             settle().await;
-            for (node, latency) in cluster.nodes().zip(latencies) {
+            for (node, latency) in cluster.servers().zip(latencies) {
                 node.set_latency(millis(latency));
             }
         }

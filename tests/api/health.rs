@@ -1,6 +1,6 @@
 //! `health`, and a client that starts before its nodes.
 
-use redlock_fifo::{BuildError, ErrorKind, FifoRedlock, NodeError, testing::MemoryCluster};
+use redlock_fifo::{BuildError, ErrorKind, FifoRedlock, NodeError, testing::MemoryDeployment};
 use tokio::time::{Instant, sleep};
 
 use crate::rig::{GRACE, TTL, client, secs};
@@ -18,21 +18,21 @@ async fn assert_ready(redlock: &FifoRedlock, expected: bool) {
 
 #[tokio::test(start_paused = true)]
 async fn health_turns_bad_and_good_again_and_gives_each_cause() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     assert_ready(&redlock, true).await;
     // The last look has prompted a heartbeat.
-    cluster.nodes().for_each(|node| node.pause());
+    cluster.servers().for_each(|node| node.pause());
     sleep(secs(5)).await;
     assert_ready(&redlock, false).await;
-    cluster.nodes().for_each(|node| node.resume());
+    cluster.servers().for_each(|node| node.resume());
     sleep(TTL).await;
-    cluster.node(0).stop();
+    cluster.server(0).stop();
     assert_ready(&redlock, true).await;
-    cluster.node(1).refuse_writes(true);
+    cluster.server(1).refuse_writes(true);
     sleep(IDLE_HEARTBEAT).await;
     assert_ready(&redlock, false).await;
-    cluster.node(0).restart();
+    cluster.server(0).restart();
     sleep(secs(10)).await;
     assert_ready(&redlock, false).await;
     let report = redlock.health().to_string();
@@ -45,7 +45,7 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
     }
     sleep(GRACE).await;
     assert_ready(&redlock, true).await;
-    cluster.node(1).refuse_writes(false);
+    cluster.server(1).refuse_writes(false);
     sleep(HEARTBEAT).await;
     assert!(redlock.health().nodes().iter().all(|node| node.problem().is_none()));
     redlock.shutdown(TTL).await.unwrap();
@@ -54,8 +54,8 @@ async fn health_turns_bad_and_good_again_and_gives_each_cause() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
-    let cluster = MemoryCluster::new(3);
-    cluster.nodes().for_each(|node| node.stop());
+    let cluster = MemoryDeployment::new(3);
+    cluster.servers().for_each(|node| node.stop());
     let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
     assert!(matches!(redlock.health().nodes()[0].problem(), Some(NodeError::Down(_))));
 
@@ -67,7 +67,7 @@ async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
     let (lock, ticket) =
         (tokio::spawn(redlock.lock("r", TTL)), tokio::spawn(redlock.lock("q", TTL).enqueue()));
     sleep(secs(5)).await;
-    cluster.nodes().for_each(|node| node.restart());
+    cluster.servers().for_each(|node| node.restart());
     drop((lock.await.unwrap().unwrap(), ticket.await.unwrap().unwrap()));
     assert_eq!(began.elapsed().as_secs(), 7, "servers that start together are a new deployment");
     assert_ready(&redlock, true).await;
@@ -75,8 +75,8 @@ async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn connect_tries_until_its_limit() {
-    let cluster = MemoryCluster::new(3);
-    cluster.nodes().for_each(|node| node.stop());
+    let cluster = MemoryDeployment::new(3);
+    cluster.servers().for_each(|node| node.stop());
     let builder = FifoRedlock::builder().memory(&cluster).connect_timeout(secs(3));
     let error = builder.clone().connect().await.unwrap_err();
     assert!(
@@ -85,7 +85,7 @@ async fn connect_tries_until_its_limit() {
 
     let start = async {
         sleep(secs(2)).await;
-        cluster.nodes().for_each(|node| node.restart());
+        cluster.servers().for_each(|node| node.restart());
     };
     assert_ready(&tokio::join!(builder.connect(), start).0.unwrap(), true).await;
 }

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use redlock_fifo::{
     ErrorKind, FifoRedlock, LeaseLost,
     admin::Handoff,
-    testing::{MemoryCluster, MemoryNode},
+    testing::{MemoryDeployment, MemoryServer},
 };
 use tokio::time::{Instant, advance, sleep, timeout};
 
@@ -17,13 +17,13 @@ use crate::rig::{
 
 #[tokio::test(start_paused = true)]
 async fn s3_a_loss_is_reported_before_any_node_gives_the_lease_away() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let ttl = millis(300);
     let guard = redlock.lock("r", ttl).auto_extend(false).await.unwrap();
     settle().await;
     while guard.is_held() {
-        assert!(cluster.nodes().all(|node| node.get("r").is_some()));
+        assert!(cluster.servers().all(|node| node.get("r").is_some()));
         advance(millis(1)).await;
     }
     assert_eq!(guard.remaining(), Duration::ZERO);
@@ -31,11 +31,11 @@ async fn s3_a_loss_is_reported_before_any_node_gives_the_lease_away() {
 }
 
 /// Returns as soon as node 0 has renewed `name`, before the client receives the reply.
-async fn until_renewed(cluster: &MemoryCluster, name: &str) {
-    let mut left = cluster.node(0).ttl(name);
+async fn until_renewed(cluster: &MemoryDeployment, name: &str) {
+    let mut left = cluster.server(0).ttl(name);
     loop {
         sleep(millis(1)).await;
-        let before = std::mem::replace(&mut left, cluster.node(0).ttl(name));
+        let before = std::mem::replace(&mut left, cluster.server(0).ttl(name));
         if left > before {
             return;
         }
@@ -59,10 +59,10 @@ async fn s3_a_reply_that_is_read_after_a_stall_revives_no_lease() {
 async fn s1_a_lease_whose_quorum_is_gone_does_not_come_back() {
     // The replies arrive one by one, the first while the other nodes' votes still count.
     for lags in [[0, 0, 0], [0, 20, 40], [40, 0, 20], [20, 40, 0]] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let (first, second) = (client(&cluster).await, client(&cluster).await);
         let guard = first.lock("r", TTL).await.unwrap();
-        for (node, lag) in cluster.nodes().zip(lags) {
+        for (node, lag) in cluster.servers().zip(lags) {
             node.set_latency(millis(lag));
             node.delete("r");
         }
@@ -78,24 +78,24 @@ async fn s1_a_lease_whose_quorum_is_gone_does_not_come_back() {
 /// once.
 #[tokio::test(start_paused = true)]
 async fn s1_a_vote_that_a_running_node_lost_no_longer_counts() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     sleep(10 * TTL).await;
     let redlock = client(&cluster).await;
-    cluster.node(2).stop();
+    cluster.server(2).stop();
     let guard = redlock.lock("r", TTL).await.unwrap();
-    cluster.node(0).delete("r");
+    cluster.server(0).delete("r");
     assert_eq!(guard.verify().await.kind(), Err(ErrorKind::Lost(LeaseLost::QuorumLost)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn s3_a_lease_that_ends_by_a_deletion_beside_a_node_that_is_down_names_that_cause() {
     for asks in [true, false] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
         sleep(millis(50)).await;
-        cluster.node(0).stop();
-        cluster.node(1).delete("r");
+        cluster.server(0).stop();
+        cluster.server(1).delete("r");
         if asks {
             let _ = guard.verify().await;
         }
@@ -109,11 +109,11 @@ async fn a_lease_that_is_revoked_node_by_node_names_that_cause() {
     let ttl = millis(600);
     for how in [Handoff::Now, Handoff::AfterTtl] {
         for latencies in [[0, 800, 1600], [0, 800, 800], [0, 0, 0]] {
-            let cluster = MemoryCluster::new(3);
+            let cluster = MemoryDeployment::new(3);
             let operator = patient(&cluster).node_timeout(secs(5)).connect().await.unwrap();
             let guard = client(&cluster).await.lock("r", ttl).await.unwrap();
             let id = operator.admin().inspect("r").await.unwrap().holders()[0].id().to_owned();
-            for (node, latency) in cluster.nodes().zip(latencies) {
+            for (node, latency) in cluster.servers().zip(latencies) {
                 node.set_latency(millis(latency));
             }
             let taken = tokio::spawn(async move { operator.admin().revoke("r", &id, how).await });
@@ -138,14 +138,14 @@ async fn s5_a_ttl_above_the_grace_is_stored_in_full_but_valid_for_one_grace_at_a
         let redlock = client(&cluster).await;
         let guard = redlock.lock("r", ttl).auto_extend(auto_extend).await.unwrap();
         sleep(millis(100)).await;
-        assert!(cluster.nodes().all(|node| node.ttl("r") > Some(ttl - secs(1))));
+        assert!(cluster.servers().all(|node| node.ttl("r") > Some(ttl - secs(1))));
         for _ in 0..20 {
             assert!((GRACE / 2..GRACE).contains(&guard.remaining()), "{:?}", guard.remaining());
             sleep(secs(7)).await;
         }
         // A majority could restart while the holder is cut off, so the lease must end within a
         // grace.
-        cluster.nodes().for_each(|node| node.stop());
+        cluster.servers().for_each(|node| node.stop());
         let cut_off = Instant::now();
         assert_eq!(guard.lost().await, LeaseLost::Expired);
         assert!(cut_off.elapsed() < GRACE, "{:?}", cut_off.elapsed());
@@ -192,7 +192,7 @@ async fn an_extension_gives_what_was_asked_for() {
         (0.01, true, 60),
     ] {
         let cluster = nodes(&[2; 3]);
-        let blocked = cluster.node(1);
+        let blocked = cluster.server(1);
         assert!(blocked.set_nx("r", "another", 100 * TTL));
         let redlock = FifoRedlock::builder()
             .memory(&cluster)
@@ -202,8 +202,8 @@ async fn an_extension_gives_what_was_asked_for() {
         let guard = redlock.lock("r", TTL).auto_extend(auto_extend).await;
         let guard = guard.unwrap();
         sleep(millis(100)).await;
-        cluster.node(0).set_latency(millis(far));
-        cluster.node(2).set_latency(millis(400));
+        cluster.server(0).set_latency(millis(far));
+        cluster.server(2).set_latency(millis(400));
         let start = Instant::now();
         tokio::spawn(async move {
             sleep(millis(5)).await;
@@ -227,7 +227,7 @@ async fn l6_an_extension_reaches_the_nodes_beyond_the_quorum_as_well() {
         guard.set_auto_extend(false);
         settle().await;
         sleep(millis(200)).await;
-        let left: Vec<_> = cluster.nodes().map(|node| node.ttl("r")).collect();
+        let left: Vec<_> = cluster.servers().map(|node| node.ttl("r")).collect();
         assert!(
             left.iter().all(|left| *left > Some(4 * TTL - millis(1000))),
             "{latencies:?}: {left:?}"
@@ -253,12 +253,12 @@ async fn l6_a_short_extension_costs_no_lease_that_is_renewed() {
 #[tokio::test(start_paused = true)]
 async fn l6_a_no_quorum_error_never_reports_a_quorum_of_replies() {
     for nodes in [3, 5, 7] {
-        let cluster = MemoryCluster::new(nodes);
+        let cluster = MemoryDeployment::new(nodes);
         let redlock = with_defaults(&cluster).await;
         let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
         sleep(millis(50)).await;
-        cluster.node(0).stop();
-        (1..=nodes / 2).for_each(|node| cluster.node(node).delete("r"));
+        cluster.server(0).stop();
+        (1..=nodes / 2).for_each(|node| cluster.server(node).delete("r"));
         let asked = [guard.verify().await, guard.extend(TTL).await];
         for outcome in asked {
             match outcome.kind() {
@@ -275,19 +275,19 @@ async fn l6_a_no_quorum_error_never_reports_a_quorum_of_replies() {
 #[tokio::test(start_paused = true)]
 async fn c3_a_release_that_arrives_after_the_lease_has_run_out_is_no_loss() {
     for (ttl, left, latency) in [(10_000, 100, 450), (1000, 50, 250), (10_000, 20, 300)] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
         let lock = |name| redlock.lock(name, millis(ttl)).auto_extend(false);
-        let slow = |latency| move |node: MemoryNode| node.set_latency(millis(latency));
+        let slow = |latency| move |node: MemoryServer| node.set_latency(millis(latency));
         let guard = lock("r").await.unwrap();
         sleep(guard.remaining() - millis(left)).await;
-        cluster.nodes().for_each(slow(latency));
+        cluster.servers().for_each(slow(latency));
         assert!(guard.is_held());
         assert_eq!(guard.release().await, Ok(()));
-        cluster.nodes().for_each(slow(0));
+        cluster.servers().for_each(slow(0));
         let value = lock("other").run(async |lease| {
             sleep(lease.remaining() - millis(left)).await;
-            cluster.nodes().for_each(slow(latency));
+            cluster.servers().for_each(slow(latency));
             7
         });
         assert_eq!(value.await, Ok(7), "ttl {ttl}, answers after {latency}");
@@ -301,11 +301,11 @@ async fn l5_releasing_a_valid_lease_reports_no_loss() {
         let cluster = nodes(&[1; 3]);
         sleep(secs(60)).await;
         let client = with_defaults(&cluster).await;
-        cluster.node(2).pause();
+        cluster.server(2).pause();
         let guard = client.lock("r", TTL).await.unwrap();
         sleep(millis(after)).await;
-        cluster.node(2).resume();
-        cluster.node(1).restart();
+        cluster.server(2).resume();
+        cluster.server(1).restart();
         // The client reconnects meanwhile.
         sleep(millis(10)).await;
         assert!(guard.is_held());
@@ -316,7 +316,7 @@ async fn l5_releasing_a_valid_lease_reports_no_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_lock_cannot_be_extended() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", millis(500)).auto_extend(false).await;
     let guard = guard.unwrap();
@@ -328,7 +328,7 @@ async fn an_expired_lock_cannot_be_extended() {
 
 #[tokio::test(start_paused = true)]
 async fn an_extension_never_shortens_a_lease() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
     guard.extend(millis(500)).await.unwrap();
@@ -338,7 +338,7 @@ async fn an_extension_never_shortens_a_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn an_extension_to_zero_is_refused_and_keeps_the_lock() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
     for ttl in [Duration::ZERO, Duration::from_millis(2)] {
@@ -350,7 +350,7 @@ async fn an_extension_to_zero_is_refused_and_keeps_the_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn validity_is_the_ttl_less_the_drift_and_the_time_that_passed() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("pants", TTL).auto_extend(false).await.unwrap();
     let (validity, drift) = (guard.remaining(), Duration::from_millis(102));
@@ -362,30 +362,30 @@ async fn validity_is_the_ttl_less_the_drift_and_the_time_that_passed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_not_valid_once_a_majority_of_the_nodes_lost_it() {
-    let cluster = MemoryCluster::new(5);
+    let cluster = MemoryDeployment::new(5);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("pants", TTL).auto_extend(false).await.unwrap();
     settle().await;
-    cluster.node(0).delete("pants");
-    cluster.node(1).delete("pants");
+    cluster.server(0).delete("pants");
+    cluster.server(1).delete("pants");
     guard.verify().await.unwrap();
     // The client repairs a minority, but not a majority.
     settle().await;
     // Let the minority's repair finish, so that it cannot restore a key deleted below.
     sleep(millis(500)).await;
-    (0..3).for_each(|node| cluster.node(node).delete("pants"));
+    (0..3).for_each(|node| cluster.server(node).delete("pants"));
     assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
     assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_a_quorum_the_outcome_is_unknown_and_the_lease_lives_on() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let ttl = Duration::from_secs(3);
     let guard = client.lock("pants", ttl).auto_extend(false).await.unwrap();
-    cluster.node(0).stop();
-    cluster.node(1).stop();
+    cluster.server(0).stop();
+    cluster.server(1).stop();
     let unknown = guard.verify().await;
     assert!(matches!(unknown.kind(), Err(ErrorKind::NoQuorum { .. })), "{unknown:?}");
     let unknown = guard.extend(ttl).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use redlock_fifo::LeaseLost;
-use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryDeployment};
 use tokio::time::{Instant, advance, sleep};
 
 use crate::rig::{
@@ -32,7 +32,7 @@ async fn l1_a_wait_timeout_of_zero_is_one_attempt() {
 #[tokio::test(start_paused = true)]
 async fn l1_every_kind_of_request_returns_by_its_limit_and_says_how_long_it_waited() {
     let limit = millis(150);
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (holder, redlock) = (client(&cluster).await, client(&cluster).await);
     let _permits = holder.semaphore("s", 1000).acquire_many(1000, TTL).await.unwrap();
     let _held = holder.lock("r", TTL).await.unwrap();
@@ -62,20 +62,20 @@ async fn l1_a_lock_outwaits_nodes_that_are_silent_or_down_at_first() {
         let cluster = nodes(&[2; 3]);
         let builder = FifoRedlock::builder().memory(&cluster).restart_grace(secs(2));
         let redlock = builder.connect().await.unwrap();
-        cluster.nodes().for_each(|node| if down { node.stop() } else { node.pause() });
+        cluster.servers().for_each(|node| if down { node.stop() } else { node.pause() });
         advance(secs(3)).await;
         let lock = tokio::spawn(redlock.lock("r", TTL).wait_timeout(TTL));
         sleep(secs(2)).await;
-        cluster.nodes().for_each(|node| if down { node.restart() } else { node.resume() });
+        cluster.servers().for_each(|node| if down { node.restart() } else { node.resume() });
         drop(lock.await.unwrap().expect("the nodes are back in time"));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn l2_a_dead_holder_costs_what_is_left_of_its_lease() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
-    for node in cluster.nodes() {
+    for node in cluster.servers() {
         assert!(node.set_nx("r", "a client that died", TTL));
     }
     let asked = Instant::now();
@@ -86,8 +86,8 @@ async fn l2_a_dead_holder_costs_what_is_left_of_its_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn l3_split_votes_resolve_without_a_ttl() {
-    let cluster = MemoryCluster::new(5);
-    for (place, node) in cluster.nodes().enumerate() {
+    let cluster = MemoryDeployment::new(5);
+    for (place, node) in cluster.servers().enumerate() {
         node.set_latency(millis(2 + 3 * place as u64));
     }
     let mut clients = Vec::new();
@@ -106,9 +106,9 @@ async fn l3_split_votes_resolve_without_a_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_nodes_cost_no_more_than_the_timeout() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
-    cluster.nodes().for_each(|node| node.pause());
+    cluster.servers().for_each(|node| node.pause());
     let patience = millis(100);
     let start = Instant::now();
     let outcome = client.lock("r", TTL).wait_timeout(patience).await;
@@ -121,10 +121,10 @@ async fn hung_nodes_cost_no_more_than_the_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_in_flight_at_the_timeout_is_not_a_node_failure() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let _held = client.lock("r", TTL).await.unwrap();
-    for node in cluster.nodes() {
+    for node in cluster.servers() {
         node.set_latency(millis(150));
     }
     for millis in (200..1000).step_by(50) {
@@ -139,11 +139,11 @@ async fn a_request_in_flight_at_the_timeout_is_not_a_node_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_not_waited_for_is_no_failure() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
-    cluster.node(0).stop();
-    cluster.node(1).stop();
-    cluster.node(2).set_latency(millis(50));
+    cluster.server(0).stop();
+    cluster.server(1).stop();
+    cluster.server(2).set_latency(millis(50));
     let Err(ErrorKind::NoQuorum { failures, .. }) = client.try_lock("r", TTL).await.kind() else {
         panic!("a quorum is down");
     };
@@ -157,7 +157,7 @@ async fn a_timeout_below_the_round_trip_aborts_no_round() {
     for (pause, latency) in [(1, 2), (2, 30), (60, 70), (90, 70), (150, 70)] {
         let cluster = nodes(&[latency; 3]);
         // The counters differ, so writing the token takes another round before the guard exists.
-        cluster.node(1).step_clock(0.5);
+        cluster.server(1).set_clock_forward(millis(500));
         let builder = FifoRedlock::builder().memory(&cluster);
         let builder = builder.retry_delay(millis(pause));
         let builder = builder.fifo_retry_count(1).fifo_retry_delay(millis(0));
@@ -184,7 +184,7 @@ async fn a_timeout_below_the_round_trip_aborts_no_resent_call() {
     let client = builder.fifo_retry_delay(millis(10)).connect().await;
     let client = client.expect("memory nodes");
     sleep(10 * TTL).await;
-    cluster.nodes().for_each(|node| node.step_clock(2.0));
+    cluster.servers().for_each(|node| node.set_clock_forward(secs(2)));
     let guard = client.lock("r", TTL).await.expect("free");
     guard.release().await.unwrap();
 }
@@ -192,9 +192,9 @@ async fn a_timeout_below_the_round_trip_aborts_no_resent_call() {
 #[tokio::test(start_paused = true)]
 async fn l1_a_timeout_with_overdue_replies_reports_that_no_node_replied() {
     for patience in [501, 700, 2000] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
-        cluster.nodes().for_each(|node| node.pause());
+        cluster.servers().for_each(|node| node.pause());
         for _ in 0..3 {
             let lock = redlock.lock("r", TTL).wait_timeout(millis(patience));
             match lock.await.kind() {
@@ -209,15 +209,15 @@ async fn l1_a_timeout_with_overdue_replies_reports_that_no_node_replied() {
 
 #[tokio::test(start_paused = true)]
 async fn no_quorum_says_how_many_nodes_replied() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     sleep(millis(60_000)).await;
     let one = with_defaults(&cluster).await;
     let other = with_defaults(&cluster).await;
     let guard = other.lock("r", millis(10_000)).await.unwrap();
     sleep(millis(1000)).await;
-    cluster.node(0).restart();
+    cluster.server(0).restart();
     sleep(millis(8000)).await; // The holder is on node 0 again.
-    cluster.node(2).set_latency(millis(2000));
+    cluster.server(2).set_latency(millis(2000));
     tokio::spawn(async move {
         sleep(millis(50)).await;
         drop(guard);
@@ -264,7 +264,7 @@ async fn l1_none_of_a_burst_on_free_locks_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let brief = |name| client.lock(name, Duration::from_millis(500)).auto_extend(false);
     let (released, dropped) = (brief("shorts").await.unwrap(), brief("trousers").await.unwrap());
@@ -286,22 +286,22 @@ async fn releasing_a_lost_lock_says_so_and_leaves_the_next_holder_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn another_clients_value_survives_our_release() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
     settle().await;
-    cluster.node(1).delete("shorts");
-    assert!(cluster.node(1).set_nx("shorts", "abcde", TTL));
+    cluster.server(1).delete("shorts");
+    assert!(cluster.server(1).set_nx("shorts", "abcde", TTL));
     guard.release().await.unwrap();
     client.shutdown(TIMEOUT).await.unwrap();
     let theirs = Some("abcde".to_owned());
     assert_eq!(values(&cluster, "shorts"), [None, theirs, None]);
-    cluster.node(1).delete("shorts");
+    cluster.server(1).delete("shorts");
 }
 
 #[tokio::test(start_paused = true)]
 async fn unrelated_names_do_not_block_each_other() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let names = ["a", "a__5", "a__1", "{a}:x", "{a}:redlock-fifo", "a:queue", "b"];
     let mut guards = Vec::new();
@@ -321,13 +321,13 @@ async fn unrelated_names_do_not_block_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_bare_majority_of_many_nodes_locks_and_one_node_less_does_not() {
-    let cluster = MemoryCluster::new(100);
+    let cluster = MemoryDeployment::new(100);
     let client = with_defaults(&cluster).await;
-    cluster.nodes().take(49).for_each(|node| node.stop());
+    cluster.servers().take(49).for_each(|node| node.stop());
     client.lock("r", TTL).await.unwrap().release().await.unwrap();
-    cluster.node(49).stop();
+    cluster.server(49).stop();
     let refused = client.try_lock("r", TTL).await;
     assert!(matches!(refused.kind(), Err(ErrorKind::NoQuorum { needed: 51, .. })), "{refused:?}");
     settle().await;
-    assert!(cluster.nodes().all(|node| node.used().is_empty()));
+    assert!(cluster.servers().all(|node| node.used().is_empty()));
 }

@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 use redlock_fifo::LeaseLost;
-use redlock_fifo::{ErrorKind, admin::Handoff, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, admin::Handoff, testing::MemoryDeployment};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::rig::{
@@ -16,13 +16,13 @@ async fn calls_for(count: usize) -> [u64; 2] {
     let names: Vec<_> = (0..count).map(|name| format!("r{name:03}")).collect();
     // Each name becomes free a little after the previous one, so no two are acquired together.
     for (name, place) in names.iter().zip(1..) {
-        cluster.nodes().for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
+        cluster.servers().for_each(|node| assert!(node.set_nx(name, "other", place * millis(50))));
     }
     let guard = redlock.lock_all(&names, TTL).await.unwrap();
-    let waiting = cluster.node(0).calls();
+    let waiting = cluster.server(0).calls();
     sleep(3 * TTL).await;
     guard.release().await.unwrap();
-    [waiting, cluster.node(0).calls() - waiting]
+    [waiting, cluster.server(0).calls() - waiting]
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,13 +51,13 @@ async fn f6_c4_a_caller_that_is_seldom_polled_keeps_its_place() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_sent_if_one_of_many_names_is_refused() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let names = (0..40).map(|name| name.to_string()).chain([String::new()]);
     assert_invalid(redlock.lock_all(names, TTL).await, "empty");
     assert_invalid(redlock.semaphore("", 3).acquire(TTL).await, "empty");
     sleep(TTL).await;
-    assert!(cluster.node(0).used().is_empty());
+    assert!(cluster.server(0).used().is_empty());
 }
 
 /// The first name is deleted while the call waits for the second. Another client retakes the second
@@ -70,7 +70,7 @@ async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
     let all = tokio::spawn(redlock.lock_all(["a", "b"], millis(300)));
     for _ in 0..60 {
         sleep(millis(100)).await;
-        cluster.nodes().for_each(|node| node.delete("a"));
+        cluster.servers().for_each(|node| node.delete("a"));
         let mut next = other.lock("b", TTL).enqueue().await.unwrap();
         sleep(millis(200)).await;
         drop(held);
@@ -100,9 +100,9 @@ async fn f6_a_call_keeps_its_leases_if_the_node_hangs_while_it_raises_its_token(
     sleep(secs(1)).await;
     // The handoff of "b" arrives with the reply to the release. The call then raises its token.
     held.release().await.unwrap();
-    cluster.node(0).pause();
+    cluster.server(0).pause();
     sleep(millis(600)).await;
-    cluster.node(0).resume();
+    cluster.server(0).resume();
     let guard = timeout(secs(1), all).await.unwrap().unwrap().unwrap();
     assert!(!later.is_finished());
     guard.release().await.unwrap();
@@ -112,7 +112,7 @@ async fn f6_a_call_keeps_its_leases_if_the_node_hangs_while_it_raises_its_token(
 async fn many_names_take_a_few_round_trips_after_the_first_is_free() {
     let cluster = nodes(&[10]);
     let (redlock, asked) = (client(&cluster).await, Instant::now());
-    assert!(cluster.node(0).set_nx("r000", "other", millis(30)));
+    assert!(cluster.server(0).set_nx("r000", "other", millis(30)));
     let _all = redlock.lock_all((0..500).map(|name| format!("r{name:03}")), TTL).await.unwrap();
     assert!(asked.elapsed() <= millis(120), "{:?}", asked.elapsed());
 }
@@ -143,7 +143,7 @@ async fn a_try_that_was_slow_does_not_keep_its_names_for_a_second_one() {
 
 #[tokio::test(start_paused = true)]
 async fn several_locks_are_acquired_and_released_together() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let guard = client.lock_all(["b", "a", "b"], TTL).await.unwrap();
     assert_eq!(guard.name(), "a");
@@ -162,7 +162,7 @@ async fn several_locks_are_acquired_and_released_together() {
 
 #[tokio::test(start_paused = true)]
 async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_no_later_one() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (client, other) = (crate::rig::client(&cluster).await, crate::rig::client(&cluster).await);
     let held = other.lock("b", TTL).await.unwrap();
     let all = tokio::spawn(client.lock_all(["a", "b", "c"], TTL));
@@ -182,7 +182,7 @@ async fn f6_a_caller_that_waits_for_one_name_keeps_the_earlier_ones_and_blocks_n
 
 #[tokio::test(start_paused = true)]
 async fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = crate::rig::client(&cluster).await;
     let (ttl, held) = (TTL / 10, client.lock("b", TTL).await.unwrap());
     let all = client.lock_all(["a", "b"], ttl).auto_extend(false);
@@ -199,7 +199,7 @@ async fn several_locks_that_are_not_renewed_begin_with_their_full_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn c5_a_caller_that_gives_up_on_several_locks_leaves_none_behind() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let held = other.lock("b", TTL).await.unwrap();
     let all = client.lock_all(["a", "b", "c"], TTL).wait_timeout(millis(300)).await;

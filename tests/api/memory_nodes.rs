@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{BuildError, FifoRedlock, testing::MemoryCluster};
+use redlock_fifo::{BuildError, FifoRedlock, testing::MemoryDeployment};
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
 async fn a_client_needs_a_quorum_to_begin_with() {
-    let cluster = MemoryCluster::new(3);
-    cluster.node(0).stop();
+    let cluster = MemoryDeployment::new(3);
+    cluster.server(0).stop();
     assert!(FifoRedlock::builder().memory(&cluster).connect().await.is_ok());
-    cluster.node(1).stop();
+    cluster.server(1).stop();
     let refused = FifoRedlock::builder().memory(&cluster).connect().await;
     let Err(BuildError::Unreachable { failures, .. }) = refused else {
         panic!("{refused:?}");
@@ -22,17 +22,17 @@ async fn a_client_needs_a_quorum_to_begin_with() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_fails_the_calls_in_flight() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let builder = FifoRedlock::builder().memory(&cluster);
     let builder = builder.restart_grace(Duration::ZERO);
     let redlock = builder.connect().await.unwrap();
-    cluster.node(0).set_latency(Duration::from_secs(3600));
+    cluster.server(0).set_latency(Duration::from_secs(3600));
     drop(redlock.lock("a", TTL).await.unwrap());
     sleep(Duration::from_secs(1)).await;
-    cluster.node(0).set_latency(Duration::ZERO);
-    cluster.node(0).restart();
+    cluster.server(0).set_latency(Duration::ZERO);
+    cluster.server(0).restart();
     sleep(Duration::from_secs(60)).await;
-    cluster.node(1).stop();
+    cluster.server(1).stop();
     let outcome = redlock.try_lock("b", TTL).await;
     assert!(matches!(outcome, Ok(Some(_))), "{outcome:?}");
 }

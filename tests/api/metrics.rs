@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use metrics::set_default_local_recorder;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
-use redlock_fifo::{FifoRedlock, LeaseLost, testing::MemoryCluster};
+use redlock_fifo::{FifoRedlock, LeaseLost, testing::MemoryDeployment};
 use test_support::events::{PAGE, code};
 use test_support::recorder::{Ledger, Recorded, listed};
 use tokio::time::{sleep, timeout};
@@ -71,7 +71,7 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
         let ledger = Arc::new(Ledger::default());
         let recorded = Recorded(ledger.clone());
         let _recorder = set_default_local_recorder(&recorded);
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
         let request = || match mode {
             "exclusive" => redlock.lock("a", TTL),
@@ -94,7 +94,7 @@ async fn each_kind_of_lock_is_measured_under_its_own_mode() {
         let held = next.acquire().await.unwrap();
         assert_one("handoffs_total", "");
         assert_one("holders", "");
-        cluster.node(0).stop();
+        cluster.server(0).stop();
         // The stopped node's vote counts until it expires.
         sleep(2 * TTL).await;
         assert_one("bare_quorum_holders", "");
@@ -141,11 +141,11 @@ async fn alerts_and_dashboard_name_what_is_exported() {
     let recorder = builder.expect("buckets").build_recorder();
     let exported = recorder.handle();
     let _recorder = set_default_local_recorder(&recorder);
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
     let held = redlock.lock("a", TTL).await.unwrap();
     sleep(TTL).await;
-    cluster.node(0).pause();
+    cluster.server(0).pause();
     sleep(TTL).await;
     held.release().await.unwrap();
 
@@ -175,19 +175,19 @@ async fn what_goes_wrong_is_counted() {
     let ledger = Arc::new(Ledger::default());
     let recorded = Recorded(ledger.clone());
     let _recorder = set_default_local_recorder(&recorded);
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
 
     let expired = redlock.lock("a", TTL).await.unwrap();
-    cluster.node(0).stop();
-    cluster.node(1).pause();
+    cluster.server(0).stop();
+    cluster.server(1).pause();
     assert_eq!(expired.lost().await, LeaseLost::Expired);
     assert_eq!(ledger.sum("leases_lost_total{mode=exclusive,cause=expired}"), 1.0);
     assert_eq!(ledger.values("hold_seconds{mode=exclusive,end=lost}").len(), 1);
     redlock.lock("a", TTL).await.unwrap_err();
     assert_eq!(ledger.sum("refusals_total{mode=exclusive,reason=no_quorum}"), 1.0);
     assert!(ledger.sum("node_errors_total{node=redis://memory-1:6379/0,error=timed_out}") > 1.0);
-    cluster.node(1).resume();
+    cluster.server(1).resume();
 
     let hangs = redlock.lock("b", TTL).max_hold(Duration::from_secs(1));
     assert_eq!(hangs.await.unwrap().lost().await, LeaseLost::MaxHold);
@@ -212,10 +212,10 @@ async fn split_votes_are_counted() {
     let ledger = Arc::new(Ledger::default());
     let recorded = Recorded(ledger.clone());
     let _recorder = set_default_local_recorder(&recorded);
-    let cluster = MemoryCluster::new(2);
+    let cluster = MemoryDeployment::new(2);
     let client = async || with_defaults(&cluster).await;
     let (one, two) = (client().await, client().await);
-    let slow = |place, millis| cluster.node(place).set_latency(Duration::from_millis(millis));
+    let slow = |place, millis| cluster.server(place).set_latency(Duration::from_millis(millis));
     // Each client reaches a different node first.
     let first = tokio::spawn({
         slow(0, 2);

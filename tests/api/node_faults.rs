@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, testing::MemoryDeployment};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::rig::{
@@ -13,10 +13,10 @@ use crate::rig::{
 
 #[tokio::test(start_paused = true)]
 async fn l4_a_hung_or_dead_minority_costs_nothing() {
-    let cluster = MemoryCluster::new(5);
+    let cluster = MemoryDeployment::new(5);
     let redlock = client(&cluster).await;
-    cluster.node(0).pause();
-    cluster.node(3).stop();
+    cluster.server(0).pause();
+    cluster.server(3).stop();
     let started = Instant::now();
     for _ in 0..10 {
         let guard = redlock.lock("r", TTL).await.unwrap();
@@ -27,16 +27,16 @@ async fn l4_a_hung_or_dead_minority_costs_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn s4_a_request_to_a_hung_node_has_no_effect_when_the_node_wakes() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (one, two) = (client(&cluster).await, client(&cluster).await);
-    cluster.node(0).pause();
+    cluster.server(0).pause();
     let guard = one.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
     sleep(secs(2)).await;
-    cluster.node(0).resume();
-    assert_eq!(cluster.node(0).get("r"), None);
+    cluster.server(0).resume();
+    assert_eq!(cluster.server(0).get("r"), None);
     let guard = two.lock("r", TTL).await.unwrap();
-    assert!(cluster.nodes().all(|node| node.get("r").is_some()));
+    assert!(cluster.servers().all(|node| node.get("r").is_some()));
     drop(guard);
     assert_no_residue(&cluster, &[&one, &two]).await;
 }
@@ -45,16 +45,16 @@ async fn s4_a_request_to_a_hung_node_has_no_effect_when_the_node_wakes() {
 #[tokio::test(start_paused = true)]
 async fn l5_votes_that_a_minority_lost_are_restored_at_once() {
     for lags in [[0, 0, 0], [0, 20, 40], [40, 0, 20], [20, 40, 0]] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = client(&cluster).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
         settle().await;
-        for (node, lag) in cluster.nodes().zip(lags) {
+        for (node, lag) in cluster.servers().zip(lags) {
             node.set_latency(millis(lag));
         }
-        cluster.node(0).delete("r");
+        cluster.server(0).delete("r");
         sleep(TTL / 3 + millis(3 * 40)).await;
-        assert!(cluster.node(0).get("r").is_some(), "{lags:?}");
+        assert!(cluster.server(0).get("r").is_some(), "{lags:?}");
         guard.release().await.unwrap();
         assert_no_residue(&cluster, &[&redlock]).await;
     }
@@ -64,18 +64,18 @@ async fn l5_votes_that_a_minority_lost_are_restored_at_once() {
 #[tokio::test(start_paused = true)]
 async fn l5_a_holder_takes_a_dead_requests_vote_as_soon_as_it_expires() {
     for left in [30, 250, 1010] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = client(&cluster).await;
-        cluster.node(0).set_nx("r", "dead", millis(left));
+        cluster.server(0).set_nx("r", "dead", millis(left));
         let _guard = redlock.lock("r", TTL).await.unwrap();
         sleep(millis(left + 12)).await;
-        assert_eq!(cluster.node(0).get("r"), cluster.node(1).get("r"), "{left} ms");
+        assert_eq!(cluster.server(0).get("r"), cluster.server(1).get("r"), "{left} ms");
     }
 }
 
 /// Two clients request the lock at once, the counters differ, and a node hangs after it has voted.
 async fn split_beside_a_node_that_hangs(differ: bool, hangs: bool) -> Duration {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let clients = join_all((0..3).map(|_| client(&cluster))).await;
     drop(clients[0].lock("r", TTL).await.unwrap());
     settle().await;
@@ -94,16 +94,16 @@ async fn split_beside_a_node_that_hangs(differ: bool, hangs: bool) -> Duration {
     };
     let start = Instant::now();
     // Nodes 0 and 1 vote for the first, and node 2 for the second.
-    cluster.node(1).set_latency(millis(20));
-    cluster.node(2).set_latency(millis(200));
+    cluster.server(1).set_latency(millis(20));
+    cluster.server(2).set_latency(millis(200));
     let one = ask(&clients[0]);
     sleep(millis(1)).await;
-    cluster.node(2).set_latency(Duration::ZERO);
+    cluster.server(2).set_latency(Duration::ZERO);
     let others = clients[1..].iter().map(|client| (ask(client), ()));
     let others: Vec<_> = others.collect();
     sleep(millis(14)).await;
     if hangs {
-        cluster.node(1).pause();
+        cluster.server(1).pause();
     }
     first.recv().await.unwrap();
     one.abort();
@@ -128,9 +128,9 @@ fn waves(count: usize) -> u32 {
 #[tokio::test(start_paused = true)]
 async fn l1_requests_without_a_quorum_of_replies_fail_a_wave_at_a_time() {
     for (count, hung) in [(1, 2), (100, 3), (600, 2)] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
-        cluster.nodes().take(hung).for_each(|node| node.pause());
+        cluster.servers().take(hung).for_each(|node| node.pause());
         let start = Instant::now();
         let lock = |index| redlock.lock(format!("r{index}"), TTL).try_acquire();
         for outcome in join_all((0..count).map(lock)).await {
@@ -150,7 +150,7 @@ async fn l1_a_burst_retries_a_node_that_was_silent_when_the_burst_began() {
         let faults = async {
             for (step, time) in times.iter().enumerate() {
                 sleep_until(start + millis(*time)).await;
-                let node = cluster.node(step / 2 % 2);
+                let node = cluster.server(step / 2 % 2);
                 if step % 2 == 0 { node.pause() } else { node.resume() }
             }
         };
@@ -160,16 +160,16 @@ async fn l1_a_burst_retries_a_node_that_was_silent_when_the_burst_began() {
 
 #[tokio::test(start_paused = true)]
 async fn c3_a_release_is_retried_for_the_longest_ttl_that_the_lease_had() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     // Renewals now use a ttl of one second, but the keys on the nodes keep their longer expiry.
     guard.extend(secs(1)).await.unwrap();
     settle().await;
-    cluster.node(2).pause();
+    cluster.server(2).pause();
     drop(guard);
     sleep(secs(7)).await;
-    cluster.node(2).resume();
+    cluster.server(2).resume();
     assert_no_residue(&cluster, &[&redlock]).await;
 }
 
@@ -177,28 +177,28 @@ async fn c3_a_release_is_retried_for_the_longest_ttl_that_the_lease_had() {
 /// written to the first node.
 #[tokio::test(start_paused = true)]
 async fn l4_a_node_that_votes_and_stops_does_not_hold_the_token_up() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
-    cluster.node(1).set_nx("r", "dead", millis(300));
-    cluster.node(2).set_nx("r", "dead", millis(600));
+    cluster.server(1).set_nx("r", "dead", millis(300));
+    cluster.server(2).set_nx("r", "dead", millis(600));
     let lock = tokio::spawn(redlock.lock("r", GRACE));
     sleep(millis(100)).await;
-    cluster.node(0).stop();
+    cluster.server(0).stop();
     drop(timeout(millis(600), lock).await.expect("two nodes are free").unwrap().unwrap());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_release_to_a_hung_node_is_repeated_about_once_a_second() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let guard = client(&cluster).await.lock("r", GRACE).await.unwrap();
     settle().await;
-    cluster.node(0).pause();
-    let before = cluster.node(0).calls();
+    cluster.server(0).pause();
+    let before = cluster.server(0).calls();
     guard.release().await.unwrap();
     sleep(secs(20)).await;
-    cluster.node(0).resume();
-    let calls = cluster.node(0).calls() - before;
+    cluster.server(0).resume();
+    let calls = cluster.server(0).calls() - before;
     assert!(calls <= 25, "{calls} in 20 s");
     sleep(secs(2)).await;
-    assert_eq!(cluster.node(0).get("r"), None);
+    assert_eq!(cluster.server(0).get("r"), None);
 }

@@ -3,7 +3,7 @@
 use futures::StreamExt;
 use redlock_fifo::{
     ErrorKind, FifoRedlock, LeaseLost,
-    testing::{MemoryCluster, Topology},
+    testing::{MemoryDeployment, Topology},
 };
 use test_support::events::Listener;
 use tokio::time::sleep;
@@ -13,9 +13,9 @@ use crate::rig::{TTL, client, millis, secs, with_defaults};
 #[tokio::test(start_paused = true)]
 async fn a_name_that_is_also_a_cache_key_is_explained() {
     let (listener, _listening) = Listener::listen();
-    let cluster = MemoryCluster::new(1);
+    let cluster = MemoryDeployment::new(1);
     let redlock = with_defaults(&cluster).await;
-    let fill = async |_| cluster.node(0).command(&["SET", "cache:s", "v", "PX", "300000"]);
+    let fill = async |_| cluster.server(0).command(&["SET", "cache:s", "v", "PX", "300000"]);
     redlock.lock("cache:s", TTL).run(fill).await.unwrap().unwrap();
     listener.only("another program has set the lock's key");
     let error = redlock.lock("cache:s", TTL).await.unwrap_err();
@@ -26,9 +26,9 @@ async fn a_name_that_is_also_a_cache_key_is_explained() {
 #[tokio::test(start_paused = true)]
 async fn a_restart_is_reported_cause_first_and_so_is_its_end() {
     let (listener, _listening) = Listener::listen();
-    let cluster = MemoryCluster::new(1);
+    let cluster = MemoryDeployment::new(1);
     let redlock = client(&cluster).await;
-    cluster.node(0).restart();
+    cluster.server(0).restart();
     sleep(secs(1)).await;
     let error = redlock.try_lock("r", TTL).await.unwrap_err().to_string();
     assert!(error.starts_with("lock `r`: the server started recently"), "{error}");
@@ -39,7 +39,7 @@ async fn a_restart_is_reported_cause_first_and_so_is_its_end() {
 
 #[tokio::test(start_paused = true)]
 async fn no_leader_is_named_before_it_leads() {
-    let cluster = MemoryCluster::replicated(Topology::Address);
+    let cluster = MemoryDeployment::replicated(Topology::Address);
     cluster.fail_over();
     let redlock = client(&cluster).await;
     let candidate = tokio::spawn(redlock.lock("leader", TTL));
@@ -69,7 +69,7 @@ async fn a_test_can_end_a_lease_in_the_middle_of_short_work() {
 #[tokio::test(start_paused = true)]
 async fn a_lease_survives_a_short_outage_and_a_failover_of_every_topology() {
     for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
-        let cluster = MemoryCluster::replicated(topology);
+        let cluster = MemoryDeployment::replicated(topology);
         let redlock = client(&cluster).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
         cluster.fail_over();

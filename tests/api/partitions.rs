@@ -6,7 +6,7 @@ use futures::future::join_all;
 use redlock_fifo::{
     ErrorKind, FifoRedlock, LeaseLost,
     admin::Handoff,
-    testing::{MemoryCluster, Topology},
+    testing::{MemoryDeployment, Topology},
 };
 use tokio::time::{Instant, sleep};
 
@@ -21,7 +21,7 @@ const NAMES: [&str; 3] = ["export", "report", "invoice"];
 
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_was_never_used_recovers_from_a_failover_like_the_others() {
-    let cluster = MemoryCluster::replicated(Topology::Cluster);
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
     let client = connect(&cluster).await;
     sleep(SECOND * 60).await;
     cluster.fail_over();
@@ -33,7 +33,7 @@ async fn a_partition_that_was_never_used_recovers_from_a_failover_like_the_other
 
 #[tokio::test(start_paused = true)]
 async fn s2_one_token_serves_names_in_different_partitions() {
-    let cluster = MemoryCluster::new(NODES);
+    let cluster = MemoryDeployment::new(NODES);
     let (client, other) = (connect(&cluster).await, connect(&cluster).await);
     let mut highest = 0;
     for _ in 0..5 {
@@ -54,8 +54,8 @@ async fn s2_one_token_serves_names_in_different_partitions() {
 
 #[tokio::test(start_paused = true)]
 async fn l7_calls_for_names_in_different_partitions_do_not_deadlock() {
-    let cluster = MemoryCluster::new(NODES);
-    cluster.nodes().for_each(|node| node.set_latency(Duration::from_millis(1)));
+    let cluster = MemoryDeployment::new(NODES);
+    cluster.servers().for_each(|node| node.set_latency(Duration::from_millis(1)));
     let contend = async |index: usize| {
         let client = connect(&cluster).await;
         for _ in 0..10 {
@@ -71,7 +71,7 @@ async fn l7_calls_for_names_in_different_partitions_do_not_deadlock() {
 
 #[tokio::test(start_paused = true)]
 async fn a_guard_for_several_partitions_is_lost_with_any_of_its_names() {
-    let cluster = MemoryCluster::new(NODES);
+    let cluster = MemoryDeployment::new(NODES);
     let (client, admin) = (connect(&cluster).await, connect(&cluster).await.admin());
     for name in NAMES {
         let all = client.lock_all(NAMES, TTL).await.unwrap();
@@ -83,7 +83,7 @@ async fn a_guard_for_several_partitions_is_lost_with_any_of_its_names() {
 
 #[tokio::test(start_paused = true)]
 async fn permits_are_counted_and_listed_in_every_partition() {
-    let cluster = MemoryCluster::new(NODES);
+    let cluster = MemoryDeployment::new(NODES);
     let (client, other) = (connect(&cluster).await, connect(&cluster).await);
     let mut guards = Vec::new();
     for name in NAMES {
@@ -100,11 +100,11 @@ async fn permits_are_counted_and_listed_in_every_partition() {
 
 #[tokio::test(start_paused = true)]
 async fn health_needs_a_quorum_in_each_open_partition() {
-    let cluster = MemoryCluster::new(NODES);
+    let cluster = MemoryDeployment::new(NODES);
     let client = connect(&cluster).await;
     client.lock_all(NAMES, TTL).await.unwrap().release().await.unwrap();
     for (stopped, is_ready) in [(1, true), (2, false)] {
-        cluster.node(stopped).stop();
+        cluster.server(stopped).stop();
         sleep(SECOND).await;
         let health = client.health();
         assert_eq!(health.is_ready(), is_ready, "{health}");
@@ -119,7 +119,7 @@ async fn health_needs_a_quorum_in_each_open_partition() {
 async fn a_shutdown_lets_work_take_a_lock_in_another_partition_and_waits_for_it() {
     // The second lock's partition is either not open yet, or has already finished its shutdown.
     for (outer, inner) in [(NAMES[0], NAMES[1]), (NAMES[1], NAMES[0])] {
-        let cluster = MemoryCluster::new(NODES);
+        let cluster = MemoryDeployment::new(NODES);
         let (client, since) = (connect(&cluster).await, Instant::now());
         let guard = client.lock(outer, TTL).await.unwrap();
         let work = async {
@@ -144,7 +144,7 @@ async fn a_shutdown_lets_work_take_a_lock_in_another_partition_and_waits_for_it(
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_partitions() {
-    let client = connect(&MemoryCluster::new(NODES)).await;
+    let client = connect(&MemoryDeployment::new(NODES)).await;
     let mut held = [NAMES[0], NAMES[1]];
     held.sort_unstable();
     let guards =
@@ -159,10 +159,10 @@ async fn a_shutdown_ends_the_waiters_and_names_the_leases_of_all_partitions() {
     assert!(!client.health().is_ready());
 }
 
-async fn connect(cluster: &MemoryCluster) -> FifoRedlock {
+async fn connect(cluster: &MemoryDeployment) -> FifoRedlock {
     FifoRedlock::builder().memory(cluster).partitions(3).connect().await.unwrap()
 }
 
-fn assert_no_residue(cluster: &MemoryCluster) {
-    cluster.nodes().for_each(|node| assert_eq!(node.used(), [""; 0]));
+fn assert_no_residue(cluster: &MemoryDeployment) {
+    cluster.servers().for_each(|node| assert_eq!(node.used(), [""; 0]));
 }

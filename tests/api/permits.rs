@@ -6,7 +6,7 @@ use futures::{FutureExt, future::join_all};
 use redlock_fifo::{
     ErrorKind, LockGuard, Semaphore, Ticket,
     admin::{Mode, RequestInfo},
-    testing::MemoryCluster,
+    testing::MemoryDeployment,
 };
 use tokio::{
     task::JoinSet,
@@ -55,11 +55,11 @@ async fn l1_a_thousand_callers_get_a_thousand_permits_within_a_second() {
 
 #[tokio::test(start_paused = true)]
 async fn simultaneous_tries_all_get_a_free_permit() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
     let (mut rng, mut tries) = (fastrand::Rng::with_seed(1), JoinSet::new());
     for client in clients.iter().cycle().take(50) {
-        cluster.nodes().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
+        cluster.servers().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
         tries.spawn(client.semaphore("vendor", 100).acquire(TTL).try_acquire());
         settle().await;
     }
@@ -69,10 +69,11 @@ async fn simultaneous_tries_all_get_a_free_permit() {
 
 #[tokio::test(start_paused = true)]
 async fn available_is_exact_right_after_an_acquisition_and_a_release() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let vendor = with_defaults(&cluster).await.semaphore("vendor", 5);
     let mut rng = fastrand::Rng::with_seed(1);
-    let mut vary = || cluster.nodes().for_each(|node| node.set_latency(2 * millis(rng.u64(0..10))));
+    let mut vary =
+        || cluster.servers().for_each(|node| node.set_latency(2 * millis(rng.u64(0..10))));
     for round in 0..150 {
         vary();
         let permit = vendor.acquire(TTL).await.unwrap();
@@ -209,7 +210,7 @@ async fn c2_a_wait_for_a_permit_completes_despite_repeated_cancellation() {
 
 #[tokio::test(start_paused = true)]
 async fn a_try_gets_a_permit_at_once_or_not_at_all() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let vendor = client.semaphore("vendor", 20);
     let mut permits = Vec::new();

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{FutureExt, future::try_join_all};
-use redlock_fifo::{FifoRedlock, Ticket, testing::MemoryCluster};
+use redlock_fifo::{FifoRedlock, Ticket, testing::MemoryDeployment};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
@@ -72,7 +72,7 @@ async fn f1_order_holds_beyond_the_queue_length() {
 
 #[tokio::test(start_paused = true)]
 async fn f1_enqueue_returns_only_after_a_quorum_has_recorded_the_ticket() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let [holder, first, second] =
         [client(&cluster).await, client(&cluster).await, client(&cluster).await];
     let held = holder.lock("r", TTL).await.unwrap();
@@ -81,14 +81,14 @@ async fn f1_enqueue_returns_only_after_a_quorum_has_recorded_the_ticket() {
 
     // The first client gets timely replies from nodes 0 and 1, and the second from nodes 0 and 2.
     // The second request overtakes the first in transit.
-    cluster.node(0).set_latency(millis(40));
-    cluster.node(2).set_latency(millis(80));
+    cluster.server(0).set_latency(millis(40));
+    cluster.server(2).set_latency(millis(80));
     let mut one = first.lock("r", TTL).enqueue().await.unwrap();
-    cluster.node(0).set_latency(Duration::ZERO);
-    cluster.node(1).set_latency(millis(80));
-    cluster.node(2).set_latency(Duration::ZERO);
+    cluster.server(0).set_latency(Duration::ZERO);
+    cluster.server(1).set_latency(millis(80));
+    cluster.server(2).set_latency(Duration::ZERO);
     let mut two = second.lock("r", TTL).enqueue().await.unwrap();
-    cluster.node(1).set_latency(Duration::ZERO);
+    cluster.server(1).set_latency(Duration::ZERO);
     sleep(secs(2)).await;
     held.release().await.unwrap();
     tokio::select! {
@@ -102,7 +102,7 @@ async fn f1_enqueue_returns_only_after_a_quorum_has_recorded_the_ticket() {
 
 /// The nodes hang for less than half of the waiter ttl while a waiter is in second place.
 async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let make = || patient(&cluster).node_timeout(millis(node_timeout));
     let holder = make().connect().await.unwrap();
     let first = make().connect().await.unwrap();
@@ -125,9 +125,9 @@ async fn f2(node_timeout: u64, from: u64, to: u64) -> (bool, Vec<&'static str>) 
     let a = spawn(one, "first");
     let b = spawn(two, "second");
     sleep_until(start + millis(from)).await;
-    cluster.nodes().for_each(|node| node.pause());
+    cluster.servers().for_each(|node| node.pause());
     sleep_until(start + millis(to)).await;
-    cluster.nodes().for_each(|node| node.resume());
+    cluster.servers().for_each(|node| node.resume());
     sleep_until(start + millis(5010)).await;
     let three = late.lock("r", TTL).enqueue().await.unwrap();
     late.admin().inspect("r").await.unwrap();
@@ -162,7 +162,7 @@ async fn f2_a_hang_that_is_shorter_than_the_waiter_ttl_costs_no_place() {
 
 #[tokio::test(start_paused = true)]
 async fn f2_a_short_waiter_ttl_lasts_in_full_however_old_the_clock_reading_is() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let holder = client(&cluster).await;
     let _held = holder.lock("r", TTL).await.unwrap();
     let wary = patient(&cluster).clock_drift_factor(0.5).fifo_ephemeral_ttl(millis(200));
@@ -174,7 +174,7 @@ async fn f2_a_short_waiter_ttl_lasts_in_full_however_old_the_clock_reading_is() 
 }
 
 /// Leaves five waiters of a client whose runtime has ended. Nothing renews or removes their places.
-async fn leave_dead_waiters(cluster: &MemoryCluster) {
+async fn leave_dead_waiters(cluster: &MemoryDeployment) {
     let other = cluster.clone();
     let died = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -193,7 +193,7 @@ async fn leave_dead_waiters(cluster: &MemoryCluster) {
 
 #[tokio::test(start_paused = true)]
 async fn f3_waiters_that_died_unnoticed_cost_one_lease_period_together() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     leave_dead_waiters(&cluster).await;
@@ -273,13 +273,13 @@ async fn l1_l6_a_waiter_that_polls_hourly_keeps_no_vote_from_others() {
         let last = tokio::spawn(waiting.lock("r", TTL).wait_forever());
         for n in 0..4 {
             // Node 0 hangs until the lease has expired there.
-            cluster.node(0).pause();
+            cluster.server(0).pause();
             sleep(millis(ttl * 13 / 10 + 37 * n % 20)).await;
-            cluster.node(0).resume();
+            cluster.server(0).resume();
             sleep(millis(5 * ttl)).await;
             assert!(held.is_held());
         }
-        cluster.node(1).pause();
+        cluster.server(1).pause();
         sleep(millis(3 * ttl)).await;
         assert!(held.is_held(), "L6: polls every {poll} ms, ttl {ttl} ms");
         held.release().await.unwrap();
@@ -309,7 +309,7 @@ async fn l1_many_waiters_whose_ttl_is_too_short_do_not_take_turns_for_ever() {
 
 #[tokio::test(start_paused = true)]
 async fn f3_waiters_whose_process_has_ended_cost_nothing() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let held = client.lock("r", TTL).await.unwrap();
     let wait = async |dying: FifoRedlock| dying.lock("r", TTL).enqueue().await.unwrap();

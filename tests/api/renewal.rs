@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redlock_fifo::ErrorKind;
 use redlock_fifo::LeaseLost;
-use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryCluster};
+use redlock_fifo::{FifoRedlock, LockGuard, testing::MemoryDeployment};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, task};
 
@@ -108,12 +108,12 @@ async fn l6_idle_leases_stay_valid_and_take_no_more_calls() {
     let cluster = nodes(&[2, 20, 50]);
     let guards = held(&client(&cluster).await, 200, 10_000).await;
     sleep(TTL).await;
-    let before = cluster.node(0).calls();
+    let before = cluster.server(0).calls();
     sleep(3 * TTL).await;
-    let calls = cluster.node(0).calls() - before;
+    let calls = cluster.server(0).calls() - before;
     assert!(calls <= 3 * 10, "{calls} calls in 9 rounds");
     for guard in &guards {
-        let left = cluster.nodes().filter_map(|node| node.ttl(guard.name())).min().unwrap();
+        let left = cluster.servers().filter_map(|node| node.ttl(guard.name())).min().unwrap();
         let validity = guard.remaining();
         assert!(TTL / 2 < validity && validity < left, "{validity:?} of {left:?}");
     }
@@ -173,7 +173,7 @@ async fn l6_many_leases_survive_varying_latency() {
                 let of = |node: u64| {
                     if (n * 7 + node * 3).is_multiple_of(5) { low } else { high }
                 };
-                cluster.nodes().zip(0..).for_each(|(node, at)| node.set_latency(millis(of(at))));
+                cluster.servers().zip(0..).for_each(|(node, at)| node.set_latency(millis(of(at))));
                 sleep(millis(50)).await;
             }
             let gone = count_lost(&guards);
@@ -190,7 +190,7 @@ async fn l6_a_renewal_leaves_time_for_a_reply() {
     let mut lost = Vec::new();
     for ttl in [100u64, 300, 1000, 1300, 1500] {
         for back in [1u64, 2, 10] {
-            let cluster = MemoryCluster::new(3);
+            let cluster = MemoryDeployment::new(3);
             let redlock = client(&cluster).await;
             sleep(millis(ttl * 7 % 31)).await;
             let guard = redlock.lock("r", millis(ttl)).await.unwrap();
@@ -210,18 +210,18 @@ async fn l6_a_renewal_leaves_time_for_a_reply() {
 #[tokio::test(start_paused = true)]
 async fn l6_a_renewal_does_not_wait_behind_requests() {
     for crowd in [0, 600] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = unbounded(&cluster).await;
         let other = with_defaults(&cluster).await;
         let _q = other.lock("q", 10 * TTL).await.unwrap();
         // This node is slow, but replies in time.
-        cluster.node(2).set_latency(millis(450));
+        cluster.server(2).set_latency(millis(450));
         let waiters: Vec<_> =
             (0..crowd).map(|_| tokio::spawn(redlock.lock("q", 10 * TTL).wait_forever())).collect();
         sleep(millis(1)).await;
         let guard = redlock.lock("r", TTL).await.unwrap();
         sleep(millis(100)).await;
-        cluster.node(0).stop();
+        cluster.server(0).stop();
         let lost = timeout(TTL, guard.lost()).await;
         waiters.iter().for_each(|w| w.abort());
         assert!(
@@ -236,7 +236,7 @@ async fn l6_f2_a_rise_in_latency_costs_no_lease_and_no_place() {
     let mut fails = Vec::new();
     let ttl = secs(10);
     for (crowd, latency) in [(0, 450), (300, 450)] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = unbounded(&cluster).await;
         let other = FifoRedlock::builder()
             .memory(&cluster)
@@ -262,7 +262,7 @@ async fn l6_f2_a_rise_in_latency_costs_no_lease_and_no_place() {
 
 #[tokio::test(start_paused = true)]
 async fn started_extension_outlives_the_ttl_until_it_is_stopped() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).auto_extend(false).await.unwrap();
     guard.set_auto_extend(true);
@@ -275,7 +275,7 @@ async fn started_extension_outlives_the_ttl_until_it_is_stopped() {
 
 #[tokio::test(start_paused = true)]
 async fn starting_the_extension_does_not_revive_a_lost_lease() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", Duration::from_millis(300)).auto_extend(false).await.unwrap();
     guard.lost().await;
@@ -285,10 +285,10 @@ async fn starting_the_extension_does_not_revive_a_lost_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn extension_never_brings_a_flushed_lock_back() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("shorts", TTL).await.unwrap();
-    (0..3).for_each(|place| cluster.node(place).flush());
+    (0..3).for_each(|place| cluster.server(place).flush());
     assert_eq!(guard.lost().await, LeaseLost::QuorumLost);
     assert!(matches!(guard.verify().await.kind(), Err(ErrorKind::Lost(_))));
     sleep(TTL).await;
@@ -302,7 +302,7 @@ async fn extension_never_brings_a_flushed_lock_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_forgotten_guard_holds_no_longer_than_it_may() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = FifoRedlock::builder().memory(&cluster).max_hold(TTL * 2).connect().await.unwrap();
     std::mem::forget(client.lock("shorts", TTL).await.unwrap());
     sleep(TTL).await;

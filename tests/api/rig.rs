@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use redlock_fifo::{
     Builder, Error, ErrorKind, FifoRedlock, LockGuard,
-    testing::{MemoryCluster, MemoryNode},
+    testing::{MemoryDeployment, MemoryServer},
 };
 
 pub(crate) use test_support::TIMEOUT;
@@ -27,22 +27,22 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 }
 
 /// A client on `cluster` with the default settings.
-pub(crate) async fn with_defaults(cluster: &MemoryCluster) -> FifoRedlock {
+pub(crate) async fn with_defaults(cluster: &MemoryDeployment) -> FifoRedlock {
     FifoRedlock::builder().memory(cluster).connect().await.unwrap()
 }
 
 /// A builder on `cluster` whose waiters never give up.
-pub(crate) fn patient(cluster: &MemoryCluster) -> Builder {
+pub(crate) fn patient(cluster: &MemoryDeployment) -> Builder {
     FifoRedlock::builder().memory(cluster).fifo_retry_count(None)
 }
 
 /// A client on `cluster` whose waiters never give up.
-pub(crate) async fn client(cluster: &MemoryCluster) -> FifoRedlock {
+pub(crate) async fn client(cluster: &MemoryDeployment) -> FifoRedlock {
     patient(cluster).connect().await.unwrap()
 }
 
 /// A client whose waiters never give up, and whose `enqueue` accepts a queue of any length.
-pub(crate) async fn unbounded(cluster: &MemoryCluster) -> FifoRedlock {
+pub(crate) async fn unbounded(cluster: &MemoryDeployment) -> FifoRedlock {
     patient(cluster).fifo_queue_length(None).connect().await.unwrap()
 }
 
@@ -62,32 +62,32 @@ pub(crate) fn assert_invalid<T>(outcome: Result<T, Error>, reason: &str) {
 }
 
 /// How many calls all nodes have handled.
-pub(crate) fn calls(cluster: &MemoryCluster) -> u64 {
-    cluster.nodes().map(|node| node.calls()).sum()
+pub(crate) fn calls(cluster: &MemoryDeployment) -> u64 {
+    cluster.servers().map(|node| node.calls()).sum()
 }
 
 /// Shuts the clients down, and asserts that nothing is left on the nodes.
-pub(crate) async fn assert_no_residue(cluster: &MemoryCluster, clients: &[&FifoRedlock]) {
+pub(crate) async fn assert_no_residue(cluster: &MemoryDeployment, clients: &[&FifoRedlock]) {
     for client in clients {
         client.shutdown(TIMEOUT).await.unwrap();
     }
-    for node in cluster.nodes() {
+    for node in cluster.servers() {
         assert_eq!(node.used(), [""; 0], "{node:?}");
     }
 }
 
 /// Nodes whose calls take this many milliseconds each.
-pub(crate) fn nodes(latencies: &[u64]) -> MemoryCluster {
-    let cluster = MemoryCluster::new(latencies.len());
-    for (node, latency) in cluster.nodes().zip(latencies) {
+pub(crate) fn nodes(latencies: &[u64]) -> MemoryDeployment {
+    let cluster = MemoryDeployment::new(latencies.len());
+    for (node, latency) in cluster.servers().zip(latencies) {
         node.set_latency(millis(*latency));
     }
     cluster
 }
 
 /// Sets the latency of every node.
-pub(crate) fn lengthen(cluster: &MemoryCluster, latency: Duration) {
-    cluster.nodes().for_each(|node| node.set_latency(latency));
+pub(crate) fn lengthen(cluster: &MemoryDeployment, latency: Duration) {
+    cluster.servers().for_each(|node| node.set_latency(latency));
 }
 
 /// All permutations of `0..count`.
@@ -116,10 +116,10 @@ pub(crate) async fn settle() {
 }
 
 /// Puts the counter of "r" on node 1 twenty seconds ahead of the others'.
-pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryCluster) {
+pub(crate) async fn let_node_1_run_ahead(cluster: &MemoryDeployment) {
     let now = client(cluster).await.lock("another", TTL).await.unwrap().fencing_token();
     let ahead = (now + 20_000_000).to_string();
-    cluster.node(1).command(&["SET", "{r}:redlock-fifo:seq", &ahead, "PX", "80000"]).unwrap();
+    cluster.server(1).command(&["SET", "{r}:redlock-fifo:seq", &ahead, "PX", "80000"]).unwrap();
 }
 
 /// Runs `behaviour`, and fails if it spins. A task that never yields also stops the paused clock,
@@ -162,8 +162,8 @@ pub(crate) async fn dies<T: Send>(
 }
 
 /// The value of a key on each node.
-pub(crate) fn values(cluster: &MemoryCluster, key: &str) -> Vec<Option<String>> {
-    cluster.nodes().map(|node| node.get(key)).collect()
+pub(crate) fn values(cluster: &MemoryDeployment, key: &str) -> Vec<Option<String>> {
+    cluster.servers().map(|node| node.get(key)).collect()
 }
 
 /// Lets a test match the outcome of a call against an [`ErrorKind`].
@@ -196,7 +196,7 @@ pub(crate) trait RawKeys {
     fn set_nx(&self, key: &str, value: &str, ttl: Duration) -> bool;
 }
 
-impl RawKeys for MemoryNode {
+impl RawKeys for MemoryServer {
     fn flush(&self) {
         self.command(&["FLUSHALL"]).expect("a known command");
     }

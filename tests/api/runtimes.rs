@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt};
-use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryDeployment};
 use test_support::events::set_default;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -27,7 +27,7 @@ fn other() -> Runtime {
 }
 
 async fn client() -> FifoRedlock {
-    with_defaults(&MemoryCluster::new(3)).await
+    with_defaults(&MemoryDeployment::new(3)).await
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_client_whose_runtime_ended_at_once_says_so() {
 #[test]
 fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
     let home = other();
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = home.block_on(async { with_defaults(&cluster).await });
     lengthen(&cluster, Duration::from_millis(10));
     let left = small();
@@ -58,7 +58,7 @@ fn l1_an_inspection_that_is_left_alone_holds_nobody_up() {
 
 #[test]
 fn an_inspection_ends_beside_a_blocked_runtime() {
-    let (home, cluster) = (small(), MemoryCluster::new(3));
+    let (home, cluster) = (small(), MemoryDeployment::new(3));
     let redlock = home.block_on(async { with_defaults(&cluster).await });
     lengthen(&cluster, Duration::from_millis(10));
     let asked = small().block_on(async { timeout(TTL, redlock.admin().inspect("r")).await });
@@ -84,7 +84,7 @@ fn a_lock_gives_up_while_its_clients_runtime_is_blocked() {
     let rt1 = small();
     let redlock = rt1.block_on(async {
         let redlock = FifoRedlock::builder()
-            .memory(&MemoryCluster::new(3))
+            .memory(&MemoryDeployment::new(3))
             .fifo_retry_count(2)
             .connect()
             .await
@@ -129,21 +129,21 @@ async fn positions_end_when_the_ticket_is_used() {
 #[test]
 fn calls_beside_a_blocked_runtime_end_at_their_timeout() {
     for call in ["enqueue", "try_lock"] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let home = small();
         let builder = FifoRedlock::builder().memory(&cluster).fifo_retry_count(2);
         let redlock = home.block_on(builder.connect()).unwrap();
         let ahead = home.block_on(with_defaults(&cluster));
         // The counters differ, so a request must write the highest one to a quorum.
-        cluster.node(0).pause();
-        cluster.node(2).pause();
+        cluster.server(0).pause();
+        cluster.server(2).pause();
         for _ in 0..3 {
             assert!(
                 home.block_on(ahead.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue()).is_err()
             );
         }
-        cluster.node(0).resume();
-        cluster.node(2).resume();
+        cluster.server(0).resume();
+        cluster.server(2).resume();
         home.block_on(ahead.shutdown(TIMEOUT)).unwrap();
         lengthen(&cluster, Duration::from_millis(100));
         let (tell, told) = mpsc::channel();
@@ -209,7 +209,7 @@ impl tracing::Subscriber for PanicsAtRenewal {
 
 #[tokio::test(start_paused = true)]
 async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let _set = set_default(PanicsAtRenewal);
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
@@ -218,14 +218,14 @@ async fn s3_a_client_whose_task_has_panicked_says_so_and_its_lease_ends_on_time(
     assert!(guard.is_held());
     assert_eq!(guard.lost().await, LeaseLost::Expired);
     assert!(!guard.is_held());
-    let kept = cluster.nodes().filter_map(|node| node.get("r")).count();
+    let kept = cluster.servers().filter_map(|node| node.get("r")).count();
     assert!(kept >= 2, "S3: before a quorum is free");
 }
 
 /// The client sends commands in the order in which it decided on them, however busy the runtime is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c3_shutdown_leaves_nothing_behind_a_crowd_that_comes_and_goes() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = crate::rig::client(&cluster).await;
     let tasks: Vec<_> = (0..24)
         .map(|_| {
@@ -244,18 +244,18 @@ async fn c3_shutdown_leaves_nothing_behind_a_crowd_that_comes_and_goes() {
         task.await.unwrap();
     }
     redlock.shutdown(TIMEOUT).await.unwrap();
-    let left: Vec<_> = cluster.nodes().map(|node| node.used()).collect();
+    let left: Vec<_> = cluster.servers().map(|node| node.used()).collect();
     assert!(left.iter().all(Vec::is_empty), "{left:?}");
 }
 
 /// A thread without a runtime does not see the paused clock.
 #[tokio::test(start_paused = true)]
 async fn c3_a_guard_that_is_dropped_on_a_plain_thread_is_released() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
     sleep(10 * TTL).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     std::thread::spawn(move || drop(guard)).join().unwrap();
     redlock.shutdown(TIMEOUT).await.unwrap();
-    assert!(cluster.nodes().all(|node| node.get("r").is_none()));
+    assert!(cluster.servers().all(|node| node.get("r").is_none()));
 }

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use redlock_fifo::{
     FifoRedlock, LockRequest,
-    testing::{MemoryCluster, Topology},
+    testing::{MemoryDeployment, Topology},
 };
 use tokio::time::{Instant, sleep};
 
@@ -12,7 +12,7 @@ use crate::rig::{TTL, assert_invalid, client, millis, secs};
 #[tokio::test(start_paused = true)]
 async fn a_job_runs_once_per_tick_although_the_clocks_differ() {
     for nodes in [1, 3] {
-        let cluster = MemoryCluster::new(nodes);
+        let cluster = MemoryDeployment::new(nodes);
         let replica = async |late: u64| {
             let (redlock, mut runs) = (client(&cluster).await, 0);
             sleep(millis(late)).await;
@@ -37,7 +37,7 @@ async fn min_hold_delays_no_shutdown_and_keeps_every_kind_of_lock_taken() {
         |it| it.semaphore("r", 1).acquire(TTL),
     ];
     for (index, kind) in kinds.into_iter().enumerate() {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let (first, next, since) = (client(&cluster).await, client(&cluster).await, Instant::now());
         drop(kind(&first).min_hold(secs(60)).await.unwrap());
         first.shutdown(TTL).await.unwrap();
@@ -49,11 +49,11 @@ async fn min_hold_delays_no_shutdown_and_keeps_every_kind_of_lock_taken() {
 
 #[tokio::test(start_paused = true)]
 async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer_work() {
-    let cluster = MemoryCluster::new(1);
+    let cluster = MemoryDeployment::new(1);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).min_hold(secs(60)).await.unwrap();
     sleep(secs(1)).await;
-    let left = cluster.node(0).command(&["PTTL", "r"]).unwrap().unwrap();
+    let left = cluster.server(0).command(&["PTTL", "r"]).unwrap().unwrap();
     assert_eq!(left, "59000");
     sleep(secs(60)).await;
     drop(guard);
@@ -66,7 +66,7 @@ async fn min_hold_outlasts_a_holder_that_stops_renewing_and_is_over_after_longer
 
 #[tokio::test(start_paused = true)]
 async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
-    let cluster = MemoryCluster::replicated(Topology::Address);
+    let cluster = MemoryDeployment::replicated(Topology::Address);
     cluster.fail_over();
     let host = async |limit| {
         let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
@@ -82,16 +82,16 @@ async fn one_of_several_new_clients_runs_the_job_after_a_full_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn s10_a_hold_is_on_the_nodes_before_the_guard_is_returned() {
-    let cluster = MemoryCluster::new(1);
+    let cluster = MemoryDeployment::new(1);
     let _guard = client(&cluster).await.lock("r", TTL).min_hold(secs(3600)).await.unwrap();
-    assert_eq!(cluster.node(0).command(&["PTTL", "r"]).unwrap().unwrap(), "3600000");
+    assert_eq!(cluster.server(0).command(&["PTTL", "r"]).unwrap().unwrap(), "3600000");
 }
 
 #[tokio::test(start_paused = true)]
 async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
-    let cluster = MemoryCluster::new(1);
+    let cluster = MemoryDeployment::new(1);
     let redlock = client(&cluster).await;
-    cluster.node(0).set_latency(millis(50));
+    cluster.server(0).set_latency(millis(50));
     for limit in (50..400).step_by(25) {
         let request = redlock.lock(format!("r{limit}"), TTL).min_hold(secs(3600));
         let has_guard = tokio::time::timeout(millis(limit), request).await.is_ok();
@@ -102,7 +102,7 @@ async fn s10_a_request_that_gets_no_guard_leaves_no_hold() {
 
 #[tokio::test(start_paused = true)]
 async fn waiters_follow_each_other_as_soon_as_a_hold_ends() {
-    let (redlock, since) = (client(&MemoryCluster::new(1)).await, Instant::now());
+    let (redlock, since) = (client(&MemoryDeployment::new(1)).await, Instant::now());
     let turn = async |_| drop(redlock.lock("r", TTL).min_hold(millis(100)).await.unwrap());
     join_all((0..20).map(turn)).await;
     assert!(since.elapsed() < millis(2200), "{:?}", since.elapsed());
@@ -110,7 +110,7 @@ async fn waiters_follow_each_other_as_soon_as_a_hold_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn l1_a_try_does_not_report_a_holder_while_locks_are_paused() {
-    let cluster = MemoryCluster::replicated(Topology::Address);
+    let cluster = MemoryDeployment::replicated(Topology::Address);
     cluster.fail_over();
     let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
     let _waiter = tokio::spawn(redlock.lock("job", TTL));
@@ -120,7 +120,7 @@ async fn l1_a_try_does_not_report_a_holder_while_locks_are_paused() {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_does_not_wait_for_a_ticket_that_work_has_left_behind() {
-    let (redlock, since) = (client(&MemoryCluster::new(1)).await, Instant::now());
+    let (redlock, since) = (client(&MemoryDeployment::new(1)).await, Instant::now());
     let _ticket =
         redlock.lock("a", TTL).run(|_| async { redlock.lock("b", TTL).enqueue().await }).await;
     redlock.shutdown(secs(25)).await.unwrap();
@@ -129,6 +129,6 @@ async fn a_shutdown_does_not_wait_for_a_ticket_that_work_has_left_behind() {
 
 #[tokio::test(start_paused = true)]
 async fn a_ticket_for_permits_needs_time_on_several_nodes() {
-    let request = client(&MemoryCluster::new(3)).await.semaphore("r", 2).acquire(TTL);
+    let request = client(&MemoryDeployment::new(3)).await.semaphore("r", 2).acquire(TTL);
     assert_invalid(request.wait_timeout(secs(0)).enqueue().await, "wait_timeout");
 }

@@ -2,7 +2,7 @@
 
 use std::{sync::mpsc, time::Duration};
 
-use redlock_fifo::{BuildError, Builder, ErrorKind, FifoRedlock, testing::MemoryCluster};
+use redlock_fifo::{BuildError, Builder, ErrorKind, FifoRedlock, testing::MemoryDeployment};
 use tokio::time::sleep;
 
 use crate::rig::{Outcome, assert_invalid, client, ends, millis, nodes, patient};
@@ -27,7 +27,7 @@ fn on(urls: &[&str]) -> Builder {
 #[tokio::test(start_paused = true)]
 async fn no_nodes_are_too_few() {
     refusal_of("nodes", FifoRedlock::builder()).await;
-    refusal_of("nodes", FifoRedlock::builder().memory(&MemoryCluster::new(0))).await;
+    refusal_of("nodes", FifoRedlock::builder().memory(&MemoryDeployment::new(0))).await;
     let none = FifoRedlock::connect([""; 0]).await;
     assert!(matches!(none, Err(BuildError::InvalidSetting { setting: "nodes", .. })));
 }
@@ -66,7 +66,7 @@ async fn an_invalid_url_is_named_by_its_index_and_not_echoed() {
 
 #[tokio::test(start_paused = true)]
 async fn settings_that_cannot_work_are_named() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let base = || FifoRedlock::builder().memory(&cluster);
     for (name, builder) in [
         ("retry_count", base().retry_count(0)),
@@ -92,7 +92,7 @@ async fn settings_that_cannot_work_are_named() {
 
 #[tokio::test(start_paused = true)]
 async fn bad_arguments_are_refused_before_anything_is_sent() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
     let long = "x".repeat(16 * 1024 + 1);
     let names = ["", &long, "a{b", "a}b{c", "r:redlock-fifo:queue", "{r}:redlock-fifo:seq"];
@@ -111,7 +111,7 @@ async fn bad_arguments_are_refused_before_anything_is_sent() {
     ] {
         assert_invalid(client.lock("r", ttl).await, reason);
     }
-    assert!(cluster.nodes().all(|node| node.calls() == 0));
+    assert!(cluster.servers().all(|node| node.calls() == 0));
     assert!(client.lock("x".repeat(16 * 1024), TTL).await.is_ok());
 }
 
@@ -146,7 +146,7 @@ fn l6_a_ttl_is_refused_or_long_enough_to_be_renewed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_prefix_with_its_own_hash_tag_is_accepted() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = patient(&cluster).key_prefix("{billing}:").connect().await.unwrap();
     let guard = redlock.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
@@ -160,7 +160,7 @@ fn l1_attempts_without_a_pause_let_others_run() {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let gave_up = runtime.block_on(async {
-            let cluster = MemoryCluster::new(3);
+            let cluster = MemoryDeployment::new(3);
             let redlock = FifoRedlock::builder()
                 .memory(&cluster)
                 .retry_delay(Duration::ZERO)
@@ -168,7 +168,7 @@ fn l1_attempts_without_a_pause_let_others_run() {
                 .connect()
                 .await
                 .unwrap();
-            cluster.nodes().for_each(|node| node.stop());
+            cluster.servers().for_each(|node| node.stop());
             let lock = redlock.lock("r", TTL);
             tokio::time::timeout(millis(200), lock).await.is_err()
         });

@@ -1,7 +1,7 @@
 //! Shared leases: the lock as a read/write lock.
 
 use futures::{FutureExt, future::try_join_all};
-use redlock_fifo::testing::MemoryCluster;
+use redlock_fifo::testing::MemoryDeployment;
 use redlock_fifo::{
     ErrorKind, LeaseLost, Ticket,
     admin::{Handoff, Mode, RequestInfo},
@@ -11,7 +11,7 @@ use crate::rig::{Outcome, TTL, settle, with_defaults};
 
 #[tokio::test(start_paused = true)]
 async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (client, other) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
     let writer = client.lock("r", TTL).await.unwrap();
     assert!(other.lock("r", TTL).shared().try_acquire().await.unwrap().is_none());
@@ -32,7 +32,7 @@ async fn s6_s7_readers_hold_together_and_never_beside_a_writer() {
 
 #[tokio::test(start_paused = true)]
 async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let read = || client.lock("r", TTL).shared();
     let reader = read().await.unwrap();
@@ -53,7 +53,7 @@ async fn f5_readers_behind_a_writer_wait_for_it_and_are_admitted_together() {
 
 #[tokio::test(start_paused = true)]
 async fn s6_several_names_can_be_shared() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let _first = client.lock_all(["a", "b"], TTL).shared().await.unwrap();
     let _second = client.lock_all(["b", "c"], TTL).shared().await.unwrap();
@@ -62,7 +62,7 @@ async fn s6_several_names_can_be_shared() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_is_revoked_from_one_reader_only() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let first = client.lock("r", TTL).shared().await.unwrap();
     let id = client.admin().inspect("r").await.unwrap().holders()[0].id().to_owned();

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures::FutureExt;
-use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryDeployment};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
@@ -39,7 +39,7 @@ impl Wake for ShutsDown {
 
 #[tokio::test(start_paused = true)]
 async fn c3_a_shutdown_right_after_a_loss_waits_for_the_release() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).auto_extend(false).await.unwrap();
     let waker =
@@ -56,10 +56,10 @@ async fn c3_a_shutdown_right_after_a_loss_waits_for_the_release() {
 #[tokio::test(start_paused = true)]
 async fn c3_a_shutdown_beside_a_hung_node_takes_two_node_timeouts() {
     for guards in [1, 300] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let redlock = with_defaults(&cluster).await;
         let held = held(&redlock, guards, 30_000).await;
-        cluster.node(0).pause();
+        cluster.server(0).pause();
         drop(held);
         let start = Instant::now();
         redlock.shutdown(TIMEOUT).await.unwrap();
@@ -72,14 +72,14 @@ async fn c3_a_shutdown_beside_a_hung_node_takes_two_node_timeouts() {
 #[tokio::test(start_paused = true)]
 async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
     let (short, long) = (millis(10_000), millis(120_000));
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
     let guard = redlock.lock("r", short).await.unwrap();
     guard.extend(long).await.unwrap();
     guard.extend(short).await.unwrap();
     sleep(2 * long).await;
-    cluster.node(0).stop();
-    cluster.node(1).stop();
+    cluster.server(0).stop();
+    cluster.server(1).stop();
     drop(guard);
     let start = Instant::now();
     redlock.shutdown(TIMEOUT).await.unwrap();
@@ -89,7 +89,7 @@ async fn c3_a_shutdown_does_not_wait_for_what_has_expired() {
 
 #[tokio::test(start_paused = true)]
 async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     lengthen(&cluster, millis(100));
     let one = FifoRedlock::builder()
         .memory(&cluster)
@@ -100,7 +100,7 @@ async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
     let refused = one.lock("r", millis(100)).await; // The ttl is below the round trip.
     assert!(matches!(refused.kind(), Err(ErrorKind::NoQuorum { .. })));
     sleep(millis(1000)).await;
-    assert!(cluster.nodes().all(|node| node.used().is_empty()));
+    assert!(cluster.servers().all(|node| node.used().is_empty()));
     let start = Instant::now();
     one.shutdown(TIMEOUT).await.unwrap();
     assert!(start.elapsed() < millis(3000), "took {:?}", start.elapsed());
@@ -108,12 +108,12 @@ async fn c3_shutdown_does_not_wait_for_what_healthy_nodes_have_confirmed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_the_pause_between_two_rounds() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let pause = secs(3600);
     let builder = FifoRedlock::builder().memory(&cluster);
     let builder = builder.retry_count(2).retry_delay(pause);
     let client = builder.connect().await.expect("memory nodes");
-    cluster.nodes().for_each(|node| node.stop());
+    cluster.servers().for_each(|node| node.stop());
     let start = Instant::now();
     let lock = tokio::spawn(client.lock("r", TTL));
     tokio::time::sleep(secs(1)).await;
@@ -124,9 +124,9 @@ async fn a_shutdown_ends_the_pause_between_two_rounds() {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_the_pause_before_the_next_term() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = patient(&cluster).retry_delay(6 * TTL).connect().await.unwrap();
-    cluster.nodes().for_each(|node| node.stop());
+    cluster.servers().for_each(|node| node.stop());
     let leader = redlock.clone();
     let term = tokio::spawn(async move { leader.lock("r", TTL).lead(async |_| ()).await });
     sleep(TTL).await;
@@ -157,7 +157,7 @@ async fn c3_waiters_end_at_once_and_guards_stay_until_they_are_dropped() {
     drop(guard);
     let (clean, took) = shutdown.await.unwrap();
     assert!(clean && took < 3 * TTL + millis(50), "{took:?}");
-    assert!(cluster.nodes().all(|node| node.get("r").is_none()));
+    assert!(cluster.servers().all(|node| node.get("r").is_none()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,15 +165,15 @@ async fn l4_a_hung_or_dead_minority_is_not_waited_for_beyond_the_limit_and_is_no
     let cluster = nodes(&[10; 5]);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
-    cluster.node(0).pause();
-    cluster.node(1).stop();
+    cluster.server(0).pause();
+    cluster.server(1).stop();
     drop(guard);
     assert_eq!(shut_down(&redlock, millis(50)).await.unwrap(), (true, millis(50)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn s3_at_the_limit_a_guard_is_notified_and_its_lease_expires() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let guard = redlock.lock("r", TTL).await.unwrap();
     let (shutdown, lost) = (shut_down(&redlock, LIMIT), tokio::spawn(guard.lost()));
@@ -189,10 +189,10 @@ async fn s3_at_the_limit_a_guard_is_notified_and_its_lease_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_quorum_it_ends_at_the_limit_or_when_all_has_expired() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
-    cluster.nodes().for_each(|node| node.stop());
+    cluster.servers().for_each(|node| node.stop());
     drop(guard);
     assert_eq!(shut_down(&redlock, millis(100)).await.unwrap(), (false, millis(100)));
     let (clean, took) = shut_down(&redlock, LIMIT).await.unwrap();
@@ -210,24 +210,24 @@ async fn a_guard_whose_lease_has_run_out_is_not_waited_for() {
 #[tokio::test(start_paused = true)]
 async fn c3_a_node_that_was_never_reached_confirms_no_release() {
     let cluster = nodes(&[0, 100, 0]);
-    cluster.node(2).stop();
+    cluster.server(2).stop();
     let redlock = client(&cluster).await;
     drop(redlock.lock("r", TTL).await.unwrap());
     redlock.shutdown(TTL).await.unwrap();
-    assert_eq!(cluster.node(1).used(), [""; 0]);
+    assert_eq!(cluster.server(1).used(), [""; 0]);
 }
 
 /// One silent node must not delay the shutdown for a whole lease.
 #[tokio::test(start_paused = true)]
 async fn c3_shutdown_beside_a_dead_node_is_done_when_a_quorum_has_confirmed() {
     for nodes in [3, 5] {
-        let cluster = MemoryCluster::new(nodes);
+        let cluster = MemoryDeployment::new(nodes);
         let redlock = client(&cluster).await;
         let hour = secs(3600);
         let released = redlock.lock("released", hour).await.unwrap();
         let dropped = redlock.lock("dropped", hour).await.unwrap();
         sleep(millis(100)).await;
-        cluster.node(nodes - 1).stop();
+        cluster.server(nodes - 1).stop();
         released.release().await.unwrap();
         drop(dropped);
         let asked = Instant::now();
@@ -239,10 +239,10 @@ async fn c3_shutdown_beside_a_dead_node_is_done_when_a_quorum_has_confirmed() {
 
 #[tokio::test(start_paused = true)]
 async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("r", TTL).await.unwrap();
-    let nodes = || cluster.nodes();
+    let nodes = || cluster.servers();
     nodes().for_each(|node| node.set_latency(millis(200)));
     let release = tokio::spawn(guard.release());
     tokio::task::yield_now().await;
@@ -254,14 +254,14 @@ async fn c3_shutdown_waits_for_a_release_that_another_task_awaits() {
 /// A release that is no longer polled ends when the lease expires.
 #[tokio::test(start_paused = true)]
 async fn shutdown_does_not_wait_for_a_release_for_longer_than_the_lease() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let guard = client.lock("r", TTL).await.unwrap();
-    cluster.nodes().for_each(|node| node.pause());
+    cluster.servers().for_each(|node| node.pause());
     let mut release = std::pin::pin!(guard.release());
     assert!(release.as_mut().now_or_never().is_none());
     let start = Instant::now();
     client.shutdown(TIMEOUT).await.unwrap();
     assert!(start.elapsed() >= TTL);
-    cluster.nodes().for_each(|node| node.resume());
+    cluster.servers().for_each(|node| node.resume());
 }

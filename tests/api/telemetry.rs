@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::FutureExt;
-use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, testing::MemoryDeployment};
 use test_support::events::{Listener, listed};
 use tokio::time::{advance, sleep};
 
@@ -32,7 +32,7 @@ fn the_page_lists_every_event_above_debug_and_no_other() {
     assert_eq!(told, listed().keys().copied().collect());
 }
 
-async fn client(cluster: &MemoryCluster) -> FifoRedlock {
+async fn client(cluster: &MemoryDeployment) -> FifoRedlock {
     let builder = FifoRedlock::builder().memory(cluster).client_name("web-1");
     builder.connect().await.unwrap()
 }
@@ -40,7 +40,7 @@ async fn client(cluster: &MemoryCluster) -> FifoRedlock {
 #[tokio::test(start_paused = true)]
 async fn a_healthy_client_logs_at_debug_only() {
     let (listener, _guard) = Listener::listen();
-    let redlock = client(&MemoryCluster::new(3)).await;
+    let redlock = client(&MemoryDeployment::new(3)).await;
     let first = redlock.lock("a", TTL).await.unwrap();
     let (one, two) = (first.fencing_token(), redlock.lock("a", TTL).enqueue().await.unwrap());
     let third = redlock.lock("a", TTL).enqueue().await.unwrap();
@@ -98,7 +98,7 @@ async fn a_healthy_client_logs_at_debug_only() {
 #[tokio::test(start_paused = true)]
 async fn every_renewal_is_logged_once_on_any_number_of_nodes() {
     for nodes in 1..=5 {
-        let redlock = client(&MemoryCluster::new(nodes)).await;
+        let redlock = client(&MemoryDeployment::new(nodes)).await;
         let (listener, _listening) = Listener::listen();
         let _guard = redlock.lock("a", TTL).await.unwrap();
         sleep(TTL * 5 / 6).await;
@@ -112,13 +112,13 @@ async fn every_renewal_is_logged_once_on_any_number_of_nodes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_lease_reports_which_nodes_failed_and_how_long_it_was_held() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
     let guard = redlock.lock("a", TTL).await.unwrap();
     sleep(Duration::from_secs(10)).await;
-    cluster.node(0).stop();
-    cluster.node(2).pause();
+    cluster.server(0).stop();
+    cluster.server(2).pause();
     assert_eq!(guard.lost().await, LeaseLost::Expired);
     let lost = listener.only("lease lost");
     assert_eq!(lost.level, "WARN");
@@ -139,7 +139,7 @@ async fn a_lost_lease_reports_which_nodes_failed_and_how_long_it_was_held() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_ends_by_max_hold_says_so() {
-    let redlock = client(&MemoryCluster::new(3)).await;
+    let redlock = client(&MemoryDeployment::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let lock = redlock.lock("a", TTL).max_hold(TTL);
     assert_eq!(lock.await.unwrap().lost().await, LeaseLost::MaxHold);
@@ -149,7 +149,7 @@ async fn a_lease_that_ends_by_max_hold_says_so() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_was_lost_in_a_pause_reports_how_long_the_pause_was() {
-    let redlock = client(&MemoryCluster::new(3)).await;
+    let redlock = client(&MemoryDeployment::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let guard = redlock.lock("a", TTL).await.unwrap();
     // Nothing of this process runs meanwhile.
@@ -162,14 +162,14 @@ async fn a_lease_that_was_lost_in_a_pause_reports_how_long_the_pause_was() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_whose_keys_were_deleted_reports_that_cause() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
     let guard = redlock.lock("a", TTL).await.unwrap();
     let other = redlock.lock("b", TTL).await.unwrap();
     for place in 0..2 {
-        cluster.node(place).delete("a");
-        cluster.node(place).delete("b");
+        cluster.server(place).delete("a");
+        cluster.server(place).delete("b");
     }
     other.release().await.unwrap_err();
     listener.only("lease was lost before its release");
@@ -184,7 +184,7 @@ async fn a_lease_whose_keys_were_deleted_reports_that_cause() {
 
 #[tokio::test(start_paused = true)]
 async fn a_grant_that_nobody_polls_is_warned_of_once_a_minute() {
-    let redlock = client(&MemoryCluster::new(3)).await;
+    let redlock = client(&MemoryDeployment::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let held = redlock.lock("a", TTL).await.unwrap();
     let one = redlock.lock("a", TTL).enqueue().await.unwrap();
@@ -200,7 +200,7 @@ async fn a_grant_that_nobody_polls_is_warned_of_once_a_minute() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_without_a_guard_logs_its_error() {
-    let redlock = client(&MemoryCluster::new(3)).await;
+    let redlock = client(&MemoryDeployment::new(3)).await;
     let (listener, _guard) = Listener::listen();
     let held = redlock.lock("a", TTL).await.unwrap();
     let lock = redlock.lock("a", TTL).wait_timeout(Duration::from_secs(1));
@@ -219,10 +219,10 @@ async fn a_call_without_a_guard_logs_its_error() {
 
 #[tokio::test(start_paused = true)]
 async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let (listener, _guard) = Listener::listen();
-    cluster.nodes().skip(1).for_each(|node| node.stop());
+    cluster.servers().skip(1).for_each(|node| node.stop());
     let refused = async || redlock.lock("a", TTL).await.unwrap_err();
     for _ in 0..3 {
         refused().await;
@@ -245,7 +245,7 @@ async fn a_quorum_that_is_missing_is_warned_of_once_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn s3_a_guard_that_is_dropped_after_its_lease_expired_is_reported_as_lost() {
     let (listener, _guard) = Listener::listen();
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     let lost = guard.lost();
@@ -264,8 +264,8 @@ fn stops_after(work: impl AsyncFnOnce(FifoRedlock)) -> bool {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let cluster = MemoryCluster::new(3);
-        cluster.node(2).pause();
+        let cluster = MemoryDeployment::new(3);
+        cluster.server(2).pause();
         work(client(&cluster).await).await;
     });
     drop(runtime);

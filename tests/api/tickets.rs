@@ -7,7 +7,7 @@ use redlock_fifo::FifoRedlock;
 use redlock_fifo::LeaseLost;
 use redlock_fifo::{
     ErrorKind,
-    testing::{MemoryCluster, MemoryNode},
+    testing::{MemoryDeployment, MemoryServer},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tokio_test::{assert_pending, assert_ready, task};
@@ -33,7 +33,7 @@ async fn positions_come_at_every_change() {
 
 #[tokio::test(start_paused = true)]
 async fn c2_an_acquire_that_is_dropped_keeps_the_place() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     let mut ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
@@ -72,24 +72,24 @@ async fn c3_leaving_is_confirmed_however_long_the_ticket_lay_unpolled() {
 
 #[tokio::test(start_paused = true)]
 async fn c3_leaving_is_confirmed_also_just_after_the_turn_was_passed_on() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     settle().await;
-    cluster.nodes().for_each(|node| node.set_latency(millis(100)));
+    cluster.servers().for_each(|node| node.set_latency(millis(100)));
     // Nobody takes the grant, so the client gives up its votes. The ticket leaves before that
     // release reaches any node.
     sleep(EPHEMERAL + millis(1)).await;
-    assert!(cluster.nodes().all(|node| node.get("r").is_some()));
+    assert!(cluster.servers().all(|node| node.get("r").is_some()));
     ticket.leave().await.unwrap();
-    let has = |node: &MemoryNode| node.get("r").is_some();
-    assert!(cluster.nodes().filter(|node| has(node)).count() < 2);
+    let has = |node: &MemoryServer| node.get("r").is_some();
+    assert!(cluster.servers().filter(|node| has(node)).count() < 2);
     assert_no_residue(&cluster, &[&redlock]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn c4_a_grant_that_nobody_polls_is_passed_on() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (one, two) = (client(&cluster).await, client(&cluster).await);
     let guard = one.lock("r", TTL).await.unwrap();
     let mut forgotten = task::spawn(one.lock("r", TTL).wait_forever());
@@ -113,22 +113,22 @@ async fn c4_a_grant_that_nobody_polls_is_passed_on() {
 
 #[tokio::test(start_paused = true)]
 async fn f1_a_ticket_that_was_granted_at_once_and_stood_aside_is_first_again() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (one, two) = (client(&cluster).await, client(&cluster).await);
     drop(one.lock("r", TTL).await.unwrap());
     settle().await;
     let_node_1_run_ahead(&cluster).await;
 
-    cluster.node(2).set_latency(millis(80));
+    cluster.server(2).set_latency(millis(80));
     let mut first = one.lock("r", TTL).enqueue().await.unwrap();
-    cluster.node(2).set_latency(Duration::ZERO);
+    cluster.server(2).set_latency(Duration::ZERO);
     sleep(EPHEMERAL * 2).await;
     // Nobody took the grant, so it was passed on. The next requests get no timely reply from node
     // 1.
-    cluster.node(1).set_latency(millis(80));
+    cluster.server(1).set_latency(millis(80));
     let guard = two.lock("r", TTL).await.unwrap();
     let mut second = two.lock("r", TTL).enqueue().await.unwrap();
-    cluster.node(1).set_latency(Duration::ZERO);
+    cluster.server(1).set_latency(Duration::ZERO);
     assert!(first.acquire().now_or_never().is_none());
     sleep(secs(2)).await;
     guard.release().await.unwrap();
@@ -232,14 +232,14 @@ async fn c4_a_turn_that_is_polled_in_time_is_not_passed_on() {
 /// No caller polls the ticket, so the client must restore its place in the background.
 #[tokio::test(start_paused = true)]
 async fn f2_a_ticket_that_nobody_awaits_is_back_in_the_queue_after_an_outage() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     sleep(10 * TTL).await;
     let (redlock, other) = (client(&cluster).await, client(&cluster).await);
     let held = redlock.lock("r", 3 * TTL).await.unwrap();
     let mut ticket = other.lock("r", TTL).enqueue().await.unwrap();
-    (0..2).for_each(|node| cluster.node(node).pause());
+    (0..2).for_each(|node| cluster.server(node).pause());
     sleep(TTL).await;
-    (0..2).for_each(|node| cluster.node(node).resume());
+    (0..2).for_each(|node| cluster.server(node).resume());
     sleep(TTL).await;
     assert_eq!(redlock.admin().inspect("r").await.unwrap().waiters().len(), 1);
     drop(held);
@@ -249,15 +249,15 @@ async fn f2_a_ticket_that_nobody_awaits_is_back_in_the_queue_after_an_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn enqueue_fails_if_the_quorum_is_lost_before_it_records_the_ticket() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = with_defaults(&cluster).await;
     let_node_1_run_ahead(&cluster).await;
-    cluster.node(2).stop();
+    cluster.server(2).stop();
     lengthen(&cluster, millis(100));
     let asks = tokio::spawn(redlock.lock("r", TTL).wait_timeout(Duration::ZERO).enqueue());
     sleep(millis(120)).await;
     assert!(!asks.is_finished(), "it writes its number back");
-    cluster.node(0).stop();
+    cluster.server(0).stop();
     let outcome = timeout(secs(1), asks).await.unwrap().unwrap();
     assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
 }
@@ -266,15 +266,15 @@ async fn enqueue_fails_if_the_quorum_is_lost_before_it_records_the_ticket() {
 /// count as a reply the second time.
 #[tokio::test(start_paused = true)]
 async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let mut ticket = client(&cluster).await.lock("r", secs(1)).enqueue().await.unwrap();
     sleep(millis(1500)).await;
-    cluster.nodes().for_each(|node| node.pause());
+    cluster.servers().for_each(|node| node.pause());
     let turn = tokio::spawn(async move { ticket.acquire().await });
     sleep(millis(400)).await;
     tokio::time::advance(secs(4)).await;
     sleep(millis(20)).await;
-    cluster.nodes().for_each(|node| node.resume());
+    cluster.servers().for_each(|node| node.resume());
     drop(timeout(secs(2), turn).await.expect("the nodes are back").unwrap().unwrap());
 }
 
@@ -291,7 +291,7 @@ async fn c4_an_enqueue_that_is_not_polled_until_its_limit_times_out_and_blames_n
 
 #[tokio::test(start_paused = true)]
 async fn a_ticket_has_the_options_of_its_request() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let held = client.lock("pants", TTL).await.unwrap();
     let mut late = client.lock("pants", TTL).wait_timeout(millis(1500)).enqueue().await.unwrap();
@@ -307,7 +307,7 @@ async fn a_ticket_has_the_options_of_its_request() {
 
 #[tokio::test(start_paused = true)]
 async fn an_attempt_and_work_have_the_options_of_their_request() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let once = client.lock("pants", TTL).max_hold(millis(1500)).try_acquire();
     let held = once.await.unwrap().expect("it is free");
@@ -323,7 +323,7 @@ async fn an_attempt_and_work_have_the_options_of_their_request() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_for_as_long_as_the_client_is_configured_to() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client =
         FifoRedlock::builder().memory(&cluster).wait_timeout(millis(1500)).connect().await.unwrap();
     let _held = client.lock("pants", TTL).await.unwrap();
@@ -336,7 +336,7 @@ async fn requests_wait_for_as_long_as_the_client_is_configured_to() {
 
 #[tokio::test(start_paused = true)]
 async fn f7_c2_the_ticket_for_a_permit_reports_its_position_and_keeps_its_place() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let semaphore = with_defaults(&cluster).await.semaphore("s", 1);
     let held = semaphore.acquire(TTL).await.unwrap();
     let mut first = semaphore.acquire(TTL).enqueue().await.unwrap();

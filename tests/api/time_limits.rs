@@ -1,7 +1,7 @@
 //! When a request gives up, and whether its error names the real cause.
 
 use futures::future::join_all;
-use redlock_fifo::{ErrorKind, FifoRedlock, LockRequest, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LockRequest, testing::MemoryDeployment};
 use tokio::time::{Instant, advance, sleep};
 use tokio_test::{assert_pending, task};
 
@@ -41,8 +41,8 @@ async fn f2_a_waiter_still_gives_up_in_a_stalled_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn l1_the_time_in_a_grace_does_not_count_when_the_connection_ends() {
-    let cluster = MemoryCluster::new(1);
-    let (redlock, node) = (with_defaults(&cluster).await, cluster.node(0));
+    let cluster = MemoryDeployment::new(1);
+    let (redlock, node) = (with_defaults(&cluster).await, cluster.server(0));
     node.restart();
     let waiter = tokio::spawn(redlock.lock("r", TTL));
     sleep(GRACE / 2).await;
@@ -59,9 +59,9 @@ async fn l1_a_short_outage_at_the_time_limit_fails_nobody() {
     let callers = (0..1000).map(|_| redlock.lock("r", TTL).run(|_| sleep(millis(20))));
     let outage = async {
         sleep(millis(11_500)).await;
-        cluster.node(0).pause();
+        cluster.server(0).pause();
         sleep(millis(1500)).await;
-        cluster.node(0).resume();
+        cluster.server(0).resume();
     };
     let (outcomes, ()) = tokio::join!(join_all(callers.map(tokio::spawn)), outage);
     outcomes.into_iter().for_each(|outcome| outcome.unwrap().unwrap());

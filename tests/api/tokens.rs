@@ -1,21 +1,21 @@
 //! S2: tokens rise across restarts, for any clock skew that the guarantee allows.
 
-use redlock_fifo::testing::MemoryCluster;
+use redlock_fifo::testing::MemoryDeployment;
 use tokio::time::{sleep, timeout};
 
 use crate::rig::{RawKeys, TTL, assert_no_residue, client, millis, secs, settle};
 
 #[tokio::test(start_paused = true)]
 async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let mut last = 0;
     for round in 0..12 {
         sleep(millis([1, 1000, 100_000][round % 3])).await;
         match round % 4 {
-            1 => cluster.node(round % 3).restart(),
-            2 => cluster.node(round % 3).flush(),
-            3 => cluster.nodes().for_each(|node| node.flush()),
+            1 => cluster.server(round % 3).restart(),
+            2 => cluster.server(round % 3).flush(),
+            3 => cluster.servers().for_each(|node| node.flush()),
             _ => {}
         }
         let guard = redlock.lock("r", TTL).await.unwrap();
@@ -28,39 +28,39 @@ async fn s2_tokens_rise_across_wiped_nodes_and_idle_times() {
 
 #[tokio::test(start_paused = true)]
 async fn s2_unequal_counters_are_written_to_a_quorum_first() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (one, two) = (client(&cluster).await, client(&cluster).await);
-    cluster.node(2).stop();
+    cluster.server(2).stop();
     drop(one.lock("r", TTL).await.unwrap());
     settle().await;
     let ahead = one.lock("r", TTL).await.unwrap();
     let token = ahead.fencing_token();
     ahead.release().await.unwrap();
     // Now node 2 is the only one that lags, and node 0 is gone.
-    cluster.node(2).restart();
+    cluster.server(2).restart();
     sleep(secs(31)).await;
-    cluster.node(0).stop();
+    cluster.server(0).stop();
     assert!(two.lock("r", TTL).await.unwrap().fencing_token() > token);
 }
 
 /// One node's clock is `ahead`. A node restarts, hangs and misses a lease. Then another node
 /// forgets that lease.
-async fn tokens(ahead: f64, pauses: [u64; 2]) -> (u64, u64) {
-    let cluster = MemoryCluster::new(3);
-    cluster.node(2).step_clock(ahead);
+async fn tokens(ahead: i64, pauses: [u64; 2]) -> (u64, u64) {
+    let cluster = MemoryDeployment::new(3);
+    shift_clock(&cluster, ahead);
     // Age the nodes, so that they do not look like a new deployment.
     sleep(secs(100)).await;
     let redlock = client(&cluster).await;
-    cluster.node(1).restart();
+    cluster.server(1).restart();
     sleep(millis(pauses[0])).await;
-    cluster.node(1).pause();
+    cluster.server(1).pause();
     let guard = redlock.lock("r", TTL).await.unwrap();
     let first = guard.fencing_token();
     guard.release().await.unwrap();
     sleep(millis(pauses[1])).await;
-    cluster.node(1).resume();
-    cluster.node(0).restart();
-    cluster.node(2).stop();
+    cluster.server(1).resume();
+    cluster.server(0).restart();
+    cluster.server(2).stop();
     let guard = redlock.lock("r", TTL).wait_forever().await.unwrap();
     (first, guard.fencing_token())
 }
@@ -68,7 +68,7 @@ async fn tokens(ahead: f64, pauses: [u64; 2]) -> (u64, u64) {
 #[tokio::test(start_paused = true)]
 async fn s2_tokens_rise_over_two_restarts_within_a_grace() {
     let mut lower = Vec::new();
-    for ahead in [0.0, 2.0, 5.0, 9.0, -9.0, 13.0, -13.0] {
+    for ahead in [0, 2, 5, 9, -9, 13, -13] {
         for pauses in [[100, 700], [1000, 1000], [3000, 2000], [10_000, 2000]] {
             let (first, second) = tokens(ahead, pauses).await;
             if second <= first {
@@ -81,20 +81,20 @@ async fn s2_tokens_rise_over_two_restarts_within_a_grace() {
 
 #[tokio::test(start_paused = true)]
 async fn s2_tokens_rise_over_a_restart_in_a_new_deployment() {
-    for ahead in [0.0, 5.0, 9.0, 13.0, -9.0] {
-        let cluster = MemoryCluster::new(3);
-        cluster.node(2).step_clock(ahead);
+    for ahead in [0, 5, 9, 13, -9] {
+        let cluster = MemoryDeployment::new(3);
+        shift_clock(&cluster, ahead);
         let redlock = client(&cluster).await;
         // Wait out the window in which nodes count as having started together.
         sleep(secs(7)).await;
-        cluster.node(1).pause();
+        cluster.server(1).pause();
         let guard = redlock.lock("r", TTL).await.unwrap();
         let first = guard.fencing_token();
         guard.release().await.unwrap();
         sleep(secs(1)).await;
-        cluster.node(1).resume();
-        cluster.node(0).restart();
-        cluster.node(2).stop();
+        cluster.server(1).resume();
+        cluster.server(0).restart();
+        cluster.server(2).stop();
         let guard = redlock.lock("r", TTL).wait_forever().await.unwrap();
         let second = guard.fencing_token();
         assert!(second > first, "{second} after {first}, {ahead} s ahead");
@@ -103,27 +103,27 @@ async fn s2_tokens_rise_over_a_restart_in_a_new_deployment() {
 
 #[tokio::test(start_paused = true)]
 async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
-    let cluster = MemoryCluster::new(5);
+    let cluster = MemoryDeployment::new(5);
     for ahead in [2, 3] {
-        cluster.node(ahead).step_clock(9.0);
+        cluster.server(ahead).set_clock_forward(secs(9));
     }
     sleep(secs(100)).await;
     let redlock = client(&cluster).await;
-    cluster.node(4).restart();
+    cluster.server(4).restart();
     sleep(secs(1)).await;
     for hung in [1, 4] {
-        cluster.node(hung).pause();
+        cluster.server(hung).pause();
     }
     let guard = redlock.lock("r", TTL).await.unwrap();
     let first = guard.fencing_token();
     guard.release().await.unwrap();
     sleep(secs(1)).await;
     for hung in [1, 4] {
-        cluster.node(hung).resume();
+        cluster.server(hung).resume();
     }
-    cluster.node(0).restart();
+    cluster.server(0).restart();
     for gone in [2, 3] {
-        cluster.node(gone).stop();
+        cluster.server(gone).stop();
     }
     let guard = redlock.lock("r", TTL).wait_forever().await.unwrap();
     assert!(guard.fencing_token() > first);
@@ -132,14 +132,14 @@ async fn s2_tokens_rise_where_a_minority_of_five_forgets() {
 /// One node's clock is beyond the range of a counter, and no two reachable clocks agree.
 #[tokio::test(start_paused = true)]
 async fn l1_a_clock_that_is_centuries_ahead_sets_no_counter() {
-    let cluster = MemoryCluster::new(3);
-    cluster.node(2).step_clock(150.0 * 365.0 * 86_400.0);
+    let cluster = MemoryDeployment::new(3);
+    cluster.server(2).set_clock_forward(secs(150 * 365 * 86_400));
     sleep(secs(100)).await;
-    cluster.node(1).stop();
+    cluster.server(1).stop();
     let redlock = client(&cluster).await;
     let guard = redlock.lock("r", TTL).await.unwrap();
     guard.release().await.unwrap();
-    cluster.node(1).restart();
+    cluster.server(1).restart();
     sleep(secs(4000)).await;
     let lock = redlock.lock("r", TTL).wait_forever();
     let lock = timeout(secs(100), lock).await;
@@ -152,12 +152,18 @@ async fn s2_tokens_do_not_follow_one_clock_that_is_far_ahead() {
     let redlock = client(&cluster).await;
     let token = async || redlock.lock("r", TTL).await.unwrap().fencing_token();
     let first = token().await;
-    cluster.node(0).step_clock(3600.0);
+    cluster.server(0).set_clock_forward(secs(3600));
     let second = token().await;
     assert!(second - first < 1_000_000, "{first}, then {second}");
     assert!(redlock.health().to_string().contains("clock is far ahead"), "{}", redlock.health());
 
     // Without a majority of other clocks, nobody can tell which one is wrong.
-    cluster.node(2).stop();
+    cluster.server(2).stop();
     assert!(token().await > second);
+}
+
+/// Moves the third server's clock by `seconds`, back if negative.
+fn shift_clock(memory: &MemoryDeployment, seconds: i64) {
+    let (server, step) = (memory.server(2), secs(seconds.unsigned_abs()));
+    if seconds < 0 { server.set_clock_back(step) } else { server.set_clock_forward(step) }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::join_all};
-use redlock_fifo::{Error, FifoRedlock, LockGuard, testing::MemoryCluster};
+use redlock_fifo::{Error, FifoRedlock, LockGuard, testing::MemoryDeployment};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -20,13 +20,13 @@ async fn rounds_without_a_winner<F>(attempt: impl Fn(FifoRedlock) -> F) -> usize
 where
     F: Future<Output = Result<Option<LockGuard>, Error>> + Send + 'static,
 {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let clients = join_all((0..5).map(|_| with_defaults(&cluster))).await;
     let (mut rng, mut skipped) = (fastrand::Rng::with_seed(1), 0);
     for _ in 0..100 {
         let mut tries = JoinSet::new();
         for client in &clients {
-            cluster.nodes().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
+            cluster.servers().for_each(|node| node.set_latency(2 * millis(rng.u64(1..4))));
             tries.spawn(attempt(client.clone()));
             settle().await;
         }
@@ -60,7 +60,7 @@ async fn l4_a_node_in_its_grace_costs_a_try_lock_nothing_in_any_order_of_replies
             let cluster = nodes(&latencies);
             sleep(secs(40)).await;
             let redlock = client(&cluster).await;
-            cluster.node(0).restart();
+            cluster.server(0).restart();
             sleep(secs(4)).await;
             for moment in 0..4 {
                 let tried = redlock.try_lock("r", secs(10)).await;
@@ -78,8 +78,8 @@ async fn l4_a_node_in_its_grace_costs_a_try_lock_nothing_in_any_order_of_replies
 async fn l4_try_lock_does_not_wait_for_a_grace() {
     for latencies in [[20u64, 45, 50], [12, 10, 4]] {
         for poll in [1, 20] {
-            let cluster = MemoryCluster::new(3);
-            for (node, latency) in cluster.nodes().zip(latencies) {
+            let cluster = MemoryDeployment::new(3);
+            for (node, latency) in cluster.servers().zip(latencies) {
                 node.set_latency(millis(latency));
             }
             let one = FifoRedlock::builder()
@@ -124,7 +124,7 @@ async fn l4_try_lock_that_is_polled_after_its_votes_have_expired_tries_again() {
         let guard = asked.await.unwrap();
         guard.expect("it is free").release().await.unwrap();
         redlock.shutdown(TIMEOUT).await.unwrap();
-        assert!(cluster.nodes().all(|node| node.get("r").is_none()));
+        assert!(cluster.servers().all(|node| node.get("r").is_none()));
     }
 }
 
@@ -155,9 +155,9 @@ fn waves(count: usize) -> u32 {
 
 /// Two attempts split the votes of the nodes that reply. Returns how long one of them takes.
 async fn split_attempts(busy: usize) -> Duration {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let (one, two) = (with_defaults(&cluster).await, with_defaults(&cluster).await);
-    cluster.node(2).pause();
+    cluster.server(2).pause();
     let _others = (held(&one, busy, 10_000).await, one.try_lock("mine", TTL).await);
     sleep(millis(10)).await;
     let attempt = |redlock: FifoRedlock| {
@@ -167,11 +167,11 @@ async fn split_attempts(busy: usize) -> Duration {
             start.elapsed()
         })
     };
-    cluster.node(0).set_latency(millis(10));
-    cluster.node(1).set_latency(millis(2));
+    cluster.server(0).set_latency(millis(10));
+    cluster.server(1).set_latency(millis(2));
     let first = attempt(one.clone());
     sleep(millis(2)).await;
-    cluster.node(0).set_latency(Duration::ZERO);
+    cluster.server(0).set_latency(Duration::ZERO);
     let second = attempt(two.clone());
     first.await.unwrap().max(second.await.unwrap())
 }

@@ -6,7 +6,7 @@ use redlock_fifo::{
     BuildError, Builder, FifoRedlock, Health, Lease, LeaseLost, LockGuard, LockRequest, Lost,
     NodeError, Positions, Semaphore, StillHeld, Ticket, WrongServer,
     admin::{Admin, Holders, Inspection},
-    testing::{MemoryCluster, MemoryNode},
+    testing::{MemoryDeployment, MemoryServer},
 };
 
 use crate::rig::TIMEOUT;
@@ -30,8 +30,8 @@ const _: () = {
     shared::<Semaphore>();
     shared::<Health>();
     shared::<Admin>();
-    shared::<MemoryCluster>();
-    shared::<MemoryNode>();
+    shared::<MemoryDeployment>();
+    shared::<MemoryServer>();
     shared::<Inspection>();
     sent::<Builder>();
     cloned::<Builder>();
@@ -114,7 +114,7 @@ fn work_may_borrow_and_be_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn the_errors_of_connect_lock_and_shutdown_convert() -> Result<(), redlock_fifo::Error> {
-    let cluster = redlock_fifo::testing::MemoryCluster::new(1);
+    let cluster = redlock_fifo::testing::MemoryDeployment::new(1);
     let (redlock, ttl) = (
         redlock_fifo::FifoRedlock::builder().memory(&cluster).connect().await?,
         std::time::Duration::from_secs(1),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt, future::join_all};
-use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockRequest, testing::MemoryCluster};
+use redlock_fifo::{ErrorKind, FifoRedlock, LeaseLost, LockRequest, testing::MemoryDeployment};
 use std::sync::Mutex;
 use tokio::time::{Instant, advance, sleep, timeout};
 
@@ -49,11 +49,11 @@ async fn every_kind_of_request_supports_every_way_to_run() {
 
 #[tokio::test(start_paused = true)]
 async fn s3_work_of_every_kind_stops_with_its_lease_and_the_error_names_the_lock() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = patient(&cluster).key_prefix("app:").connect().await.unwrap();
     for request in kinds(&redlock) {
         let work = async |_| {
-            cluster.nodes().for_each(|node| node.forget("r"));
+            cluster.servers().for_each(|node| node.forget("r"));
             pending::<()>().await;
         };
         let error = request.run(work).await.unwrap_err();
@@ -83,10 +83,10 @@ async fn a_lease_watches_the_lock_and_does_not_keep_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_value_survives_a_loss_that_only_the_release_finds() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = client(&cluster).await;
     let work = async || {
-        cluster.nodes().for_each(|node| node.forget("r"));
+        cluster.servers().for_each(|node| node.forget("r"));
         "receipt"
     };
     assert_eq!(redlock.lock("r", TTL).run(|_| work()).await, Ok("receipt"));
@@ -109,7 +109,7 @@ async fn s3_work_that_blocks_past_its_lease_and_returns_is_reported() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_takes_the_options_of_its_request() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock =
         patient(&cluster).max_hold(secs(4)).wait_timeout(secs(1)).connect().await.unwrap();
     let terms = AtomicU32::new(0);
@@ -181,7 +181,7 @@ async fn a_shutdown_that_runs_out_of_time_names_what_is_held_and_ends_what_waits
 async fn s2_one_token_serves_all_names_of_a_guard() {
     let cluster = nodes(&[1; 3]);
     // The counter of "a" runs ahead of the clocks, so the two names get different tokens.
-    cluster.nodes().for_each(|node| node.step_clock(20.0));
+    cluster.servers().for_each(|node| node.set_clock_forward(secs(20)));
     let earlier = client(&cluster)
         .await
         .lock("a", TTL)
@@ -189,14 +189,14 @@ async fn s2_one_token_serves_all_names_of_a_guard() {
         .await
         .unwrap();
     sleep(secs(1)).await;
-    cluster.nodes().for_each(|node| node.step_clock(-20.0));
+    cluster.servers().for_each(|node| node.set_clock_back(secs(20)));
 
     let redlock = client(&cluster).await;
     let both = redlock.lock_all(["a", "b"], TTL).await.unwrap();
     let token = both.fencing_token();
     assert!(token > earlier);
     // The nodes must know the token before the guard exists, because its release may never arrive.
-    for node in cluster.nodes() {
+    for node in cluster.servers() {
         node.command(&["DEL", "b"]).unwrap();
     }
     assert!(client(&cluster).await.lock("b", TTL).await.unwrap().fencing_token() > token);
@@ -309,22 +309,22 @@ async fn c5_a_shutdown_releases_the_names_that_a_call_has_got_so_far() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lasting_refusal_ends_an_election() {
-    let cluster = MemoryCluster::new(1);
-    cluster.node(0).command(&["SET", "r", "another program's"]).unwrap();
+    let cluster = MemoryDeployment::new(1);
+    cluster.server(0).command(&["SET", "r", "another program's"]).unwrap();
     let election = client(&cluster).await.lock("r", TTL).lead(async |_| ());
     assert!(!timeout(TTL, election).await.unwrap().unwrap_err().is_retryable());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_steps_down_when_the_lease_is_lost_and_leads_again() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let client = with_defaults(&cluster).await;
     let terms = Mutex::new(Vec::new());
     let lead = client.lock("leader", TTL).lead(async |term| {
         terms.lock().unwrap().push(term.fencing_token());
         let count = terms.lock().unwrap().len();
         if count < 3 {
-            (0..3).for_each(|node| cluster.node(node).delete("leader"));
+            (0..3).for_each(|node| cluster.server(node).delete("leader"));
             std::future::pending::<()>().await;
         }
         count

@@ -4,9 +4,9 @@ use test_support::{awaited, events::Listener, told};
 use tokio::time::{sleep, timeout};
 
 use super::{GRACE, TTL, builder, connections, is_request, millis, secs, servers, tap};
-use crate::{FifoRedlock, testing::MemoryCluster};
+use crate::{FifoRedlock, testing::MemoryDeployment};
 
-fn point(cluster: &MemoryCluster, name: &str, server: usize) {
+fn point(cluster: &MemoryDeployment, name: &str, server: usize) {
     for host in &mut cluster.network.state().hosts {
         host.names.insert(name.to_owned(), [server].into());
     }
@@ -38,7 +38,7 @@ async fn l6_a_client_keeps_its_connection_if_new_ones_fail() {
 #[tokio::test(start_paused = true)]
 async fn a_script_that_is_unknown_right_after_it_was_loaded_proves_several_servers() {
     let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
-    cluster.node(0).set_latency(millis(2));
+    cluster.server(0).set_latency(millis(2));
     let unknown = || Err("NOSCRIPT No matching script".to_owned());
     tap(&cluster, move |_, exchange, reply| {
         if is_request(exchange) {
@@ -73,7 +73,7 @@ async fn assert_one_holder_when_a_server_is_replaced(cut_off_for: u64, resets: b
     let waiting = tokio::spawn(waiter.lock("r", GRACE));
 
     point(&cluster, "first", 3);
-    cluster.node(0).stop();
+    cluster.server(0).stop();
     if resets {
         // When it reconnects, the waiter must not mistake server 3 for its original server.
         sleep(secs(2)).await;
@@ -99,7 +99,7 @@ async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_t
     point(&cluster, "redis", 0);
     let client = builder(&cluster, 0, &["redis"]).partitions(3).connect().await.unwrap();
     point(&cluster, "redis", 1);
-    cluster.node(0).stop();
+    cluster.server(0).stop();
     sleep(secs(1)).await;
     for name in ["export", "report", "invoice"] {
         let refused = client.try_lock(name, TTL).await.unwrap_err();
@@ -111,7 +111,7 @@ async fn s5_a_partition_that_is_opened_after_its_server_was_replaced_waits_for_t
 async fn s5_a_partition_that_is_opened_after_a_restart_waits_for_the_grace() {
     let cluster = servers(1).await;
     let client = builder(&cluster, 0, &["memory-0"]).partitions(3).connect().await.unwrap();
-    cluster.node(0).restart();
+    cluster.server(0).restart();
     for name in ["export", "report", "invoice"] {
         let refused = client.try_lock(name, TTL).await.unwrap_err();
         assert!(refused.to_string().contains("started recently"), "{refused}");
@@ -131,7 +131,7 @@ async fn a_slow_resolver_is_named_and_waited_for() {
 #[tokio::test(start_paused = true)]
 async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid_that() {
     let ((listener, _listening), cluster) = (Listener::listen(), servers(1).await);
-    cluster.node(0).restart();
+    cluster.server(0).restart();
     let remote = || builder(&cluster, 0, &["memory-0"]);
     let refused = remote().connect().await.unwrap().try_lock("r", TTL).await.unwrap_err();
     assert!(refused.to_string().contains("started recently"), "{refused}");

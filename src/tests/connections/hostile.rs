@@ -5,7 +5,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{TTL, connect, is_request, millis, secs, send_instead, servers, tap};
-use crate::{ErrorKind, FifoRedlock, testing::MemoryCluster};
+use crate::{ErrorKind, FifoRedlock, testing::MemoryDeployment};
 
 /// Errors that a real server may return, and an empty one.
 const ERRORS: &[&str] = &[
@@ -63,7 +63,7 @@ fn misbehaviours() -> Vec<(Vec<u8>, bool)> {
 }
 
 /// Three servers, of which the first `hostile` misbehave, and a client.
-async fn beside(hostile: usize, bytes: Vec<u8>, closes: bool) -> (MemoryCluster, FifoRedlock) {
+async fn beside(hostile: usize, bytes: Vec<u8>, closes: bool) -> (MemoryDeployment, FifoRedlock) {
     let cluster = servers(3).await;
     tap(&cluster, move |state, exchange, _| {
         if exchange.server < hostile && is_request(exchange) {
@@ -75,7 +75,7 @@ async fn beside(hostile: usize, bytes: Vec<u8>, closes: bool) -> (MemoryCluster,
 }
 
 /// Asserts that no task of the client has panicked, by using all its nodes again.
-async fn assert_recovers(cluster: &MemoryCluster, client: &FifoRedlock) {
+async fn assert_recovers(cluster: &MemoryDeployment, client: &FifoRedlock) {
     cluster.network.tap.lock().unwrap().take();
     sleep(3 * TTL).await;
     let health = client.health();
@@ -83,7 +83,7 @@ async fn assert_recovers(cluster: &MemoryCluster, client: &FifoRedlock) {
         health.is_ready() && health.nodes().iter().all(|it| it.problem().is_none()),
         "{health}"
     );
-    assert!(cluster.nodes().all(|node| node.used().is_empty()));
+    assert!(cluster.servers().all(|node| node.used().is_empty()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -119,8 +119,8 @@ async fn s1_two_hostile_nodes_of_three_never_grant_the_lock() {
 async fn a_hung_node_does_not_pile_up_requests() {
     let cluster = servers(3).await;
     let client = connect(&cluster).await;
-    cluster.nodes().for_each(|node| node.set_latency(millis(20)));
-    cluster.node(0).pause();
+    cluster.servers().for_each(|node| node.set_latency(millis(20)));
+    cluster.server(0).pause();
     let cycles = (0..50).map(async |name| {
         for _ in 0..50 {
             client.lock(name.to_string(), TTL).await.unwrap().release().await.unwrap();

@@ -11,10 +11,10 @@ use tokio::{
 use super::{TTL, connect, connections, millis, secs, send_instead, servers, tap};
 use crate::{
     ErrorKind, FifoRedlock, LeaseLost,
-    testing::{MemoryCluster, network::Socket, resp},
+    testing::{MemoryDeployment, network::Socket, resp},
 };
 
-fn reset_all(cluster: &MemoryCluster) {
+fn reset_all(cluster: &MemoryDeployment) {
     cluster.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
 }
 
@@ -22,7 +22,7 @@ fn reset_all(cluster: &MemoryCluster) {
 async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
     let cluster = servers(3).await;
     let guard = connect(&cluster).await.lock("r", TTL).await.unwrap();
-    cluster.node(2).pause();
+    cluster.server(2).pause();
     (0..2).for_each(|node| cluster.network.state().link(0, node).blocks_replies = true);
     let release = tokio::spawn(guard.release());
     sleep(millis(1)).await;
@@ -36,7 +36,7 @@ async fn a_release_whose_replies_are_lost_does_not_report_a_lost_lease() {
 async fn l1_l6_a_client_connects_again_over_a_link_near_the_timeout() {
     let cluster = servers(3).await;
     let guard = connect(&cluster).await.lock("r", TTL).await.unwrap();
-    cluster.nodes().for_each(|node| node.set_latency(millis(480)));
+    cluster.servers().for_each(|node| node.set_latency(millis(480)));
     reset_all(&cluster);
     sleep(2 * TTL).await;
     assert!(guard.is_held());
@@ -103,9 +103,9 @@ async fn l1_a_waiter_learns_of_its_turn_although_the_release_of_its_own_client_t
     let guard = client.lock("r", hour).await.unwrap();
     let mut next = client.lock("r", hour).enqueue().await.unwrap();
     let _later = client.lock("r", hour).enqueue().await.unwrap();
-    cluster.node(0).pause();
+    cluster.server(0).pause();
     guard.release().await.unwrap_err();
-    cluster.node(0).resume();
+    cluster.server(0).resume();
     drop(timeout(secs(2), next.acquire()).await.unwrap().unwrap());
 }
 
@@ -126,14 +126,14 @@ async fn a_server_that_closes_each_connection_is_dialled_less_and_less_and_seldo
 #[tokio::test(start_paused = true)]
 async fn c1_a_client_leaves_no_task_and_no_connection_although_a_node_never_replies() {
     let cluster = servers(3).await;
-    cluster.node(2).pause();
+    cluster.server(2).pause();
     let client = connect(&cluster).await;
     let guard = client.lock("r", TTL).await.unwrap();
     let lost = guard.lost();
     guard.release().await.unwrap();
     timeout(millis(1), client.shutdown(TTL)).await.expect("nothing is owed to that node").unwrap();
     drop(client);
-    cluster.node(2).resume();
+    cluster.server(2).resume();
     sleep(secs(1)).await;
     assert_eq!(Handle::current().metrics().num_alive_tasks(), 0);
     assert_eq!(lost.await, LeaseLost::Released);
@@ -149,11 +149,11 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
         [0, 1, 2]
             .map(|it| metrics.sum(&format!("node_connections{{node=redis://memory-{it}:6379/0}}")))
     };
-    cluster.node(2).stop();
+    cluster.server(2).stop();
     let client = connect(&cluster).await;
     assert_eq!(up(), [1.0, 1.0, 0.0]);
-    cluster.node(0).stop();
-    cluster.node(1).stop();
+    cluster.server(0).stop();
+    cluster.server(1).stop();
     sleep(secs(2)).await;
     assert_eq!(up(), [0.0; 3]);
     let warnings = told(&listener, "node not reachable");
@@ -166,7 +166,7 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
 async fn l1_a_client_recovers_if_its_calls_are_too_short_to_reload_the_scripts() {
     let cluster = servers(1).await;
     let client = connect(&cluster).await;
-    cluster.node(0).set_latency(millis(100));
+    cluster.server(0).set_latency(millis(100));
     cluster.network.state().fleet.servers[0].scripts.clear();
     drop(client.lock("r", millis(500)).wait_timeout(secs(5)).await.unwrap());
 }

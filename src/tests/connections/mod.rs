@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::{
     Builder, FifoRedlock,
     testing::{
-        MemoryCluster,
+        MemoryDeployment,
         network::{Exchange, NetworkState},
         resp::Response,
     },
@@ -38,29 +38,29 @@ const fn millis(millis: u64) -> Duration {
 }
 
 /// Independent servers that are past their grace, and two hosts for clients.
-async fn servers(count: usize) -> MemoryCluster {
+async fn servers(count: usize) -> MemoryDeployment {
     super::simulation::seed_uuids(0);
-    let cluster = MemoryCluster::new(count);
+    let cluster = MemoryDeployment::new(count);
     cluster.network.state().hosts.push(Default::default());
     sleep(2 * GRACE).await;
     cluster
 }
 
 /// A builder on `host` for the servers with these host names. Its requests never give up.
-fn builder(cluster: &MemoryCluster, host: usize, names: &[&str]) -> Builder {
+fn builder(cluster: &MemoryDeployment, host: usize, names: &[&str]) -> Builder {
     let urls = names.iter().map(|name| format!("redis://{name}"));
     let mut builder = FifoRedlock::builder().nodes(urls).fifo_retry_count(None);
     builder.transport = Some(cluster.network.transport(host));
     builder
 }
 
-async fn connect(cluster: &MemoryCluster) -> FifoRedlock {
+async fn connect(cluster: &MemoryDeployment) -> FifoRedlock {
     FifoRedlock::builder().memory(cluster).connect().await.unwrap()
 }
 
 /// Lets `change` alter each reply, as a proxy could.
 fn tap(
-    cluster: &MemoryCluster,
+    cluster: &MemoryDeployment,
     mut change: impl FnMut(&mut NetworkState, &Exchange, &mut Response) + Send + 'static,
 ) {
     let network = cluster.network.clone();
@@ -85,6 +85,6 @@ fn is_request(exchange: &Exchange) -> bool {
 }
 
 /// How many connections a server has.
-fn connections(cluster: &MemoryCluster, server: usize) -> usize {
+fn connections(cluster: &MemoryDeployment, server: usize) -> usize {
     cluster.network.state().connections.values().filter(|it| it.server == server).count()
 }

@@ -9,20 +9,20 @@ use tokio::time::{Instant, sleep};
 use super::{TTL, millis};
 use crate::{
     FifoRedlock, LockGuard,
-    testing::{MemoryCluster, server::Condition},
+    testing::{MemoryDeployment, server::Condition},
 };
 
 /// How long a sent command may still run: one `node_timeout`, plus another for clock uncertainty.
 const QUIET: Duration = Duration::from_secs(1);
 
-async fn held(cluster: &MemoryCluster) -> LockGuard {
+async fn held(cluster: &MemoryDeployment) -> LockGuard {
     let redlock = FifoRedlock::builder().memory(cluster).connect().await;
     redlock.unwrap().lock("r", TTL).await.unwrap()
 }
 
 /// Breaks a node's connections and lets it reply on new ones. The commands that it has not run yet
 /// are stuck.
-fn reconnect(cluster: &MemoryCluster, node: usize) {
+fn reconnect(cluster: &MemoryDeployment, node: usize) {
     cluster.network.change(|state| {
         let server = &mut state.fleet.servers[node];
         let was_paused =
@@ -39,7 +39,7 @@ fn reconnect(cluster: &MemoryCluster, node: usize) {
 }
 
 /// Runs the commands that were stuck on the way to node 0.
-fn carry_out(cluster: &MemoryCluster) {
+fn carry_out(cluster: &MemoryDeployment) {
     cluster.network.change(|state| {
         let commands = state.connections.values_mut().flat_map(|it| &mut it.commands);
         commands.for_each(|(at, _)| *at = Duration::ZERO);
@@ -49,56 +49,56 @@ fn carry_out(cluster: &MemoryCluster) {
 
 #[tokio::test(start_paused = true)]
 async fn c3_a_node_that_may_take_the_vote_again_has_not_confirmed() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let guard = held(&cluster).await;
     sleep(TTL / 10).await;
     // Slow down the other nodes, because the repair waits for them to confirm the lease.
-    (1..3).for_each(|node| cluster.node(node).set_latency(QUIET / 10));
-    cluster.node(0).command(&["DEL", "r"]).unwrap();
+    (1..3).for_each(|node| cluster.server(node).set_latency(QUIET / 10));
+    cluster.server(0).command(&["DEL", "r"]).unwrap();
     let check = guard.verify();
     assert!(tokio::time::timeout(QUIET / 20, check).await.is_err());
-    cluster.node(0).pause();
+    cluster.server(0).pause();
     sleep(QUIET / 5).await;
     reconnect(&cluster, 0);
-    (1..3).for_each(|node| cluster.node(node).set_latency(Duration::ZERO));
-    cluster.node(2).stop();
+    (1..3).for_each(|node| cluster.server(node).set_latency(Duration::ZERO));
+    cluster.server(2).stop();
     sleep(millis(1)).await;
     let release = tokio::spawn(guard.release());
     sleep(QUIET / 5).await;
     assert!(!release.is_finished(), "the repair is still under way");
     carry_out(&cluster);
-    assert!(cluster.node(0).command(&["GET", "r"]).unwrap().is_some(), "it was a repair");
+    assert!(cluster.server(0).command(&["GET", "r"]).unwrap().is_some(), "it was a repair");
     release.await.unwrap().unwrap();
-    assert_eq!(cluster.node(0).command(&["GET", "r"]).unwrap(), None);
+    assert_eq!(cluster.server(0).command(&["GET", "r"]).unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn c3_a_node_that_may_yet_give_the_vote_has_not_confirmed() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = super::connect(&cluster).await;
-    cluster.node(0).pause();
+    cluster.server(0).pause();
     let guard = redlock.lock("r", TTL).await.unwrap();
     // The first enqueue is still in flight on the old connection.
     reconnect(&cluster, 0);
-    cluster.node(2).stop();
+    cluster.server(2).stop();
     sleep(millis(1)).await;
     let release = tokio::spawn(guard.release());
     sleep(QUIET / 4).await;
-    assert_eq!(cluster.node(0).command(&["GET", "r"]).unwrap(), None);
+    assert_eq!(cluster.server(0).command(&["GET", "r"]).unwrap(), None);
     // The stray enqueue runs now that the lock is free on that node.
     carry_out(&cluster);
-    assert!(cluster.node(0).command(&["GET", "r"]).unwrap().is_some());
+    assert!(cluster.server(0).command(&["GET", "r"]).unwrap().is_some());
     release.await.unwrap().unwrap();
-    assert_eq!(cluster.node(0).command(&["GET", "r"]).unwrap(), None);
+    assert_eq!(cluster.server(0).command(&["GET", "r"]).unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
-    let cluster = MemoryCluster::new(3);
+    let cluster = MemoryDeployment::new(3);
     let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
     let guard = redlock.lock("r", 360 * TTL).await.unwrap();
     sleep(millis(100)).await;
-    let away = cluster.node(2);
+    let away = cluster.server(2);
     away.stop();
     drop(guard);
     let back = async {
@@ -115,16 +115,16 @@ async fn c3_shutdown_waits_for_a_node_that_is_soon_back() {
 async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
     let ttl = millis(6000);
     for replaced in (5400..5800).step_by(10) {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let connect = || FifoRedlock::builder().memory(&cluster).connect();
         let (one, two) = (connect().await.unwrap(), connect().await.unwrap());
-        cluster.nodes().for_each(|node| node.set_latency(millis(400)));
+        cluster.servers().for_each(|node| node.set_latency(millis(400)));
         let mut first = Box::pin(one.lock("r", ttl).into_future());
         assert!((&mut first).now_or_never().is_none());
         sleep(millis(replaced)).await;
         for node in 0..3 {
             reconnect(&cluster, node);
-            cluster.node(node).set_latency(Duration::ZERO);
+            cluster.server(node).set_latency(Duration::ZERO);
         }
         sleep(millis(1)).await;
         let taken = tokio::time::timeout(millis(20), &mut first).await;
@@ -140,14 +140,14 @@ async fn s1_a_release_that_arrives_late_takes_no_vote_that_was_given_since() {
 #[tokio::test(start_paused = true)]
 async fn c4_a_waiter_that_is_polled_again_is_served_although_its_release_was_lost() {
     for node_timeout in [500, 2000, 30_000] {
-        let cluster = MemoryCluster::new(3);
+        let cluster = MemoryDeployment::new(3);
         let builder = FifoRedlock::builder().memory(&cluster);
         let redlock = builder.node_timeout(millis(node_timeout)).connect().await;
         let mut first = Box::pin(redlock.unwrap().lock("r", TTL).into_future());
-        cluster.nodes().for_each(|node| node.set_latency(millis(2)));
+        cluster.servers().for_each(|node| node.set_latency(millis(2)));
         assert!((&mut first).now_or_never().is_none());
         sleep(millis(4990)).await;
-        cluster.nodes().for_each(|node| node.pause());
+        cluster.servers().for_each(|node| node.pause());
         sleep(millis(30)).await;
         (0..3).for_each(|node| reconnect(&cluster, node));
         sleep(millis(5)).await;
@@ -166,24 +166,24 @@ async fn c4_a_waiter_that_is_polled_again_is_served_although_its_release_was_los
 /// around the time the second waiter gives its vote back. Returns how long the lock then stays
 /// without a holder.
 async fn split(node_timeout: u64, after: u64) -> Duration {
-    let cluster = MemoryCluster::new(3);
-    cluster.node(2).stop();
+    let cluster = MemoryDeployment::new(3);
+    cluster.server(2).stop();
     let client = || {
         let builder = FifoRedlock::builder().memory(&cluster).fifo_retry_count(None);
         let builder = builder.retry_count(20).retry_delay(millis(1));
         builder.node_timeout(millis(node_timeout)).connect()
     };
     let (one, two) = (client().await.unwrap(), client().await.unwrap());
-    cluster.node(1).pause();
+    cluster.server(1).pause();
     let first = tokio::spawn(one.lock("r", TTL).into_future());
     sleep(millis(5)).await;
     reconnect(&cluster, 1);
     let second = tokio::spawn(two.lock("r", TTL).into_future());
     let first_round = node_timeout.min(3333);
     sleep(millis(first_round - 20)).await;
-    cluster.nodes().for_each(|node| node.set_latency(millis(20)));
+    cluster.servers().for_each(|node| node.set_latency(millis(20)));
     sleep(millis(after)).await;
-    cluster.node(0).pause();
+    cluster.server(0).pause();
     sleep(millis(15)).await;
     reconnect(&cluster, 0);
     let start = Instant::now();
@@ -208,14 +208,14 @@ async fn l3_a_split_vote_is_resolved_soon_although_a_give_back_went_astray() {
 /// A node's confirmation counts towards the quorum whether it had a vote, a ticket or nothing.
 #[tokio::test(start_paused = true)]
 async fn l4_a_hung_node_does_not_delay_leave_or_release() {
-    let cluster = MemoryCluster::new(3);
-    cluster.node(1).command(&["SET", "r", "somebody", "PX", "60000"]).unwrap();
+    let cluster = MemoryDeployment::new(3);
+    cluster.server(1).command(&["SET", "r", "somebody", "PX", "60000"]).unwrap();
     let redlock = FifoRedlock::builder().memory(&cluster).connect().await;
     let redlock = redlock.unwrap();
     let guard = redlock.lock("r", TTL).await.unwrap();
     let ticket = redlock.lock("r", TTL).enqueue().await.unwrap();
     sleep(millis(1000)).await;
-    cluster.node(2).pause();
+    cluster.server(2).pause();
     let start = Instant::now();
     guard.release().await.unwrap();
     ticket.leave().await.unwrap();
@@ -229,19 +229,19 @@ async fn s2_tokens_rise_over_idle_times_beside_a_clock_that_is_ahead() {
     let ttl = Duration::from_secs(10);
     for ahead in [70, 300, 3600] {
         for idle in [1, 30, 59, 61, 65, 100, 200, 3700] {
-            let cluster = MemoryCluster::new(3);
-            cluster.node(2).step_clock(f64::from(ahead));
+            let cluster = MemoryDeployment::new(3);
+            cluster.server(2).set_clock_forward(std::time::Duration::from_secs(ahead));
             sleep(Duration::from_secs(100)).await;
             let builder = crate::FifoRedlock::builder().memory(&cluster);
             let redlock = builder.connect().await.unwrap();
             // Node 0 is unreachable for a while, but keeps its data.
-            cluster.node(0).stop();
+            cluster.server(0).stop();
             let guard = redlock.lock("r", ttl).await.unwrap();
             let first = guard.fencing_token();
             guard.release().await.unwrap();
             reconnect(&cluster, 0);
             sleep(Duration::from_secs(idle)).await;
-            cluster.node(1).stop();
+            cluster.server(1).stop();
             let guard = redlock.lock("r", ttl).await.unwrap();
             assert!(guard.fencing_token() > first, "{ahead} s ahead, idle for {idle} s");
         }

@@ -12,7 +12,7 @@ use super::{GRACE, TTL, builder, millis, secs, servers, tap};
 use crate::{
     Builder, FifoRedlock,
     node::hash_slot,
-    testing::{MemoryCluster, network::Socket, resp::bulk},
+    testing::{MemoryDeployment, network::Socket, resp::bulk},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,7 @@ enum Service {
 }
 
 /// One server that behaves like `service`, and a builder for it.
-async fn imitate(service: Service) -> (MemoryCluster, Builder) {
+async fn imitate(service: Service) -> (MemoryDeployment, Builder) {
     let cluster = servers(1).await;
     if let Service::ScriptsMayNotCall(command) = service {
         cluster.network.state().fleet.servers[0].denied_to_scripts = Some(command);
@@ -65,7 +65,7 @@ async fn imitate(service: Service) -> (MemoryCluster, Builder) {
     (cluster, builder)
 }
 
-fn close_connections(cluster: &MemoryCluster) {
+fn close_connections(cluster: &MemoryDeployment) {
     cluster.network.change(|state| state.connections.values_mut().for_each(Socket::reset));
 }
 
@@ -161,7 +161,7 @@ async fn a_request_waits_for_a_password_that_is_refreshed_late() {
 async fn a_try_reconnects_first_if_its_connection_has_just_closed() {
     let cluster = servers(1).await;
     let redlock = FifoRedlock::builder().memory(&cluster).connect().await.unwrap();
-    cluster.node(0).set_latency(millis(10));
+    cluster.server(0).set_latency(millis(10));
     for delay in 0..5 {
         sleep(GRACE).await;
         close_connections(&cluster);
