@@ -47,8 +47,8 @@ impl Error {
     /// setup.
     ///
     /// This is true if the lock was busy or Redis was unreachable. It is false after a
-    /// [shutdown](ErrorKind::ShutDown), for a wrong password or argument, and for a lost lease, whose
-    /// work may be half done.
+    /// [shutdown](ErrorKind::ShutDown), for a wrong password or argument, and for a lost lease,
+    /// whose work may be half done.
     pub fn is_retryable(&self) -> bool {
         match &self.kind {
             ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,

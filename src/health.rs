@@ -72,8 +72,8 @@ impl NodeHealth {
     /// Why the node cannot vote; `None` if it can.
     ///
     /// The node is unreachable ([`Down`](NodeError::Down),
-    /// [`ConnectionRefused`](NodeError::ConnectionRefused)), is a [`Replica`](NodeError::Replica), has restarted
-    /// ([`RestartGrace`](NodeError::RestartGrace)), has a new primary
+    /// [`ConnectionRefused`](NodeError::ConnectionRefused)), is a [`Replica`](NodeError::Replica),
+    /// has restarted ([`RestartGrace`](NodeError::RestartGrace)), has a new primary
     /// ([`Failover`](NodeError::Failover)), refuses writes or is out of memory
     /// ([`Refused`](NodeError::Refused)), or is set up wrongly
     /// ([`WrongServer`](NodeError::WrongServer), [`ClockAhead`](NodeError::ClockAhead)).

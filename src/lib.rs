@@ -69,8 +69,8 @@
 //! in a failover, they [pause](docs::which_redis) for 30 to 43 s.
 //!
 //! A process that is paused between a check and a write can write after its lease has ended, so let
-//! the store compare fencing tokens. Not supported: re-entrance, upgrading a reader to a writer, priorities, and
-//! blocking calls.
+//! the store compare fencing tokens. Not supported: re-entrance, upgrading a reader to a writer,
+//! priorities, and blocking calls.
 //!
 //! # Features
 //!
@@ -81,8 +81,8 @@
 //! - `serde` adds `Config`, which reads the settings from a file or the environment.
 //! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C
 //!   compiler.
-//! - `tls-ring` and `tls-aws-lc-rs` enable [`rediss://` URLs](docs::settings#tls), using rustls with
-//!   that crypto provider. `tls` uses only the one that the process has installed.
+//! - `tls-ring` and `tls-aws-lc-rs` enable [`rediss://` URLs](docs::settings#tls), using rustls
+//!   with that crypto provider. `tls` uses only the one that the process has installed.
 //!
 //! # Runtimes
 //!

@@ -428,8 +428,8 @@ impl Builder {
         Ok((self.label(), futures::future::join_all(probes).await))
     }
 
-    /// For the tool: the name that a client would give its connections, and the first node's list of
-    /// clients.
+    /// For the tool: the name that a client would give its connections, and the first node's list
+    /// of clients.
     #[cfg(feature = "cli")]
     #[doc(hidden)]
     pub async fn client_list(self) -> Option<(String, String)> {

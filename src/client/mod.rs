@@ -250,8 +250,8 @@ impl FifoRedlock {
     ///
     /// Returns once all guards are gone and a quorum of the nodes has confirmed each release.
     /// Within `limit`, it waits up to two `node_timeout`s more for the other nodes. On a server
-    /// with replicas, the client then leaves, so that no failover waits for it. If one is under way,
-    /// the client follows it first, so allow 25 s.
+    /// with replicas, the client then leaves, so that no failover waits for it. If one is under
+    /// way, the client follows it first, so allow 25 s.
     ///
     /// # Cancel safety
     ///

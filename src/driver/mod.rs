@@ -272,8 +272,21 @@ impl Entry {
         outcome.map_err(|kind| kind.for_name(self.name()))
     }
 
-    /// Whether the replicas of a quorum have the lease as those nodes confirmed it in `round`.
-    pub(crate) async fn is_replicated(&self, round: u32) -> bool {
+    /// Prolongs the lease's votes to `min_hold`, and waits until a quorum of the nodes and their
+    /// replicas have that (R15).
+    pub(crate) async fn store_hold(self: Arc<Self>, min_hold: Duration) -> Result<(), Error> {
+        loop {
+            let round = self.update(|it, cx| it.prepare_hold(min_hold, cx.now));
+            self.wait(|it, cx| it.poll_confirm(round, Time::NEVER, cx)).await?;
+            if self.replicate(round).await && !self.remaining().is_zero() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until the replicas of a quorum have what those nodes confirmed in `round`. Returns
+    /// false if too many sessions have ended.
+    async fn replicate(&self, round: u32) -> bool {
         let table = self.table();
         let (mut nodes, mut missing) = (FuturesUnordered::new(), table.quorum().size());
         for (index, node) in table.nodes.iter().enumerate() {

@@ -484,6 +484,10 @@ impl Table {
         wait(&self.changed, self.clock, || self.with_state(look)).await;
     }
 
+    pub(crate) fn refuses(&self, is_nested: bool) -> bool {
+        !self.lock().admits.request(is_nested)
+    }
+
     pub(crate) fn is_shut_down(&self) -> bool {
         self.lock().admits != Admits::All
     }
@@ -784,7 +788,7 @@ impl State {
         let reconnected: PerNode<_> = self.known.indices().filter(is_new).collect();
         // A failover restores the order by itself, because the term stays closed until then.
         let is_return = |node: &&NodeIndex| {
-            session_id(after[**node]) > Some(1) && !self.known.is_reclaiming(**node, self.now)
+            session_id(after[**node]) > Some(1) && self.known.tickets_from(**node) <= self.now
         };
         let kept = after.iter().flatten().count() - reconnected.len();
         let returned =
@@ -796,8 +800,8 @@ impl State {
         });
     }
 
-    /// If all votes and places have been restored over a node's session, returns the highest counter
-    /// that the node has ever shown (R14).
+    /// If all votes and places have been restored over a node's session, returns the highest
+    /// counter that the node has ever shown (R14).
     fn reclaimed(&self, node: NodeIndex, session_id: u64) -> Option<u64> {
         let mut requests = self.rows.values().map(|row| &row.request);
         let is_done = self.abandoned_until <= self.now

@@ -20,8 +20,8 @@ use std::{
 };
 
 use futures::{
-    FutureExt,
-    future::{join_all, try_join_all},
+    FutureExt, TryFutureExt,
+    future::{BoxFuture, Shared, join_all, try_join_all},
 };
 
 use super::{guard::LockGuard, options::Options};
@@ -43,7 +43,7 @@ pub(crate) struct Acquisition {
     resources: Vec<Arc<Resource>>,
     limit: Limit,
     /// The leases of the first names, each with its token.
-    held: Vec<(Entry, u64)>,
+    held: Vec<(Arc<Entry>, u64)>,
     /// The requests for the next names. There are several only while the call tries names without
     /// queueing.
     asked: VecDeque<Entry>,
@@ -55,6 +55,8 @@ pub(crate) struct Acquisition {
     /// The rounds that raise the tokens of those leases, once they have begun; `None` for a token
     /// that is high enough.
     rounds: Vec<Option<u32>>,
+    /// The wait for the `min_hold`, once it has begun. It shares the entries until it ends.
+    durable: Option<Shared<BoxFuture<'static, Result<(), Error>>>>,
     /// When the call first had to start again.
     first_restart: Option<Time>,
     watchdog: Option<Watchdog>,
@@ -74,6 +76,7 @@ impl Acquisition {
             held: Vec::new(),
             asked: VecDeque::new(),
             rounds: Vec::new(),
+            durable: None,
             first_restart: None,
             watchdog: None,
         })
@@ -124,7 +127,7 @@ impl Acquisition {
 
     /// Gives up all places and leases, and waits until a quorum has confirmed each.
     pub(crate) async fn leave(self) -> Result<(), Error> {
-        let entries = self.held.iter().map(|(entry, _)| entry);
+        let entries = self.held.iter().map(|(entry, _)| &**entry);
         let entries = entries.chain(&self.asked);
         // An earlier name's lease may be lost, but no work has relied on it.
         let is_gone = |error: &Error| matches!(error.kind(), ErrorKind::Lost(_));
@@ -145,13 +148,13 @@ impl Acquisition {
                 Some(token) if self.make_durable().await? => Some(token),
                 _ => None,
             };
-            let hand_out = |(entry, _): &(Entry, u64)| {
-                entry.update(|it, cx| it.hold(self.options.hold, cx.now))
-            };
-            let token = token.filter(|_| self.held.iter().all(hand_out));
+            let token = token.filter(|_| self.hand_out());
             let leases = std::mem::take(&mut attendance.lock().leases);
             if let Some(token) = token {
-                let guard = LockGuard::new(self.held.drain(..).map(|(entry, _)| entry), token);
+                let guard = LockGuard::new(
+                    self.held.drain(..).filter_map(|it| Arc::into_inner(it.0)),
+                    token,
+                );
                 // The work may hang, so the guard's owner cannot be relied on to notice a loss.
                 let _entered = self.options.client.runtime.enter();
                 spawn(guard.lost().map(move |_| leases.iter().for_each(Watch::stop_renewing)));
@@ -168,6 +171,17 @@ impl Acquisition {
                 return Err(self.out_of_time());
             }
         }
+    }
+
+    /// Applies the guard's options to all leases. If one is lost, the others must keep no
+    /// `min_hold`.
+    fn hand_out(&self) -> bool {
+        let apply = |entry: &Entry, hold| entry.update(|it, cx| it.hold(hold, cx.now));
+        let is_whole = self.held.iter().all(|(entry, _)| apply(entry, self.options.hold));
+        for (entry, _) in self.held.iter().filter(|_| !is_whole) {
+            apply(entry, Hold { min_hold: Duration::ZERO, ..self.options.hold });
+        }
+        is_whole
     }
 
     /// Gets a lease for each name in turn. Returns early if the earlier leases were given up.
@@ -188,7 +202,7 @@ impl Acquisition {
                 Ok(token) => {
                     let entry = self.asked.pop_front();
                     attendance.lock().leases.extend(entry.as_ref().map(Entry::watch));
-                    self.held.extend(entry.map(|entry| (entry, token)));
+                    self.held.extend(entry.map(|entry| (Arc::new(entry), token)));
                     if is_try && self.asked.is_empty() {
                         self.window = self.window.saturating_mul(2);
                     }
@@ -244,12 +258,12 @@ impl Acquisition {
             return Ok(None);
         };
         if self.rounds.is_empty() {
-            let raise = |(entry, token): &(Entry, u64)| {
+            let raise = |(entry, token): &(Arc<Entry>, u64)| {
                 (*token < highest).then(|| entry.update(|it, _| it.raise_token(highest)))
             };
             self.rounds = self.held.iter().map(raise).collect();
         }
-        let (clock, now) = (self.clock(), self.clock().now());
+        let now = self.clock().now();
         let gives_up = if self.limit.is_attempt { now } else { self.limit.end(now) };
         let rounds = self.held.iter().zip(&self.rounds);
         let raised = rounds.filter_map(|((entry, _), round)| {
@@ -258,42 +272,39 @@ impl Acquisition {
                     .attempts(entry, move |request, cx| request.poll_confirm(it, gives_up, cx))
             })
         });
-        let raised = tokio::select! {
-            biased;
-            raised = try_join_all(raised) => raised,
-            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time()),
-        };
-        match raised.as_ref().map_err(Error::kind) {
-            Err(ErrorKind::Lost(_)) => Ok(None),
-            _ => raised.map(|_| Some(highest)),
-        }
+        Ok(self.unless_lost(try_join_all(raised)).await?.then_some(highest))
     }
 
-    /// Waits until the `min_hold` of every name is on a quorum of the nodes, and on their replicas.
-    /// Returns false if a lease is lost first.
-    async fn make_durable(&self) -> Result<bool, Error> {
-        let (min_hold, clock) = (self.options.hold.min_hold, self.clock());
+    /// Waits until the `min_hold` of every name is durable. Returns false if a lease is lost first.
+    async fn make_durable(&mut self) -> Result<bool, Error> {
+        let min_hold = self.options.hold.min_hold;
         if min_hold.is_zero() {
             return Ok(true);
         }
-        let store = |index: usize| async move {
-            let (entry, _) = &self.held[index];
-            loop {
-                let round = entry.update(|it, cx| it.prepare_hold(min_hold, cx.now));
-                entry.wait(|it, cx| it.poll_confirm(round, Time::NEVER, cx)).await?;
-                if entry.is_replicated(round).await && !entry.remaining().is_zero() {
-                    return Ok::<_, Error>(());
-                }
-            }
+        let begin = || {
+            let holds = self.held.iter().map(|(entry, _)| entry.clone().store_hold(min_hold));
+            try_join_all(holds.collect::<Vec<_>>()).map_ok(drop).boxed().shared()
         };
-        let stored = tokio::select! {
+        let durable = self.durable.get_or_insert_with(begin).clone();
+        let outcome = self.unless_lost(durable).await;
+        self.durable = None;
+        outcome
+    }
+
+    /// Awaits `work` within the time limit. Returns false if it fails because a lease is lost.
+    async fn unless_lost<T>(
+        &self,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<bool, Error> {
+        let clock = self.clock();
+        let outcome = tokio::select! {
             biased;
-            stored = try_join_all((0..self.held.len()).map(store)) => stored,
+            outcome = work => outcome,
             () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time()),
         };
-        match stored.as_ref().map_err(Error::kind) {
+        match outcome.as_ref().map_err(Error::kind) {
             Err(ErrorKind::Lost(_)) => Ok(false),
-            _ => stored.map(|_| true),
+            _ => outcome.map(|_| true),
         }
     }
 

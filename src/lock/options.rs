@@ -153,7 +153,8 @@ impl Options {
         let is_ready = |name: &String| self.client.partition_of(name).table.can_try(name);
         while is_undecided && self.wait() == Wait::ONE_ATTEMPT && table.clock.now() < limit {
             table.pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested).await;
-            if table.is_shut_down() || table.clock.now() < limit && self.names.iter().all(is_ready)
+            if table.refuses(self.is_nested)
+                || table.clock.now() < limit && self.names.iter().all(is_ready)
             {
                 return true;
             }

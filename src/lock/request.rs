@@ -119,14 +119,14 @@ impl LockRequest {
     /// Keeps the lock taken for at least `min_hold` after it was acquired, even if the guard is
     /// dropped sooner or the process ends. This is ShedLock's `lockAtLeastFor`.
     ///
-    /// Defaults to zero. Use it for a job that every replica tries at each tick, so that a replica
-    /// with a late clock does not run it again. It must be longer than the clocks differ plus
+    /// Defaults to zero. Use it for a job that every instance tries at each tick, so that one
+    /// with a late clock does not run it again. It must exceed the clocks' difference plus
     /// [`wait_for_servers`](Self::wait_for_servers), and no longer than `max_hold`.
     ///
     /// The guard is returned only when a majority of the nodes and their replicas have the hold
     /// ([S10](crate::docs::guarantees#safety)). That takes one more round trip, or about six with
-    /// replicas. If a replica has just left or hangs, it takes up to 13 s. A server that restarts
-    /// without its data forgets the hold.
+    /// replicas. If a replica has just left or hangs, it takes up to 8 s + `address_lag`. A server
+    /// that restarts without its data forgets the hold.
     ///
     /// # Examples
     ///
@@ -151,9 +151,10 @@ impl LockRequest {
     /// locks are paused after a restart or a failover. It still does not wait for a holder.
     ///
     /// Defaults to zero, because a caller that cannot wait for a holder usually cannot wait at all.
-    /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. With a
-    /// [`min_hold`](Self::min_hold), `limit` must be shorter than that, because a replica that
-    /// reconnects late would repeat the job. The other ways to acquire a lock wait for the servers anyway.
+    /// A scheduled job can, and would otherwise be skipped; a minute outlasts the full pause. With
+    /// a [`min_hold`](Self::min_hold), `limit` must be shorter than that, because an instance that
+    /// reconnects late would repeat the job. The other ways to acquire a lock wait for the servers
+    /// anyway.
     pub fn wait_for_servers(self, limit: Duration) -> Self {
         self.set(|options| options.server_wait = limit)
     }

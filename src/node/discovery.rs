@@ -497,7 +497,8 @@ impl Poll {
         }
     }
 
-    /// The error for a poll without a majority. It lasts if too many voters fail for a lasting cause.
+    /// The error for a poll without a majority. It lasts if too many voters fail for a lasting
+    /// cause.
     fn failure(&self, problem: &str) -> NodeError {
         let lasting = self.failures.iter().filter(|error| error.is_lasting()).count();
         match self.failures.iter().min_by_key(|error| !error.is_lasting()) {

@@ -36,7 +36,8 @@ pub(super) struct ServerInfo {
     pub(super) batch: PinnedScript,
     /// The script for the term record, which is loaded at its first call.
     pub(super) term: PinnedScript,
-    /// `None` if the server hides its run id or its replication, so that no failover can be noticed.
+    /// `None` if the server hides its run id or its replication, so that no failover can be
+    /// noticed.
     pub(super) replication: Option<Replication>,
     /// Whether the server has a term record, and so has been in a replicated group.
     pub(super) has_record: bool,
@@ -240,9 +241,9 @@ fn is_word(text: &str) -> bool {
 ///
 /// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST`
 /// shows whether they do. The name is
-/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag in ms>:<partitions>`.
-/// A reconnect adds `:again`. The key prefix and the nodes appear as digests, because a connection's name may contain only
-/// printable ASCII without spaces.
+/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag
+/// in ms>:<partitions>`. A reconnect adds `:again`. The key prefix and the nodes appear as digests,
+/// because a connection's name may contain only printable ASCII without spaces.
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
     let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);

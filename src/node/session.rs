@@ -125,9 +125,9 @@ impl Session {
         Ok(answers)
     }
 
-    /// Runs a script. Requests and the term record use a [copy](codec::PinnedScript) of their script
-    /// that only this server has, so `NOSCRIPT` means that either the scripts were flushed, or
-    /// another server has replied (S9).
+    /// Runs a script. Requests and the term record use a [copy](codec::PinnedScript) of their
+    /// script that only this server has, so `NOSCRIPT` means that either the scripts were flushed,
+    /// or another server has replied (S9).
     pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
         let failed = |error| self.failed(&error);
         let pinned = match invocation.script {

@@ -147,16 +147,16 @@ impl Node {
         let _ = self.is_member.clone().wait_for(|is_member| !is_member).await;
     }
 
-    /// Waits until the replicas have what was written over the session `session_id`. Returns false if
-    /// that session has ended.
+    /// Waits until the replicas have what was written over the session `session_id`. Returns false
+    /// if that session has ended.
     pub(crate) async fn replicate(&self, session_id: u64) -> bool {
         let primary =
             self.state.borrow().live().ok().filter(|it| it.session.id == session_id).cloned();
         OptionFuture::from(primary.as_deref().map(Primary::replicate)).await == Some(true)
     }
 
-    /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when it
-    /// is first polled, and fails with [`NodeError::TimedOut`] at `deadline`.
+    /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when
+    /// it is first polled, and fails with [`NodeError::TimedOut`] at `deadline`.
     pub(crate) fn call(
         &self,
         session_id: u64,

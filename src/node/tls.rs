@@ -1,7 +1,7 @@
 //! TLS to servers, for `rediss://`: which authorities to trust, and which certificate to show.
 //!
-//! This module makes the handshake itself, because redis-rs would read the system's certificates for
-//! each connection, and needs a crypto provider installed for the whole process. Keys and
+//! This module makes the handshake itself, because redis-rs would read the system's certificates
+//! for each connection, and needs a crypto provider installed for the whole process. Keys and
 //! certificates appear in no output.
 
 use std::{

@@ -108,8 +108,8 @@ impl Endpoint {
         self.open_resolved(context).await
     }
 
-    /// Like [`open`](Self::open), but dials a random one of the host's IP addresses, not the one that
-    /// answers first.
+    /// Like [`open`](Self::open), but dials a random one of the host's IP addresses, not the one
+    /// that answers first.
     pub(super) async fn open_any(mut self, context: &Context) -> Result<Connection, NodeError> {
         self.resolve(context).await?;
         if let Self::Own { resolved, .. } = &mut self {
@@ -197,7 +197,8 @@ pub(super) enum Connection {
 }
 
 impl Connection {
-    /// The crate's own connection as redis-rs's type, which stays open until its last handle is gone.
+    /// The crate's own connection as redis-rs's type, which stays open until its last handle is
+    /// gone.
     #[cfg(feature = "cli")]
     pub(super) fn detach(self) -> Option<MultiplexedConnection> {
         let Self::Own { own, task, .. } = self else { return None };

@@ -4,8 +4,8 @@
 //! `:shared` for a reader and by `:<weight>/<limit>` for a permit. The uuid identifies the request,
 //! and breaks ties between tickets at random. `<client>` is twelve hexadecimal digits that name the
 //! client's channel. `<period>` is the lease period in milliseconds, which is how long a vote from
-//! a handoff lasts (R3). A label follows the client name after a tab. A `min_hold` follows the time after a `+`, in
-//! milliseconds. The name, label, time and `min_hold` are only for inspection.
+//! a handoff lasts (R3). A label follows the client name after a tab. A `min_hold` follows the time
+//! after a `+`, in milliseconds. The name, label, time and `min_hold` are only for inspection.
 
 use std::{fmt, sync::Arc, time::Duration};
 

@@ -249,12 +249,6 @@ impl Nodes {
         if self.has_failed_over(index) { self.renews_from(index) } else { Time::ORIGIN }
     }
 
-    /// Whether the client has just joined a term that a failover has begun.
-    pub(crate) fn is_reclaiming(&self, index: NodeIndex, now: Time) -> bool {
-        let takeover = self.session(index).ok().and_then(|session| session.takeover);
-        takeover.is_some_and(|it| it.is_failover && now < it.renews_from)
-    }
-
     pub(crate) fn has_failed_over(&self, index: NodeIndex) -> bool {
         self.session(index).is_ok_and(|session| session.takeover.is_some_and(|it| it.is_failover))
     }

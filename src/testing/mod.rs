@@ -74,7 +74,8 @@ struct Setup {
 }
 
 impl MemoryDeployment {
-    /// A deployment of `nodes` fresh, independent servers. Any odd number makes sense; 3 survives one failure, 5 two.
+    /// A deployment of `nodes` fresh, independent servers. Any odd number makes sense; 3 survives
+    /// one failure, 5 two.
     pub fn new(nodes: usize) -> Self {
         let network = Network::new();
         for _ in 0..nodes {
@@ -85,8 +86,8 @@ impl MemoryDeployment {
 
     /// Primaries with one replica each, which clients treat as a single node.
     ///
-    /// [`servers`](Self::servers) lists all servers, and [`primaries`](Self::primaries) those that have
-    /// the locks now.
+    /// [`servers`](Self::servers) lists all servers, and [`primaries`](Self::primaries) those that
+    /// have the locks now.
     ///
     /// # Examples
     ///

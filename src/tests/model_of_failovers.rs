@@ -98,8 +98,8 @@ struct Entry {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Server {
-    /// For how long look-ups may still lead here: above the takeover delay for the primary, and 0 if the
-    /// server is gone.
+    /// For how long look-ups may still lead here: above the takeover delay for the primary, and 0
+    /// if the server is gone.
     reach: Ticks,
     record: Record,
     admitted: u8,
@@ -181,8 +181,8 @@ impl Failovers {
         )
     }
 
-    /// Whether a member would check in with a server that is promoted now. An objection is taken out
-    /// by an input that never meets it.
+    /// Whether a member would check in with a server that is promoted now. An objection is taken
+    /// out by an input that never meets it.
     fn checks_in(&self, vouched: u8, inherited: u8, age: Ticks, source: Source) -> bool {
         let has = |objection| self.has(Rule::Objection(objection));
         let copy = Inheritance {
@@ -225,12 +225,8 @@ impl World {
     }
 
     fn refresh(&mut self, model: &Failovers, client: usize, index: u8) -> Option<()> {
-        let serial = match self.entry(client, index) {
-            Some(serial) => serial,
-            None if model.has(Rule::Reclaim) => self.join(model, client, index)?,
-            // The client's first renewal would restore its vote in the same step.
-            None => return self.join(model, client, index).map(drop),
-        };
+        let known = self.entry(client, index);
+        let serial = known.or_else(|| self.join(model, client, index))?;
         let (server, me) = (&mut self.servers[usize::from(index)], &mut self.clients[client]);
         let record = &mut server.record;
         record.entries[usize::from(serial) - 1] = Some(Entry { owner: Some(client as u8), age: 0 });
@@ -261,8 +257,9 @@ impl World {
             || is_steady && !self.copy.is_some_and(is_lacking)
             || !model.has(Rule::Admission);
 
-        // `Vote::on_voted`.
-        if me.is_admitted && (server.opens == 0 || me.vote > 0) {
+        // `Vote::on_voted`. A request in the step of the check-in would restore the vote in time.
+        let is_sent = known.is_some() || model.has(Rule::Reclaim);
+        if is_sent && me.is_admitted && (server.opens == 0 || me.vote > 0) {
             server.keys[client] = GRACE;
             me.vote = if me.renews == 0 { GRACE } else { me.vote };
         }

@@ -132,3 +132,17 @@ async fn a_ticket_for_permits_needs_time_on_several_nodes() {
     let request = client(&MemoryDeployment::new(3)).await.semaphore("r", 2).acquire(TTL);
     assert_invalid(request.wait_timeout(secs(0)).enqueue().await, "wait_timeout");
 }
+
+#[tokio::test(start_paused = true)]
+async fn c2_a_ticket_gets_its_min_hold_although_each_wait_is_cancelled() {
+    let memory = MemoryDeployment::replicated(Topology::Address);
+    let redlock = FifoRedlock::builder().memory(&memory).connect().await.unwrap();
+    memory.servers().for_each(|it| it.set_latency(millis(20)));
+    let request = redlock.lock("r", TTL).min_hold(secs(60)).wait_timeout(secs(5));
+    let mut ticket = request.enqueue().await.unwrap();
+    loop {
+        if let Ok(outcome) = tokio::time::timeout(millis(1), ticket.acquire()).await {
+            return assert!(outcome.unwrap().is_held());
+        }
+    }
+}

@@ -163,6 +163,7 @@ async fn lasting_problem(builder: Builder) -> String {
 }
 
 fn assert_names_a_sentinel(group: &Group, problem: &str, cause: &str) {
-    let is_about = |it: &Server| problem == format!("sentinel {}: {cause}", it.address());
+    let is_about =
+        |it: &Server| problem.starts_with(&format!("sentinel {}: {cause}", it.address()));
     assert!(group.sentinels.iter().any(is_about), "{problem}");
 }

@@ -129,7 +129,7 @@ async fn one_lock_is_shown_with_its_queue() {
     assert!(told["holders"][0]["asked_unix_ms"].as_u64() > Some(1_700_000_000_000));
     assert_eq!(told["holders"][0]["label"], json!("job 7"));
     assert_eq!(told["nodes"][0]["error"], json!(null));
-    assert!(told["nodes"][2]["error"].as_str().is_some_and(|it| it.starts_with("not connected")));
+    assert!(told["nodes"][2]["error"].as_str().is_some_and(|it| it == "connection refused"));
 
     assert_eq!(ask(&servers[..2], &["show", "idle"]).1, Some(1));
     servers[1].kill();
@@ -310,7 +310,7 @@ async fn top_shows_holders_waiters_and_nodes_that_differ() {
     servers[2].kill();
     let told = differing();
     assert_eq!(told[..2], [node(0) + "held by " + &name + ", 1 waiting", other]);
-    assert!(told[2].starts_with(&(node(2) + "not connected")), "{told:?}");
+    assert!(told[2].starts_with(&(node(2) + "connection refused")), "{told:?}");
     drop((guard, waits));
 }
 

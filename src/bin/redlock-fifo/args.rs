@@ -48,8 +48,9 @@ pub(crate) struct Args {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Nodes")]
 pub(crate) struct NodeArgs {
-    /// The URLs of all nodes that the lock's clients use; REDIS_URLS is read too. Put the password in
-    /// LOCK_PASSWORD or REDISCLI_AUTH, because other users of this machine can see the command line
+    /// The URLs of all nodes that the lock's clients use; REDIS_URLS is read too. Put the password
+    /// in LOCK_PASSWORD or REDISCLI_AUTH, because other users of this machine can see the command
+    /// line
     #[arg(
         long,
         value_name = "URL,URL,…",
@@ -74,7 +75,8 @@ pub(crate) struct NodeArgs {
     /// The `restart_grace` that the lock's clients use
     #[arg(long, value_name = "DURATION", env = "LOCK_RESTART_GRACE", global = true, value_parser = duration, default_value = "30s")]
     pub(crate) restart_grace: Duration,
-    /// The `cold_start_grace` that the lock's clients use (default: true, unless all nodes are local)
+    /// The `cold_start_grace` that the lock's clients use (default: true, unless all nodes are
+    /// local)
     #[arg(long, value_name = "BOOL", env = "LOCK_COLD_START_GRACE", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     cold_start_grace: Option<bool>,
     /// The `address_lag` that the lock's clients use
@@ -92,8 +94,8 @@ pub(crate) struct NodeArgs {
     /// How long a node has to reply
     #[arg(long, value_name = "DURATION", env = "LOCK_NODE_TIMEOUT", global = true, value_parser = duration, default_value = "500ms")]
     pub(crate) node_timeout: Duration,
-    /// The username for the password in LOCK_PASSWORD. That password applies to all nodes. Sentinels get only the `sentinel_password` of their
-    /// URL
+    /// The username for the password in LOCK_PASSWORD. That password applies to all nodes.
+    /// Sentinels get only the `sentinel_password` of their URL
     #[arg(
         long,
         value_name = "NAME",
@@ -274,8 +276,8 @@ pub(crate) struct RunArgs {
     #[arg(long, short, aliases = ["nonblock", "nb"], conflicts_with = "timeout")]
     pub(crate) no_wait: bool,
     /// With --no-wait: how long to wait while Redis is unreachable, or locks are paused after a
-    /// restart or a failover; it must be below --min-hold [default: 60s, or at most three quarters of
-    /// --min-hold]
+    /// restart or a failover; it must be below --min-hold [default: 60s, or at most three quarters
+    /// of --min-hold]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     server_timeout: Option<Duration>,
     /// The exit code if the lock was busy
@@ -388,8 +390,8 @@ impl NodeArgs {
                 _ => return Err(Failure::usage("--cert and --key must be used together")),
             }
         }
-        // As in the service, LOCK_PASSWORD replaces the URLs' passwords. As in redis-cli, REDISCLI_AUTH
-        // does not.
+        // As in the service, LOCK_PASSWORD replaces the URLs' passwords. As in redis-cli,
+        // REDISCLI_AUTH does not.
         let fallback =
             env::var("REDISCLI_AUTH").ok().filter(|_| !urls.split("://").any(has_password));
         if let Some(password) =

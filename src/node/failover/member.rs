@@ -63,8 +63,8 @@ enum Admission {
 pub(super) struct Progress {
     /// When the refresh was sent.
     pub(super) sent: Time,
-    /// The primary's offset then, and the lowest that a replica has acknowledged. Replicas that have
-    /// fallen silent are left out.
+    /// The primary's offset then, and the lowest that a replica has acknowledged. Replicas that
+    /// have fallen silent are left out.
     pub(super) offset: u64,
     pub(super) acknowledged: u64,
     /// Only a look-up from this time on shows that no replica has been promoted.
@@ -102,7 +102,7 @@ pub(crate) struct Inheritance {
     /// The highest serial that the member has vouched for, and the highest in the copy.
     pub(crate) vouched: u64,
     pub(crate) inherited: u64,
-    /// When the member sent its last refresh that the copy has.
+    /// When the member last prolonged the entry that the copy has.
     pub(crate) refreshed: Time,
     /// The end of the takeover delay.
     pub(crate) begins: Time,
@@ -266,7 +266,7 @@ impl Member {
     pub(super) fn progress(&self, sent: Time, server: &Server) -> Progress {
         let Reading { heard, record, replication } = &self.reading;
         let steady_for = Duration::from_millis(record.now.abs_diff(record.reattached));
-        let left = server.timing.unsettled.checked_sub(steady_for);
+        let recorded = server.timing.unsettled.checked_sub(steady_for).map(|rest| heard.plus(rest));
         let offsets = replication.replicas.iter().filter(|it| it.is_heard).map(|it| it.offset);
         // A replica may have fallen silent just before this client joined.
         let is_silent = replication.heard_replicas() < replication.replicas.len();
@@ -276,10 +276,7 @@ impl Member {
             sent,
             offset: replication.offset,
             acknowledged: offsets.min().unwrap_or(u64::MAX),
-            settles: left
-                .map_or(Time::ORIGIN, |left| heard.plus(left))
-                .max(noticed)
-                .max(self.settles),
+            settles: recorded.unwrap_or_default().max(noticed).max(self.settles),
         }
     }
 

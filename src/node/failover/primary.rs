@@ -60,7 +60,8 @@ impl Primary {
     ) -> Result<Self, NodeError> {
         let Context { index, clock, settings, .. } = context;
         let (primary_lease, began) = (Arc::new(PrimaryLease::new(*clock)), clock.now());
-        // A push from a primary that may have been replaced is dropped. The next poll finds its vote.
+        // A push from a primary that may have been replaced is dropped. The next poll finds its
+        // vote.
         let (for_pushes, clock) = (primary_lease.clone(), *clock);
         let counts_push = move || for_pushes.get().covers(clock.now());
         let mut session = Session::open(endpoint, id, context, counts_push).await?;
@@ -158,10 +159,11 @@ impl Primary {
         Ok(replies)
     }
 
-    /// Waits until a successor would have all writes so far: the replicas have acknowledged them, and
-    /// none that has left has been promoted (S10). Returns false if the session has ended.
+    /// Waits until a successor would have all writes so far: the replicas have acknowledged them,
+    /// and none that has left has been promoted (S10). Returns false if the session has failed.
     ///
-    /// A replica that hangs or keeps leaving must not stop the caller, so the wait has a limit.
+    /// A replica that hangs, lags or keeps leaving must not stop the caller, so the wait has a
+    /// limit.
     pub(in crate::node) async fn replicate(&self) -> bool {
         if self.kind != Kind::Member {
             return true;
@@ -173,6 +175,10 @@ impl Primary {
             let is_fresh = timeout(LOOK_UP_GAP, readings.changed()).await.is_ok();
             let (progress, now) = (*readings.borrow(), self.clock.now());
             if !is_fresh || progress.sent < began {
+                // The primary itself is silent or unconfirmed, so the limit is no excuse.
+                if limit <= now {
+                    return false;
+                }
                 continue;
             }
             let has_spread = progress.acknowledged >= *needed.get_or_insert(progress.offset);

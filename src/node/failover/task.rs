@@ -158,7 +158,8 @@ impl Task<'_> {
                 Some((began, is_current)) = open.next() => match is_current {
                     Ok(true) => {
                         primary_lease.confirm(began);
-                        // Share it with the other clients at once, so that they need none of their own.
+                        // Share it with the other clients at once, so that they need none of their
+                        // own.
                         self.primary.wants_refresh.notify_one();
                     }
                     Ok(false) => return,

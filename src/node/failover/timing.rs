@@ -53,8 +53,8 @@ pub(super) const SLOW_ADMISSION: Duration = Duration::from_secs(4);
 /// and is about to lose its address. Failovers take a minute or two at worst.
 pub(super) const YOUNG: Duration = Duration::from_secs(600);
 
-/// A lone server needs no look-ups, but gets one after this time and a random part of as much again.
-/// A client thus follows an address that an operator has moved.
+/// A lone server needs no look-ups, but gets one after this time and a random part of as much
+/// again. A client thus follows an address that an operator has moved.
 pub(super) const LONE_LOOK_UP: Duration = Duration::from_secs(60);
 
 /// A lone server's reply counts only if the server had no replica this long before the call.
@@ -71,8 +71,8 @@ pub(crate) struct TermTiming {
     /// The takeover delay: how long after a client has reached a new primary the replies of an
     /// earlier one may still count.
     pub(crate) delay: Duration,
-    /// How long a member's entry lasts after it was prolonged. It outlasts every vote that a refresh
-    /// lets count.
+    /// How long a member's entry lasts after it was prolonged. It outlasts every vote that a
+    /// refresh lets count.
     pub(crate) entry_ttl: Duration,
     /// How long a client that took the server for a lone one may have valid votes.
     pub(crate) lone_votes: Duration,

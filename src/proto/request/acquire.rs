@@ -21,7 +21,7 @@ use crate::{
 pub(crate) enum Wait {
     /// For this long in all.
     AtMost(Duration),
-    /// For this long without moving up in the queue; `None` means forever.
+    /// For this long at one position in the queue; `None` means forever.
     WhileMoving(Option<Duration>),
 }
 
@@ -325,8 +325,8 @@ impl Request {
             || matches!(&self.phase, Phase::Waiting { scan: Some(scan), .. } if scan.is_full(self.listed()))
     }
 
-    /// Whether the request last saw the queue while locks were paused. The votes in its way may then
-    /// be ones that do not count, of requests that will give up (L1).
+    /// Whether the request last saw the queue while locks were paused. The votes in its way may
+    /// then be ones that do not count, of requests that will give up (L1).
     pub(super) fn may_see_a_pause(&self, cx: Cx<'_>) -> bool {
         self.known_as_of() < cx.nodes.paused_until()
     }

@@ -49,10 +49,12 @@ impl Request {
 
     /// The client has a quorum of connections again, after an attempt `had_failed` or at once.
     ///
-    /// The nodes may have dropped earlier waiters whose clients are not back yet. A waiter therefore
-    /// gives them time to return, and then finds out whether it is outranked (F2).
+    /// The nodes may have dropped earlier waiters whose clients are not back yet. A waiter
+    /// therefore gives them time to return, and then finds out whether it is outranked (F2).
     pub(crate) fn handle_return(&mut self, had_failed: bool, cx: Cx<'_>) {
-        if self.waits() && !self.is_try && (had_failed || self.position.is_some()) {
+        // Connections that keep breaking must not put the turn off for ever (L1).
+        let is_back = self.waits() && !self.is_try && self.resumes <= cx.now;
+        if is_back && (had_failed || self.position.is_some()) {
             self.resumes = cx.now.plus(RETURN_TIME + cx.timing.timeout(self.ttl));
         }
     }

@@ -66,7 +66,7 @@ async fn s5_a_restart_breaks_the_open_call_and_is_a_new_incarnation() {
     server.pause();
     let (call, ()) = future::join(rig.lock("r"), async { server.kill() }).await;
     assert_eq!(call, Err(NodeError::Broken));
-    until(|| matches!(rig.session(), Err(NodeError::Down(_)))).await;
+    until(|| rig.session() == Err(NodeError::ConnectionRefused)).await;
     server.restart();
     rig.back_after(before.id).await;
     let after = rig.session().expect("up").incarnation;

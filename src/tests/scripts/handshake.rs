@@ -145,7 +145,7 @@ async fn a_password_is_asked_for_and_checked() {
 async fn a_replica_is_down_and_waits_for_its_term_once_promoted() {
     let server = Server::start_with(&["--replicaof", "127.0.0.1", "1"]);
     let rig = Rig::open(&server.url());
-    let replica = NodeError::Down("the server is a replica, not the primary".to_owned());
+    let replica = NodeError::Replica;
     assert_eq!(rig.greeted().await, Err(replica.clone()));
     assert_eq!(rig.lock("r").await, Err(replica));
     server.command(&["REPLICAOF", "NO", "ONE"]);
@@ -158,7 +158,7 @@ async fn a_server_that_becomes_a_replica_is_down() {
     let rig = Rig::open(&server.url()).up().await;
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     rig.lock("r").await.expect_err("a replica");
-    let replica = NodeError::Down("the server is a replica, not the primary".to_owned());
+    let replica = NodeError::Replica;
     until(|| rig.session() == Err(replica.clone())).await;
 }
 

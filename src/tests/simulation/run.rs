@@ -327,7 +327,8 @@ impl Stage {
             .fifo_retry_count(patience)
             .fifo_queue_length(settings.room as u32)
             .clock_drift_factor(settings.drift as f64 / 1000.0)
-            // The sweep of failovers covers the default, whose look-ups would disturb the counts here.
+            // The sweep of failovers covers the default, whose look-ups would disturb the counts
+            // here.
             .cold_start_grace(false)
             .restart_grace(millis(settings.grace));
         let process = start_client(&self.sim, client, builder);

@@ -1,6 +1,6 @@
 //! What the clients do: the calls on locks, tickets and guards in random order, with each future
-//! dropped at random. `failovers::ticks` adds `min_hold` and `wait_for_servers`; `lead` and `revoke`
-//! have only directed tests.
+//! dropped at random. `failovers::ticks` adds `min_hold` and `wait_for_servers`; `lead` and
+//! `revoke` have only directed tests.
 
 use std::{
     any::Any,

@@ -70,7 +70,7 @@ fn a_usage_error_runs_nothing() {
     ] {
         Job::run(&servers, options, "echo ran").ends(2, &[]);
     }
-    Job::run(&[], "r", "echo ran").fails(2, "no nodes: set REDIS_URLS");
+    Job::run(&[], "r", "echo ran").fails(2, "no nodes: set LOCK_NODES");
 }
 
 #[test]

@@ -61,8 +61,8 @@ impl ClientSettings {
     }
 }
 
-/// Lists this crate's clients on a server, and says whether sentinels watch it. `db` is the database
-/// in the tool's URL.
+/// Lists this crate's clients on a server, and says whether sentinels watch it. `db` is the
+/// database in the tool's URL.
 pub(super) async fn connected(
     connection: &mut MultiplexedConnection,
     db: i64,

@@ -3,9 +3,10 @@
 //!
 //! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of
 //! waiters through one failover, has others attempt a `takeover` from a holder that stays behind,
-//! has clients come and go as in a `deploy`, runs a scheduled job at `ticks`, takes a queue through an
-//! `outage` without a failover, or plays a `plot`. `SCENARIO` chooses one. The validators judge what the callers see, and
-//! [`invariant`] watches the servers. All faults stay within the assumptions.
+//! has clients come and go as in a `deploy`, runs a scheduled job at `ticks`, takes a queue through
+//! an `outage` without a failover, or plays a `plot`. `SCENARIO` chooses one. The validators judge
+//! what the callers see, and [`invariant`] watches the servers. All faults stay within the
+//! assumptions.
 
 mod directed;
 mod events;

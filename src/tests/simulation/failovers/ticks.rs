@@ -1,8 +1,8 @@
 //! A job that every host tries at each tick, through a failover and faults of the network (S10).
 //!
 //! The hosts' clocks differ by up to five seconds. Two hosts run a service, and the third starts a
-//! process for each tick, which may end the moment that it has the guard. Each tick has a name of its
-//! own, so that ticks can follow each other closely.
+//! process for each tick, which may end the moment that it has the guard. Each tick has a name of
+//! its own, so that ticks can follow each other closely.
 
 use super::*;
 use crate::Error;
