@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures::{
-    FutureExt, StreamExt,
+    FutureExt, StreamExt, TryFutureExt,
     future::{BoxFuture, Shared},
     stream::FuturesUnordered,
 };
@@ -313,7 +313,11 @@ impl Discovery {
     async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, NodeError> {
         let vote = async |shards: Vec<Address>| {
             let mut poll = Poll { voters: shards.len(), ..Poll::default() };
-            let owner = poll.majority(shards.iter().map(|shard| self.view(shard, slot))).await;
+            let owner = poll
+                .majority(shards.iter().map(|shard| {
+                    self.view(shard, slot).map_err(|it| error::at("shard", shard.server(), it))
+                }))
+                .await;
             owner.ok_or_else(|| poll.failure("no majority of the shards names the same primary"))
         };
         let known = self.shards();

@@ -326,6 +326,10 @@ impl Supervisor {
         );
         self.known.remember_server(index, session, Time::NEVER);
         self.is_member.send_replace(member.is_some());
+        if member.is_some() {
+            self.state.send_modify(|state| state.primary = Err(primary.not_admitted()));
+            self.report();
+        }
         let report = |term: TermState| {
             log.term(&term, clock.now());
             let is_admitted = term.admitted_by.is_none();

@@ -230,6 +230,9 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     );
     finds(&group, "--restart-grace 0", &[bare, "warning replication: restart_grace is zero"]);
     finds(&replica.url(), "", &["error replication: is a replica"]);
+    run(&primary, "ZADD :redlock-fifo:term:ends 9000000000000 dead");
+    finds(&group, long, &[paused, bare, "warning clients: ended without leaving"]);
+    run(&primary, "DEL :redlock-fifo:term:ends");
     let with_dead = format!("redis+sentinel://{hosts},127.0.0.1:1/locks");
     finds(
         &with_dead,
@@ -292,7 +295,11 @@ async fn a_restart_that_pauses_only_the_connected_clients_is_found() {
     let service = connect(builder(&servers).restart_grace(Duration::from_secs(600))).await;
     servers[0].restart();
     until("the client is back", || service.health().to_string().contains("recently")).await;
-    finds(&servers[0].url(), "--restart-grace 600", &["error pause: the server has restarted"]);
+    finds(
+        &servers[0].url(),
+        "--restart-grace 600",
+        &["error pause: clients that knew an earlier one"],
+    );
 }
 
 #[test]
@@ -359,5 +366,9 @@ fn an_exercise_takes_real_locks_and_reports_the_step_that_fails() {
 
     run(&server, "DEL :redlock-fifo:seq");
     run(&server, "SADD :redlock-fifo:seq wrong");
-    finds(&server.url(), "--exercise", &["error exercise: a free lock failed"]);
+    finds(
+        &server.url(),
+        "--exercise",
+        &["error keys: :redlock-fifo:seq is a set", "error exercise: a free lock failed"],
+    );
 }

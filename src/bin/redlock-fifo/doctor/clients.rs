@@ -8,8 +8,8 @@ use redis::{RedisResult, aio::MultiplexedConnection, cmd};
 use super::{report::Report, server::Examined};
 use crate::text::counted;
 
-const OTHER_PREFIX: &str =
-    "all connected clients use another key_prefix, so these are not their locks";
+const OTHER_LOCKS: &str =
+    "all connected clients use another key_prefix or database, so these are not their locks";
 
 /// A client's settings, as encoded in its connection name.
 #[derive(Clone, Default)]
@@ -84,10 +84,14 @@ pub(super) async fn connected(
 /// How the clients in a reply to `CLIENT LIST` differ from one with the connection name `label`.
 pub(super) fn disagreement(label: &str, list: &str) -> Option<String> {
     let own = ClientSettings::parse(label)?;
-    let all =
-        Vec::from_iter(list.lines().filter_map(|it| ClientSettings::parse(field(it, "name=")?)));
-    let Some(peer) = all.iter().find(|it| it.prefix == own.prefix) else {
-        return all.first().map(|_| OTHER_PREFIX.to_owned());
+    let db = list
+        .lines()
+        .find(|it| field(it, "name=") == Some("") && it.contains(" cmd=client"))
+        .and_then(|it| field(it, "db="));
+    let client = |line| Some((ClientSettings::parse(field(line, "name=")?)?, field(line, "db=")));
+    let all = Vec::from_iter(list.lines().filter_map(client));
+    let Some((peer, _)) = all.iter().find(|it| it.0.prefix == own.prefix && it.1 == db) else {
+        return all.first().map(|_| OTHER_LOCKS.to_owned());
     };
     let (its, own) =
         peer.settings().into_iter().zip(own.settings()).find(|(its, own)| its != own)?;
@@ -114,9 +118,10 @@ pub(super) fn compare(
         report.note("clients", problem, "Locks in different databases do not exclude each other.");
     }
     let Some(first) = clients.first() else {
-        let advice = "Run doctor while the clients are running, with their LOCK_KEY_PREFIX.";
-        match servers.iter().any(|it| !it.clients.is_empty()) && elsewhere.is_empty() {
-            true => report.warning("clients", OTHER_PREFIX, advice),
+        let advice =
+            "Run doctor while the clients are running, with their URL and LOCK_KEY_PREFIX.";
+        match servers.iter().any(|it| !it.clients.is_empty()) {
+            true => report.warning("clients", OTHER_LOCKS, advice),
             false => report.note("clients", "no client was found to compare", advice),
         }
         return own;

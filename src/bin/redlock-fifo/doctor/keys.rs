@@ -39,14 +39,18 @@ impl Checker<'_> {
             return Ok(());
         }
         let (mut names, mut cursor) = (BTreeSet::from_iter(names.iter().cloned()), Some(0));
-        let mut wrong = self.wrong_keys(&names).await?;
+        let counter = format!("{}{}", self.server.tag, self.server.shared_counter);
+        let mut wrong = self
+            .wrong_keys(Vec::from_iter(self.shares_counter.then_some((counter, "string"))))
+            .await?;
+        wrong += self.wrong_keys(self.keys_of(&names)).await?;
         while let Some(from) = cursor.filter(|_| wrong < MOST) {
             let mut scan = cmd("SCAN");
             scan.arg(from).arg(&["MATCH", "*:redlock-fifo:*", "COUNT", "1000"]);
             let (next, keys): (u64, Vec<Vec<u8>>) = scan.query_async(&mut self.connection).await?;
             let found = keys.iter().filter_map(|key| self.name_of(str::from_utf8(key).ok()?));
             let new = found.filter(|name| names.insert(name.clone())).collect();
-            wrong += self.wrong_keys(&new).await?;
+            wrong += self.wrong_keys(self.keys_of(&new)).await?;
             cursor = Some(next).filter(|next| *next != 0);
         }
         Ok(())
@@ -99,20 +103,24 @@ impl Checker<'_> {
         names.find(|name| of(self.nodes, name).iter().any(|own| own == key))
     }
 
-    /// Reports the keys of `names` that the crate cannot have written, and returns their number.
-    async fn wrong_keys(&mut self, names: &BTreeSet<String>) -> RedisResult<usize> {
+    /// The keys of `names` on the server, each with its type.
+    fn keys_of(&self, names: &BTreeSet<String>) -> Vec<(String, &'static str)> {
         let keys = names.iter().flat_map(|name| of(self.nodes, name));
-        let keys: Vec<_> = keys.map(|key| format!("{}{key}", self.server.tag)).collect();
+        keys.map(|key| format!("{}{key}", self.server.tag)).zip(TYPES.into_iter().cycle()).collect()
+    }
+
+    /// Reports the `keys` that the crate cannot have written, and returns their number.
+    async fn wrong_keys(&mut self, keys: Vec<(String, &str)>) -> RedisResult<usize> {
         if keys.is_empty() {
             return Ok(0);
         }
         let mut questions = pipe();
-        for key in &keys {
+        for (key, _) in &keys {
             questions.cmd("TYPE").arg(key).cmd("PTTL").arg(key);
         }
         let answers: Vec<(String, i64)> = questions.query_async(&mut self.connection).await?;
         let mut wrong = Vec::new();
-        for ((key, (found, ttl)), expected) in keys.iter().zip(answers).zip(TYPES.iter().cycle()) {
+        for ((key, expected), (found, ttl)) in keys.iter().zip(answers) {
             if found != "none" && found != *expected {
                 wrong.push(format!("the key {key} is a {found}, not a {expected}"));
             } else if found == "string" && ttl == -1 {

@@ -31,6 +31,9 @@ use crate::{
 /// not working.
 const CLOCKS_APART: Duration = Duration::from_secs(1);
 
+const CLUSTER: &str = "Check CLUSTER NODES for failed shards, unassigned slots and addresses that clients cannot \
+ reach. With cluster-require-full-coverage no, locks survive the loss of another shard.";
+
 /// For the other commands: says if the connected clients use other settings than the tool.
 pub(crate) async fn warn_of_disagreement(nodes: &NodeArgs) {
     let Ok(builder) = nodes.builder() else { return };
@@ -111,7 +114,7 @@ fn check_sentinels(
     report: &mut Report,
 ) {
     server::failover_timeout("down-after-milliseconds", down_after, report);
-    for error in failures {
+    for error in failures.iter().filter(|it| !matches!(it, NodeError::WrongServer(_))) {
         let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
         report.warning("sentinel", error, advice);
     }
@@ -140,9 +143,7 @@ fn unusable(error: &NodeError, report: &mut Report) {
             "server",
             "Change that. The manual's page \"Which Redis?\" lists the servers and URLs that work.",
         ),
-        NodeError::Refused(code) if code == "CLUSTERDOWN" => {
-            ("reach", "Bring the failed shard back; CLUSTER NODES names it.")
-        }
+        NodeError::Refused(code) if code == "CLUSTERDOWN" => ("reach", CLUSTER),
         NodeError::Refused(code) if code == "BUSY" => {
             ("reach", "Another client's script blocks the server; run SCRIPT KILL.")
         }
@@ -150,6 +151,9 @@ fn unusable(error: &NodeError, report: &mut Report) {
             "reach",
             "Check the network, and whether the server hangs or was paused by CLIENT PAUSE.",
         ),
+        NodeError::Down(cause) if cause.contains("shard") || cause.contains("CLUSTERDOWN") => {
+            ("reach", CLUSTER)
+        }
         NodeError::Down(cause) if cause.contains("DNS") => {
             ("dns", "Check the host name, and this machine's name servers.")
         }
@@ -160,9 +164,10 @@ fn unusable(error: &NodeError, report: &mut Report) {
             "reach",
             "Wait for the failover, or have the servers announce addresses that clients can reach.",
         ),
-        NodeError::Down(cause) if cause.contains("sentinels") => {
-            ("sentinel", "Bring a majority of the sentinels back, and list them all in the URL.")
-        }
+        NodeError::Down(cause) if cause.contains("sentinels") => (
+            "sentinel",
+            "Bring a majority of the sentinels back, and check that the URL leads to different ones.",
+        ),
         NodeError::Refused(code) if code == "OOM" => ("writes", "Free memory, or raise maxmemory."),
         NodeError::Refused(code) if code == "MISCONF" => {
             ("writes", "Repair the server's disk, or set stop-writes-on-bgsave-error no.")

@@ -105,12 +105,15 @@ pub(super) async fn examine(
     }
     let mut clocks = replication(&server, report).await;
     clocks.push(clock);
-    let (clients, is_watched) =
-        clients::connected(&mut connection, server.db).await.unwrap_or_else(|error| {
-            let problem = format!("the clients were not compared: {}", cause(error));
-            report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
-            (Vec::new(), false)
-        });
+    let connected = clients::connected(&mut connection, server.db).await;
+    if let Ok((clients, _)) = &connected {
+        let _ = dead_members(&server, clients.len(), &mut connection, report).await;
+    }
+    let (clients, is_watched) = connected.unwrap_or_else(|error| {
+        let problem = format!("the clients were not compared: {}", cause(error));
+        report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
+        (Vec::new(), false)
+    });
     let mut keys = keys::Checker { connection, server: &server, nodes, report, shares_counter };
     if let Err(error) = keys.check(names).await {
         let problem = format!("not all keys were checked: {}", cause(error));
@@ -118,6 +121,33 @@ pub(super) async fn examine(
     }
     let (node, run_id) = (node.to_owned(), about.get("run_id"));
     Ok(Examined { node, run_id, clocks, clients, is_watched, server, version, uptime, round_trip })
+}
+
+/// Warns if the term record lists more members than are `connected`.
+async fn dead_members(
+    server: &ProbedServer,
+    connected: usize,
+    connection: &mut MultiplexedConnection,
+    report: &mut Report,
+) -> RedisResult<()> {
+    let Some(([_, ends, ..], _)) = &server.terms else { return Ok(()) };
+    let (now, _): (u64, u64) = cmd("TIME").query_async(connection).await?;
+    let mut range = cmd("ZRANGEBYSCORE");
+    range.arg(format!("{}{ends}", server.tag)).arg(now * 1000).arg(&["+inf", "WITHSCORES"]);
+    let members: Vec<(Vec<u8>, u64)> = range.query_async(connection).await?;
+    // The living members' entries end last.
+    if let Some((_, end)) = members.iter().rev().nth(connected) {
+        let left = (end / 1000).saturating_sub(now);
+        let problem = format!(
+            "a client has ended without leaving, so for {left}s a failover takes the full pause, and new clients may have to wait"
+        );
+        report.warning(
+            "clients",
+            problem,
+            "Wait, and have clients call shutdown before they exit.",
+        );
+    }
+    Ok(())
 }
 
 /// Checks the `setting` that says how long a primary may be silent before it is replaced.
@@ -252,7 +282,7 @@ impl Examined {
                 if terms.is_none() && (has_seen_restart || setup.cold_start_grace) =>
             {
                 let problem = format!(
-                    "{node}: the server has restarted, so the connected clients' locks resume in {left:?}"
+                    "{node}: the server started recently, so clients that knew an earlier one pause for {left:?}"
                 );
                 report.error("pause", problem, wait);
             }
