@@ -137,6 +137,7 @@ async fn a_ticket_for_permits_needs_time_on_several_nodes() {
 async fn c2_a_ticket_gets_its_min_hold_although_each_wait_is_cancelled() {
     let memory = MemoryDeployment::replicated(Topology::Address);
     let redlock = FifoRedlock::builder().memory(&memory).connect().await.unwrap();
+    sleep(secs(60)).await;
     memory.servers().for_each(|it| it.set_latency(millis(20)));
     let request = redlock.lock("r", TTL).min_hold(secs(60)).wait_timeout(secs(5));
     let mut ticket = request.enqueue().await.unwrap();
