@@ -108,6 +108,8 @@ mod telemetry;
 #[cfg(feature = "test-util")]
 pub mod testing;
 
+// These need the repository, whose tests turn that feature on.
+#[cfg(feature = "test-util")]
 #[cfg(test)]
 mod tests;
 

@@ -168,6 +168,7 @@ impl fmt::Debug for Positions {
     }
 }
 
+#[cfg(feature = "test-util")]
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -261,6 +261,7 @@ fn is_policy(text: &str) -> bool {
     (1..=32).contains(&text.len()) && text.bytes().all(sound)
 }
 
+#[cfg(feature = "test-util")]
 #[cfg(test)]
 mod tests {
     use super::*;

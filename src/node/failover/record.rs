@@ -147,6 +147,7 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
     read(answer, fields)
 }
 
+#[cfg(feature = "test-util")]
 #[cfg(test)]
 mod tests {
     use super::*;
