@@ -54,7 +54,7 @@ pub struct Builder {
     #[cfg(feature = "test-util")]
     memory: Option<MemoryDeployment>,
     /// A host of the simulation's network.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "test-util"))]
     pub(crate) transport: Option<Arc<dyn crate::node::Transport>>,
     settings: Settings,
 }
