@@ -283,3 +283,20 @@ fn a_client_that_has_released_everything_ends_silently() {
     }));
     assert!(stops_after(async |redlock| drop(redlock.lock("a", TTL).await.unwrap())));
 }
+
+#[test]
+fn a_client_that_ends_without_leaving_its_term_says_so() {
+    for shuts_down in [false, true] {
+        let (listener, _listening) = Listener::listen();
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
+            let memory = MemoryDeployment::replicated(redlock_fifo::testing::Topology::Address);
+            let redlock = FifoRedlock::builder().memory(&memory).connect().await.unwrap();
+            if shuts_down {
+                redlock.shutdown(TTL).await.unwrap();
+            }
+        });
+        let has_warned = listener.names().iter().any(|it| it == "client ended without leaving");
+        assert_eq!(has_warned, !shuts_down);
+    }
+}
