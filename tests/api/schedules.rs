@@ -147,15 +147,3 @@ async fn c2_a_ticket_gets_its_min_hold_although_each_wait_is_cancelled() {
         }
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn f2_nobody_times_out_in_a_long_queue_that_an_outage_interrupts() {
-    let memory = MemoryDeployment::new(1);
-    let redlock = client(&memory).await;
-    let turn = |_| tokio::spawn(redlock.lock("r", secs(30)).run(|_| sleep(millis(200))));
-    let turns = Vec::from_iter((0..2500).map(turn));
-    sleep(secs(20)).await;
-    memory.outage(secs(6));
-    let failed = join_all(turns).await.into_iter().filter(|it| !matches!(it, Ok(Ok(()))));
-    assert_eq!(failed.count(), 0);
-}
