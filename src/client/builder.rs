@@ -246,7 +246,7 @@ impl Builder {
     /// How long a service's address may still lead to the old primary after it has first led to the
     /// new one: the time to live of its DNS record, and any caching on top. In a cluster, this is
     /// the time for all members to learn of the failover. Use the same value in all clients. It
-    /// adds to the full pause after a failover; Sentinel does not need it.
+    /// adds to the full pause after a failover, except under Sentinel.
     ///
     /// Defaults to 5 s, because managed services publish records that last about that long.
     pub fn address_lag(mut self, lag: Duration) -> Self {

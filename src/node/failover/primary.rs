@@ -73,7 +73,7 @@ impl Primary {
             return Err(NodeError::Down(cause.to_owned()));
         }
         let server = Server {
-            timing: TermTiming::new(&settings.timing, discovery.lag(), discovery.is_group()),
+            timing: TermTiming::new(settings, discovery.lag(), discovery.is_group()),
             drift: settings.timing.clock_drift_factor,
             started: session.found.incarnation.latest_start,
             serves_since: known.start_of(*index, &session, clock.now()),

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::proto::timing::Timing;
+use crate::settings::Settings;
 
 /// How long the primary lease lasts after a look-up through sentinels or shards.
 const GROUP_LEASE: Duration = Duration::from_secs(3);
@@ -85,7 +85,8 @@ pub(crate) struct TermTiming {
 impl TermTiming {
     /// `lag` is how long a look-up may still lead to a primary after another look-up has led to its
     /// successor. `is_group` is set if sentinels or shards name the primary.
-    pub(crate) fn new(timing: &Timing, lag: Duration, is_group: bool) -> Self {
+    pub(crate) fn new(settings: &Settings, lag: Duration, is_group: bool) -> Self {
+        let timing = &settings.timing;
         let primary_lease = if is_group { GROUP_LEASE } else { ADDRESS_LEASE };
         let delay = timing.by_a_slow_clock(primary_lease + lag);
         let votes = (timing.restart_grace + primary_lease).max(LONGEST_GAP);
@@ -97,7 +98,8 @@ impl TermTiming {
             entry_ttl: timing.by_a_slow_clock(votes + PROLONG),
             lone_votes: timing.by_a_slow_clock(votes + LONE_CHECK_AGE),
             unattended: delay.max(LONGEST_GAP),
-            unsettled: ANNOUNCEMENT + lag,
+            // Sentinels, too, may name the old primary for some seconds after a promotion.
+            unsettled: ANNOUNCEMENT + settings.address_lag,
         }
     }
 }

@@ -340,8 +340,19 @@ impl Group {
     /// Restores the replication between a server that has restarted and the rest of its shard.
     fn resync(&self, world: &World, server: ServerId) {
         let truth = &mut *self.truth.lock().unwrap();
+        let sources = || {
+            Vec::from_iter(
+                world.network.state().fleet.servers.iter().map(|it| it.replication.primary),
+            )
+        };
+        let before = sources();
         world.network.change(|state| truth.deployment.resync(state, server));
-        truth.attached.insert(server, world.now());
+        // A former primary may have become a replica in this step.
+        let changed =
+            sources().into_iter().enumerate().filter(|(it, source)| before[*it] != *source);
+        truth
+            .attached
+            .extend(changed.map(|(it, _)| it).chain([server]).map(|it| (it, world.now())));
     }
 }
 
