@@ -109,9 +109,7 @@ impl Holder<'_> {
             never = report, if !is_quiet => match never {},
         };
         match outcome {
-            Err(error)
-                if matches!(error.kind(), ErrorKind::TimedOut { holder_ttl: Some(_), .. }) =>
-            {
+            Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
                 let (code, name) = (self.args.conflict_exit_code, error.name().unwrap_or_default());
                 if is_quiet {
                     return Err(Failure::silent(code));
