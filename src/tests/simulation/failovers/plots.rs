@@ -279,8 +279,9 @@ impl Plot<'_> {
             |it| network.state().fleet.servers[0].replication.replicas.contains_key(&it);
         match step {
             Promote(server) => {
-                // Only sentinels return to a server that has stayed a primary.
-                let may_return = server != primary && has_sentinels;
+                // Only sentinels return to a server that has stayed a primary. A client that names it
+                // by its own address breaks assumption 3, and would check in there.
+                let may_return = server != primary && has_sentinels && self.bystanders.is_empty();
                 self.may_relapse &= primary != 0 || is_listed(server);
                 if is_replica(server) && attached.get(&server).is_none_or(|it| it + ATTACHED <= now)
                 {
