@@ -35,6 +35,8 @@ pub(super) struct Route {
     /// The client's connection, and when it was made.
     connection: Option<u64>,
     pub(super) connected: Ms,
+    /// When the client last noticed that a connection had ended with its server's process.
+    pub(super) noticed_restart: Ms,
     /// Since when all messages have arrived in time.
     healthy: Option<Ms>,
 }
@@ -46,8 +48,16 @@ pub(super) fn link((least, most): (Ms, Ms)) -> Link {
 
 impl Route {
     pub(super) fn new(sound: Link, has_pushes: bool) -> Self {
-        let (link, connection, healthy) = (sound.clone(), None, None);
-        Self { link, sound, has_pushes, is_new: true, connection, connected: 0, healthy }
+        Self {
+            link: sound.clone(),
+            sound,
+            has_pushes,
+            is_new: true,
+            connection: None,
+            connected: 0,
+            noticed_restart: 0,
+            healthy: None,
+        }
     }
 }
 
@@ -69,6 +79,9 @@ impl Sim {
                 }
                 if status.session == Err(NodeError::Down("no reply in time".to_owned())) {
                     count("connection replaced after timeouts");
+                }
+                if route.connection.is_some() && route.connected < world.servers[server].started {
+                    route.noticed_restart = now;
                 }
                 (route.connection, route.connected, route.healthy) = (connection, now, None);
                 route.is_new &= connection.is_none() && !is_down;

@@ -176,7 +176,10 @@ impl World {
             return;
         }
         let could = |node: &usize| {
-            let counts = settings.counts_from(self.servers[*node].started) <= asked;
+            // For all that a client knows, the old process served others until the client noticed
+            // its end. A client that was paused therefore begins the grace late (R5).
+            let noticed = self.routes[call.client][*node].noticed_restart;
+            let counts = settings.counts_from(self.servers[*node].started.max(noticed)) <= asked;
             // The comparison is strict, because the node may have connected just after the call
             // began.
             counts && self.healthy_for(call.client, *node) > now - asked
