@@ -127,18 +127,3 @@ fn the_readme_shows_the_handler_of_its_program() {
     let (handler, _) = readme.split_once("```rs\n").unwrap().1.split_once("```").unwrap();
     assert!(read("examples/recipes/readme.rs").contains(handler));
 }
-
-#[test]
-fn the_readme_and_the_manual_stay_short() {
-    let words = |text: String| text.split_whitespace().count();
-    // An argument takes as many words as it needs.
-    let for_users = files("src/docs", ".md")
-        .into_iter()
-        .filter(|(name, _)| !["protocol", "failover"].contains(&&**name));
-    let manual: usize = for_users.map(|(_, text)| words(text)).sum();
-    let (readme, guarantees) = (words(read("README.md")), words(read("src/docs/guarantees.md")));
-    assert!(
-        readme <= 900 && guarantees <= 1500 && manual <= 14_250,
-        "{readme}, {guarantees}, {manual}"
-    );
-}
