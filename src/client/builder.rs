@@ -76,6 +76,10 @@ impl Builder {
     /// is always verified. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then
     /// the node is polled, as it cannot push.
     ///
+    /// A client needs a majority of three sentinels, or of as many as the URL lists. If there are
+    /// more, or fewer, give their number as in `?sentinel_count=5`. A socket's URL takes the
+    /// parameters `db`, `user` and `pass`. Any other parameter is refused.
+    ///
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.
     pub fn nodes<Shape>(mut self, urls: impl IntoUrls<Shape>) -> Self {
         for urls in urls.into_urls() {
@@ -465,6 +469,10 @@ impl Builder {
         self.refused.clone().map_or(Ok(()), Err)?;
         self.settings.validate()?;
         refuse_twins(&self.sources)?;
+        if self.settings.credentials.is_none() && self.sources.iter().any(Target::lacks_password) {
+            let reason = "has a URL with a user but no password; a password alone follows a colon";
+            return Err(BuildError::invalid("nodes", reason));
+        }
         #[cfg(feature = "tls")]
         tls::validate(&self.settings.tls, self.sources.iter().any(Target::is_encrypted))?;
         #[cfg(feature = "test-util")]

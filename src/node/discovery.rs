@@ -3,6 +3,7 @@
 //! One sentinel or cluster member may be cut off together with a primary that has been replaced,
 //! and go on naming it. A look-up therefore needs a majority, and it must be a majority of those
 //! that exist: a URL may list only some of the sentinels, or an address that leads to any of them.
+//! A sentinel that has been reset knows no peers, so the URL gives the least number of sentinels.
 
 use std::{
     collections::BTreeMap,
@@ -109,6 +110,10 @@ pub struct Sentinels {
     pub reached: usize,
     /// How many exist, according to those.
     pub known: usize,
+    /// How many the URL stands for.
+    pub assumed: usize,
+    /// Whether any of them knows the primary by a host name.
+    pub monitor_a_name: bool,
     /// The longest `down-after-milliseconds` among them.
     pub down_after: Duration,
     /// Why some addresses name no primary.
@@ -187,8 +192,8 @@ impl Discovery {
     pub(super) async fn find(&self) -> Result<Endpoint, NodeError> {
         let view = match (&self.target, self.slot.get()) {
             (Target::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
-            (Target::Sentinel { sentinels, service, login }, _) => {
-                self.ask_sentinels(sentinels, service, login).await?
+            (Target::Sentinel { sentinels, least, service, login }, _) => {
+                self.ask_sentinels(sentinels, *least, service, login).await?
             }
             (target, Some(slot)) => self.owner(target.seeds(), slot).await?,
             (Target::Address(address), None) => return Ok(Endpoint::at((**address).clone())),
@@ -202,13 +207,14 @@ impl Discovery {
     async fn ask_sentinels(
         &self,
         sentinels: &[Address],
+        least: usize,
         service: &str,
         login: &Address,
     ) -> Result<View, NodeError> {
         let mut poll = Poll::default();
         for _ in 0..ROUNDS {
             let lines = self.lines.load(Ordering::Relaxed);
-            poll = Poll { voters: sentinels.len(), ..Poll::default() };
+            poll = Poll { voters: least, ..Poll::default() };
             if let Some(view) = poll.majority(self.queries(sentinels, lines, service, login)).await
             {
                 return Ok(view);
@@ -224,9 +230,14 @@ impl Discovery {
         Err(if reached >= Quorum::of(known).size() {
             poll.failure("no majority of the sentinels names the same primary")
         } else {
+            let advice = if known > least {
+                "list them all; if some have stopped for good, run SENTINEL RESET on the others"
+            } else {
+                "if fewer sentinels exist, give their number in the URL as ?sentinel_count=…"
+            };
             poll.failure(&format!(
                 "only {reached} of {known} known sentinels reply, and a look-up needs a majority \
-                 (list them all; if some no longer exist, run SENTINEL RESET on each)"
+                 ({advice})"
             ))
         })
     }
@@ -234,8 +245,10 @@ impl Discovery {
     /// Queries all sentinels that can be reached. A look-up stops at a majority.
     #[cfg(feature = "cli")]
     pub(super) async fn survey(&self) -> Option<Sentinels> {
-        let Target::Sentinel { sentinels, service, login } = &self.target else { return None };
-        let mut poll = Poll { voters: sentinels.len(), ..Poll::default() };
+        let Target::Sentinel { sentinels, least, service, login } = &self.target else {
+            return None;
+        };
+        let mut poll = Poll { voters: *least, ..Poll::default() };
         let replies =
             |lines| futures::future::join_all(self.queries(sentinels, lines, service, login));
         replies(1).await.into_iter().for_each(|reply| poll.add(reply));
@@ -246,6 +259,8 @@ impl Discovery {
         Some(Sentinels {
             reached: poll.views.len(),
             known: poll.voters,
+            assumed: *least,
+            monitor_a_name: poll.views.values().any(|view| view.primary.needs_dns()),
             down_after: Duration::from_millis(down_after),
             failures: poll.failures,
         })

@@ -10,6 +10,16 @@ use redis::{
 /// The port of a sentinel, unless its URL names one.
 const SENTINEL_PORT: u16 = 26_379;
 
+/// How many sentinels a client assumes at least, unless its URL has `sentinel_count`. A sentinel
+/// that has been reset knows no peers, and must not pass for a majority.
+const USUAL_SENTINELS: usize = 3;
+
+/// The parameters that each kind of URL may have.
+const SERVER_PARAMETERS: &[&str] = &["protocol"];
+const SOCKET_PARAMETERS: &[&str] = &["protocol", "db", "user", "pass"];
+const SENTINEL_PARAMETERS: &[&str] =
+    &["protocol", "sentinel_username", "sentinel_password", "sentinel_count"];
+
 /// A node as the user specified it, which determines how its server is found.
 #[derive(Clone)]
 pub(crate) enum Target {
@@ -18,6 +28,8 @@ pub(crate) enum Target {
     /// `login` holds the credentials for the primary that the sentinels know as `service`.
     Sentinel {
         sentinels: Vec<Address>,
+        /// How many sentinels exist at least, whatever they say of each other.
+        least: usize,
         service: String,
         login: Box<Address>,
     },
@@ -30,8 +42,13 @@ impl Target {
     pub(crate) fn name(&self, index: usize) -> String {
         match self {
             Self::Address(address) => address.name().to_owned(),
-            Self::Sentinel { sentinels, service, login } => {
-                format!("{}/{service}/{}", list("sentinel", sentinels), login.db())
+            Self::Sentinel { sentinels, least, service, login } => {
+                let name = format!("{}/{service}/{}", list("sentinel", sentinels), login.db());
+                // Clients of one name share their look-ups, so they must need the same majority.
+                if *least == usual_count(sentinels) {
+                    return name;
+                }
+                format!("{name}?sentinel_count={least}")
             }
             Self::Cluster(seeds) => list("cluster", seeds),
             Self::Supplied(_) => format!("connection {index}"),
@@ -56,6 +73,14 @@ impl Target {
         }
     }
 
+    /// Whether the URL names a user but no password. The client would then not log in at all.
+    pub(crate) fn lacks_password(&self) -> bool {
+        match self {
+            Self::Sentinel { login, .. } => login.lacks_password(),
+            _ => self.seeds().iter().any(Address::lacks_password),
+        }
+    }
+
     /// Whether the crate connects by TLS.
     #[cfg(feature = "tls")]
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -75,6 +100,42 @@ fn list(kind: &str, addresses: &[Address]) -> String {
     servers.sort_unstable();
     let scheme = if addresses.iter().any(Address::is_encrypted) { "rediss" } else { "redis" };
     format!("{scheme}+{kind}://{}", servers.join(","))
+}
+
+fn usual_count(sentinels: &[Address]) -> usize {
+    sentinels.len().max(USUAL_SENTINELS)
+}
+
+/// How many sentinels exist at least, according to a URL that lists these.
+fn least_sentinels(url: &str, sentinels: &[Address]) -> Result<usize, &'static str> {
+    let url = parse_redis_url(url).ok_or("its parameters could not be parsed")?;
+    let Some((_, count)) = url.query_pairs().find(|(key, _)| key == "sentinel_count") else {
+        return Ok(usual_count(sentinels));
+    };
+
+    match count.parse::<u8>().map(usize::from) {
+        Ok(count) if count >= sentinels.len() => Ok(count),
+        _ => Err("its sentinel_count must be a number from that of the listed sentinels to 255"),
+    }
+}
+
+/// Refuses the parameters that would be ignored. The error quotes none, since it may be a password.
+fn check_parameters(keys: &[String], known: &[&str]) -> Result<(), &'static str> {
+    for (index, key) in keys.iter().enumerate() {
+        if keys[..index].contains(key) {
+            return Err("it has a parameter twice");
+        }
+        if known.contains(&key.as_str()) {
+            continue;
+        }
+
+        return Err(match key.as_str() {
+            "ssl" | "tls" => "it has an unknown parameter; for TLS, begin the URL with rediss",
+            "db" => "it has an unknown parameter; the database belongs in the path, as in /3",
+            _ => "it has an unknown parameter; see Builder::nodes for those that exist",
+        });
+    }
+    Ok(())
 }
 
 /// Splits a list of URLs at its commas, but not at those between the hosts of one URL.
@@ -110,9 +171,10 @@ pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
     }
     let url_of = |host: &str, db: &str| format!("{scheme}://{login}{}/{db}?{query}", host.trim());
     let hosts: Vec<&str> = hosts.split(',').collect();
+    let parameters = if kind == "cluster" { SERVER_PARAMETERS } else { SENTINEL_PARAMETERS };
     let mut members = hosts
         .iter()
-        .map(|host| Address::parse(&url_of(host, "")))
+        .map(|host| Address::parse_with(&url_of(host, ""), parameters))
         .collect::<Result<Vec<_>, _>>()?;
     if kind == "cluster" {
         return if matches!(path, "" | "0") {
@@ -126,9 +188,13 @@ pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
     if service.is_empty() {
         return Err("it lacks the name of the service, as in redis+sentinel://s1,s2,s3/mymaster");
     }
-    let login = Box::new(Address::parse(&url_of(hosts[0], db))?);
+    let login = Box::new(Address::parse_with(&url_of(hosts[0], db), parameters)?);
+    let least = least_sentinels(&url_of(hosts[0], db), &members)?;
     for (sentinel, host) in members.iter_mut().zip(hosts) {
-        *sentinel = sentinel.of_sentinel(&url_of(host, "")).ok_or("it has an unknown parameter")?;
+        *sentinel = sentinel.of_sentinel(&url_of(host, "")).ok_or("it has an invalid host")?;
+    }
+    if members.iter().any(Address::lacks_password) {
+        return Err("it has a sentinel_username, but no sentinel_password");
     }
     if members
         .iter()
@@ -137,7 +203,7 @@ pub(crate) fn parse(url: &str) -> Result<Target, &'static str> {
     {
         return Err("it lists a sentinel twice");
     }
-    Ok(Target::Sentinel { sentinels: members, service: service.to_owned(), login })
+    Ok(Target::Sentinel { sentinels: members, least, service: service.to_owned(), login })
 }
 
 /// The address of one server and how to log in there.
@@ -155,6 +221,11 @@ pub(crate) struct Address {
 impl Address {
     /// Parses the URL of one server.
     pub(crate) fn parse(url: &str) -> Result<Self, &'static str> {
+        Self::parse_with(url, SERVER_PARAMETERS)
+    }
+
+    /// Parses a URL that may have these `parameters`, unless it is that of a socket.
+    fn parse_with(url: &str, parameters: &[&str]) -> Result<Self, &'static str> {
         let url = parse_redis_url(url).ok_or_else(|| {
             let scheme = url.split_once("://").map(|(scheme, _)| scheme);
             if scheme.is_some_and(|scheme| parse_redis_url(&format!("{scheme}://a")).is_some()) {
@@ -192,6 +263,16 @@ impl Address {
         if url.host_str().is_some_and(|host| host.contains(',')) {
             return Err("several hosts need redis+sentinel://, redis+cluster://, or a URL each");
         }
+        if url.fragment().is_some() {
+            return Err("it has a fragment");
+        }
+        let keys = Vec::from_iter(url.query_pairs().map(|(key, _)| key.into_owned()));
+        let is_socket = url.scheme().contains("unix");
+        if is_socket && (!url.username().is_empty() || url.password().is_some()) {
+            return Err("the login of a socket belongs in the parameters `user` and `pass`");
+        }
+        check_parameters(&keys, if is_socket { SOCKET_PARAMETERS } else { parameters })?;
+
         let chosen = url.query_pairs().any(|(key, _)| key == "protocol");
         // redis-rs's own message may quote the URL, so it is not passed on.
         let info = url.into_connection_info();
@@ -261,16 +342,14 @@ impl Address {
         self.ip
     }
 
-    /// The sentinel at this host, with the port and the sentinel's login from `url`. `None` if a
-    /// parameter is unknown.
+    /// The sentinel at this host, with the port and the sentinel's login from `url`.
     fn of_sentinel(&self, url: &str) -> Option<Self> {
         let (url, mut login) = (parse_redis_url(url)?, RedisConnectionInfo::default());
         for (key, value) in url.query_pairs() {
             login = match &*key {
                 "sentinel_username" => login.set_username(value),
                 "sentinel_password" => login.set_password(value),
-                "protocol" => login,
-                _ => return None,
+                _ => login,
             };
         }
         let sentinel = self.at("", url.port().unwrap_or(SENTINEL_PORT))?;
@@ -279,6 +358,11 @@ impl Address {
 
     pub(super) fn is_sentinel(&self) -> bool {
         self.is_sentinel
+    }
+
+    fn lacks_password(&self) -> bool {
+        let login = self.info.redis_settings();
+        login.username().is_some() && login.password().is_none()
     }
 
     fn is_local(&self) -> bool {
@@ -313,6 +397,12 @@ impl Address {
     /// The host's name, unless the URL has an IP address or a path.
     pub(super) fn host_name(&self) -> Option<&str> {
         self.host().map(|(host, _)| host).filter(|host| host.parse::<IpAddr>().is_err())
+    }
+
+    /// Whether the server is known only by a host name.
+    #[cfg(feature = "cli")]
+    pub(super) fn needs_dns(&self) -> bool {
+        self.ip.is_none() && self.host_name().is_some()
     }
 
     /// The host and port, unless the URL has a path.
@@ -459,6 +549,44 @@ mod tests {
         ];
         for url in urls {
             assert!(!Address::parse(url).expect_err(url).contains("hunter2"), "{url}");
+        }
+    }
+
+    #[test]
+    fn nothing_in_a_url_is_ignored() {
+        let cases = [
+            ("redis://:hunter2@a?ssl=true", "rediss"),
+            ("redis://:hunter2@a?db=3", "in the path"),
+            ("redis://a?password=hunter2", "unknown parameter"),
+            ("redis://a?hunter2", "unknown parameter"),
+            ("redis://a?sentinel_password=hunter2", "unknown parameter"),
+            ("redis://a?protocol=2&protocol=3", "twice"),
+            ("redis://a#hunter2", "fragment"),
+            ("redis+unix:///a.sock?password=hunter2", "unknown parameter"),
+            ("redis+unix://:hunter2@localhost/a.sock", "`pass`"),
+            ("redis+cluster://:hunter2@a,b?tls=true", "rediss"),
+            ("redis+cluster://a,b?sentinel_count=3", "unknown parameter"),
+            ("redis+sentinel://a/one?db=3", "in the path"),
+            ("redis+sentinel://a/one?sentinel_username=hunter2", "no sentinel_password"),
+            ("redis+sentinel://a/one?sentinel_count=hunter2", "sentinel_count"),
+            ("redis+sentinel://a,b/one?sentinel_count=1", "sentinel_count"),
+        ];
+        for (url, expected) in cases {
+            let reason = parse(url).err().unwrap_or("accepted");
+            assert!(reason.contains(expected) && !reason.contains("hunter2"), "{url}: {reason}");
+        }
+    }
+
+    #[test]
+    fn s9_a_url_stands_for_three_sentinels_or_as_many_as_it_lists_or_says() {
+        for (url, expected) in [
+            ("redis+sentinel://a/one", 3),
+            ("redis+sentinel://a,b,c,d,e/one", 5),
+            ("redis+sentinel://a/one?sentinel_count=5", 5),
+            ("redis+sentinel://a/one?sentinel_count=1", 1),
+        ] {
+            let Ok(Target::Sentinel { least, .. }) = parse(url) else { panic!("{url}") };
+            assert_eq!(least, expected, "{url}");
         }
     }
 

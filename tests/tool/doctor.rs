@@ -194,7 +194,8 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
     let sentinels = sentinels(&primary);
     let hosts = sentinels.each_ref().map(host).join(",");
-    let (direct, group) = (primary.url(), format!("redis+sentinel://{hosts}/locks"));
+    let direct = primary.url();
+    let group = format!("redis+sentinel://{hosts}/locks?sentinel_count=2");
     // The long grace keeps the young server paused, however slow this machine is.
     let (long, paused) =
         ("--restart-grace 600", "error pause: started recently, so locks resume in");
@@ -216,18 +217,15 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     assert_eq!(pause(&group, long, &[paused, bare]), 603_000);
     // A client without sentinels must wait for the address to follow, and for a slow resolver.
     let options = "--cold-start-grace --restart-grace 600 --address-lag 20";
-    assert_eq!(pause(&direct, options, &[paused]), 628_000);
+    let watched = "warning replication: sentinels watch";
+    assert_eq!(pause(&direct, options, &[paused, watched]), 628_000);
     for look in ["list", "show r", "top", "revoke r"] {
         let words = Vec::from_iter(look.split(' ').chain(["--nodes", &direct]));
         outcome(command(&[], &words).spawn().expect("it runs"));
     }
     assert_eq!(primary.keys(), [""; 0], "looking joins no term");
 
-    finds(
-        &direct,
-        long,
-        &[paused, "warning nodes: cold_start_grace is off", "warning replication: sentinels watch"],
-    );
+    finds(&direct, long, &[paused, "warning nodes: cold_start_grace is off", watched]);
     finds(&group, "--restart-grace 0", &[bare, "warning replication: restart_grace is zero"]);
     finds(&replica.url(), "", &["error replication: is a replica"]);
     run(&primary, "ZADD :redlock-fifo:term:ends 9000000000000 dead");
@@ -239,6 +237,9 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
         long,
         &[paused, "warning sentinel: 127.0.0.1:1", "warning sentinel: 2 of 3 known"],
     );
+    run(&replica, "CONFIG SET replica-read-only no");
+    finds(&group, long, &[paused, bare, "error replication: accepts writes as a replica"]);
+    run(&replica, "CONFIG SET replica-read-only yes");
     run(&replica, "CONFIG SET maxmemory 1gb");
     run(&replica, "CONFIG SET maxmemory-policy allkeys-lru");
     finds(

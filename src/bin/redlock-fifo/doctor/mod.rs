@@ -109,10 +109,19 @@ async fn examine(
     (node, report, examined)
 }
 
-fn check_sentinels(
-    Sentinels { reached, known, down_after, failures }: Sentinels,
-    report: &mut Report,
-) {
+fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
+    let Sentinels { reached, known, assumed, monitor_a_name, down_after, failures } = sentinels;
+    if reached > assumed {
+        let problem = format!(
+            "{reached} sentinels reply, but the URL stands for {assumed}, so a partition can cause a second holder"
+        );
+        let advice = "List all sentinels in the URL, or give their number as ?sentinel_count=…";
+        report.error("sentinel", problem, advice);
+    }
+    if monitor_a_name {
+        let problem = "the sentinels monitor a host name, so each lost DNS query blocks one of them for seconds, which can stop locks";
+        report.warning("sentinel", problem, "Let the sentinels monitor IP addresses.");
+    }
     server::failover_timeout("down-after-milliseconds", down_after, report);
     for error in failures.iter().filter(|it| !matches!(it, NodeError::WrongServer(_))) {
         let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
@@ -121,7 +130,7 @@ fn check_sentinels(
     if reached == known / 2 + 1 {
         let finding =
             format!("{reached} of {known} known sentinels reply, so locks stop if one more fails");
-        let advice = "Run at least three sentinels, and list them all. If some no longer exist, run SENTINEL RESET on each of the others in turn.";
+        let advice = "Run at least three sentinels, and list them all. If some have stopped for good, run SENTINEL RESET on each of the others in turn. Never do that while a missing sentinel may still be running.";
         report.warning("sentinel", finding, advice);
     }
 }

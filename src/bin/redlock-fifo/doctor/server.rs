@@ -95,6 +95,9 @@ pub(super) async fn examine(
     }
     pushes(&server, &mut connection, report).await;
     eviction("the server", &mut connection, report).await;
+    if !server.replicas.is_empty() {
+        read_only("the server", &mut connection, report).await;
+    }
     if version.starts_with("Redis 6.") && !server.replicas.is_empty() {
         let problem = "on Redis 6, a failover behind a proxy that keeps connections open can cause a second holder";
         report.note(
@@ -186,6 +189,17 @@ async fn eviction(server: &str, connection: &mut MultiplexedConnection, report: 
     }
 }
 
+/// A demoted primary must refuse the clients that have not yet noticed the failover.
+async fn read_only(server: &str, connection: &mut MultiplexedConnection, report: &mut Report) {
+    let setting = cmd("CONFIG").arg(&["GET", "replica-read-only"]).clone();
+    let reply = setting.query_async::<(String, String)>(connection).await;
+    if reply.is_ok_and(|(_, value)| value == "no") {
+        let problem =
+            format!("{server} accepts writes as a replica, which can cause a second holder");
+        report.error("replication", problem, "Set replica-read-only yes.");
+    }
+}
+
 /// Checks the server's replication and its replicas, and returns their clocks.
 async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOffset> {
     if server.hides_replication {
@@ -229,7 +243,9 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
             && let Ok((clock, _)) = read_clock(&mut replica, &address).await
         {
             clocks.push(clock);
-            eviction(&format!("the replica {address}"), &mut replica, report).await;
+            let name = format!("the replica {address}");
+            eviction(&name, &mut replica, report).await;
+            read_only(&name, &mut replica, report).await;
         } else {
             let problem = format!("the replica {address} cannot be reached from here");
             let advice = "This is usual for managed services. Its clock and its eviction policy were not checked.";
@@ -307,13 +323,13 @@ impl Examined {
                 "Set restart_grace in all clients, unless a duplicate is cheaper than a pause.";
             report.warning("replication", problem, advice);
         }
-        if self.is_watched && *has_lag && lag < DEMOTION {
+        if self.is_watched && *has_lag {
             let problem = format!(
                 "sentinels watch {}, and after a failover the old primary calls itself a primary for up to {DEMOTION:?}",
                 self.node
             );
             let advice = "Use a redis+sentinel:// URL. A load balancer that checks role:master leads to both servers for that long, \
-                          which can cause a second holder unless address_lag is as long.";
+                          and again if the old primary thaws, which can cause a second holder.";
             report.warning("replication", problem, advice);
         }
         if !report.servers.iter().any(|it| it.node == self.node && it.address == *address) {
