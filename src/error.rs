@@ -334,6 +334,15 @@ impl NodeError {
         matches!(self, Self::Refused(code) if code == "READONLY" || code == "MOVED")
     }
 
+    /// Whether the command has certainly not run. A bare `ERR` may be a proxy's timeout.
+    pub(crate) fn has_not_run(&self) -> bool {
+        match self {
+            Self::Refused(code) => code != "ERR",
+            Self::Late => true,
+            _ => false,
+        }
+    }
+
     /// Whether a retry cannot help until somebody changes the setup.
     pub(crate) fn is_lasting(&self) -> bool {
         match self {

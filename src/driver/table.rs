@@ -21,6 +21,7 @@ use uuid::Uuid;
 use super::{
     Batch, Key,
     queues::{Lane, Queues},
+    releases::Releases,
 };
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
@@ -80,6 +81,8 @@ struct State {
     /// The requests that wait in the queue of a lock or semaphore.
     in_queue: BTreeSet<(Arc<Resource>, Key)>,
     queues: Vec<Queues>,
+    /// For each node, the releases that a successor may lack.
+    releases: Vec<Releases>,
     /// The highest counter that each node has shown with a vote.
     counters: Vec<u64>,
     /// Until when the votes of requests that have left the table are valid. Work may still rely on
@@ -91,6 +94,8 @@ struct State {
     admits: Admits,
     /// Whether the last handle on the client is gone.
     has_no_handles: bool,
+    /// Whether the client is leaving the nodes' terms. No request follows.
+    is_leaving: bool,
     effects: Effects,
 }
 
@@ -107,6 +112,16 @@ impl Admits {
     fn request(self, is_nested: bool) -> bool {
         self == Self::All || self == Self::Nested && is_nested
     }
+}
+
+/// Who a new request belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Owner {
+    Caller {
+        is_nested: bool,
+    },
+    /// The request only repeats a release.
+    Nobody,
 }
 
 #[derive(Debug)]
@@ -173,12 +188,14 @@ impl Table {
             timers: BTreeSet::new(),
             in_queue: BTreeSet::new(),
             queues: nodes.iter().map(|_| Queues::default()).collect(),
+            releases: nodes.iter().map(|_| Releases::default()).collect(),
             counters: vec![0; nodes.len()],
             abandoned_until: Time::ORIGIN,
             driver_ran: Time::ORIGIN,
             asleep_until: None,
             admits: Admits::All,
             has_no_handles: false,
+            is_leaving: false,
         };
         let (limits, changed, stopped) = Default::default();
         Self {
@@ -225,27 +242,13 @@ impl Table {
         request: impl FnOnce(Cx<'_>) -> Request,
     ) -> Option<(Key, Arc<Signal>)> {
         self.with_state(|state| {
-            state.apply_reports(&self.inbox);
+            state.apply_reports(self);
             if !state.admits.request(is_nested) {
                 return None;
             }
-            state.last_key += 1;
-            let (key, request, signal) =
-                (state.last_key, request(state.cx()), Arc::<Signal>::default());
-            state.keys.insert(request.id().uuid(), key);
-            let row = Row {
-                request,
-                is_nested,
-                signal: signal.clone(),
-                is_owned: true,
-                timer: None,
-                queued: self.nodes.iter().map(|_| Queued::default()).collect(),
-                outlook: None,
-                gauges: [false; 2],
-            };
-            state.rows.insert(key, Box::new(row));
-            state.change(key, |_, _| ());
-            Some((key, signal))
+
+            let request = request(state.cx());
+            Some(state.insert(request, Owner::Caller { is_nested }))
         })
     }
 
@@ -256,7 +259,7 @@ impl Table {
         change: impl FnOnce(&mut Request, Cx<'_>) -> T,
     ) -> Option<T> {
         self.with_state(|state| {
-            state.apply_reports(&self.inbox);
+            state.apply_reports(self);
             state.update(key, change)
         })
     }
@@ -291,10 +294,10 @@ impl Table {
     // ---- For the driver
 
     /// Returns when the driver must run again, at `latest` or before; `None` if it is no longer
-    /// needed.
-    pub(super) fn plan_sleep(&self, latest: Time) -> Option<Time> {
+    /// needed. While the client `is_leaving` its terms, it may have releases to repeat.
+    pub(super) fn plan_sleep(&self, latest: Time, is_leaving: bool) -> Option<Time> {
         let mut state = self.lock();
-        if state.has_no_handles && state.rows.is_empty() {
+        if state.has_no_handles && state.rows.is_empty() && !is_leaving {
             return None;
         }
         let can_send =
@@ -308,7 +311,7 @@ impl Table {
     pub(super) fn wake(&self, pushes: impl Iterator<Item = Pushed>) {
         self.with_state(|state| {
             (state.driver_ran, state.asleep_until) = (state.now, None);
-            state.apply_reports(&self.inbox);
+            state.apply_reports(self);
             for (node, session_id, push) in pushes {
                 // After a check-in, nothing from the old primary may count (R14).
                 if !state.known.session(node).is_ok_and(|session| session.id == session_id) {
@@ -333,11 +336,21 @@ impl Table {
             // The reply has brought a reading of the node's clock.
             state.known.read_clock(batch.node, &self.nodes[batch.node].status());
             *state.queues[batch.node].in_flight(batch.lane) -= batch.keys.len();
+            let is_of_earlier_term =
+                state.releases[batch.node].is_of_earlier_term(batch.session_id);
             for (key, reply) in batch.keys.iter().zip(replies) {
                 if let Ok(Reply::Voted { counter, .. }) = reply {
                     state.counters[batch.node] = state.counters[batch.node].max(counter);
                 }
-                state.change(*key, |request, cx| request.handle_reply(batch.node, reply, cx));
+                state.change(*key, |request, cx| {
+                    request.handle_reply(batch.node, reply, cx);
+                    if is_of_earlier_term {
+                        request.handle_new_term(batch.node);
+                    }
+                });
+            }
+            if state.releases[batch.node].has_backlog() {
+                self.nodes[batch.node].hurry_replicas();
             }
         });
     }
@@ -354,11 +367,17 @@ impl Table {
     pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
         while self.with_state(State::fire_timers) {}
         self.with_state(|state| {
-            state.apply(self.inbox.take_reports());
+            state.apply_reports(self);
+            if state.known.have_clocks_changed(&self.settings.timing) {
+                state.apply(BTreeMap::new());
+            }
             for node in state.known.indices() {
                 Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
                 if state.known.has_failed_over(node) && state.now < state.known.grace_end(node) {
                     self.nodes[node].check_in(|session_id| state.reclaimed(node, session_id));
+                }
+                if state.is_leaving {
+                    state.allow_leaving(node, &self.nodes[node]);
                 }
             }
         });
@@ -392,7 +411,7 @@ impl Table {
     /// What this partition has learned of the nodes.
     pub(crate) fn known(&self) -> Nodes {
         self.with_state(|state| {
-            state.apply_reports(&self.inbox);
+            state.apply_reports(self);
             state.known.clone()
         })
     }
@@ -441,7 +460,7 @@ impl Table {
 
     pub(crate) fn health(&self) -> Vec<NodeHealth> {
         self.with_state(|state| {
-            state.apply_reports(&self.inbox);
+            state.apply_reports(self);
             let node = |(index, node): (NodeIndex, &Node)| NodeHealth {
                 name: node.name().to_owned(),
                 problem: (state
@@ -522,6 +541,12 @@ impl Table {
             let counts = |row: &Row| row.request.counts_until(state.now).is_some();
             let has_votes =
                 state.now < state.abandoned_until || state.rows.values().any(|row| counts(row));
+            if !has_votes {
+                state.is_leaving = true;
+                for (index, node) in self.nodes.iter().enumerate() {
+                    state.allow_leaving(index, node);
+                }
+            }
             (has_votes, state.counters.clone())
         });
         if !has_votes {
@@ -638,6 +663,55 @@ impl State {
         }
     }
 
+    /// Adds a row for a request, and schedules its first commands.
+    fn insert(&mut self, request: Request, owner: Owner) -> (Key, Arc<Signal>) {
+        self.last_key += 1;
+        let key = self.last_key;
+        self.keys.insert(request.id().uuid(), key);
+
+        let signal = Arc::<Signal>::default();
+        let row = Row {
+            request,
+            is_nested: owner == Owner::Caller { is_nested: true },
+            signal: signal.clone(),
+            is_owned: owner != Owner::Nobody,
+            timer: None,
+            queued: self.queues.iter().map(|_| Queued::default()).collect(),
+            outlook: None,
+            gauges: [false; 2],
+        };
+        self.rows.insert(key, Box::new(row));
+        self.change(key, |_, _| ());
+        (key, signal)
+    }
+
+    /// Repeats the releases if `node` has a new term, and otherwise forgets those that its replicas
+    /// have (R16).
+    fn follow_term(&mut self, index: NodeIndex, node: &Node) {
+        self.releases[index].forget_expired(self.now);
+        let Some((_, term)) = node.term() else { return };
+        let Some(releases) = self.releases[index].follow(term) else { return };
+
+        self.update_all(|request, _| request.handle_new_term(index));
+        for release in releases {
+            let request = release.repeat(index, self.cx());
+            self.insert(request, Owner::Nobody);
+        }
+    }
+
+    /// Lets the client leave a node's term, once the primary has confirmed all releases (R16).
+    fn allow_leaving(&mut self, index: NodeIndex, node: &Node) {
+        let Some((session_id, term)) = node.term() else { return };
+        if !self.releases[index].is_following(term) {
+            self.follow_term(index, node);
+        }
+
+        let mut requests = self.rows.values().map(|row| &row.request);
+        if !requests.any(|request| request.may_be_on(index, self.now)) {
+            node.set_released(session_id);
+        }
+    }
+
     /// Changes a request. Then queues its commands that are due, sets its timer, and notes which
     /// callers to wake.
     fn change<T>(&mut self, key: Key, change: impl FnOnce(&mut Request, Cx<'_>) -> T) -> Option<T> {
@@ -735,6 +809,13 @@ impl State {
     fn remove(&mut self, key: Key) {
         let Some(row) = self.rows.remove(&key) else { return };
         self.keys.remove(&row.request.id().uuid());
+        for (node, releases) in self.releases.iter_mut().enumerate() {
+            if releases.are_needed()
+                && let Some(release) = row.request.confirmed_release(node, self.now)
+            {
+                releases.keep(key, release);
+            }
+        }
         let counts_until = row.request.counts_until(self.now).unwrap_or_default();
         self.abandoned_until = self.abandoned_until.max(counts_until);
         row.timer.map(|timer| self.timers.remove(&(timer, key)));
@@ -742,10 +823,16 @@ impl State {
     }
 
     /// Applies what the supervisors have reported, if anything.
-    fn apply_reports(&mut self, inbox: &Inbox) {
-        let reports = inbox.take_reports();
-        if !reports.is_empty() {
-            self.apply(reports);
+    fn apply_reports(&mut self, table: &Table) {
+        let reports = table.inbox.take_reports();
+        if reports.is_empty() {
+            return;
+        }
+
+        let reporters: PerNode<_> = reports.keys().copied().collect();
+        self.apply(reports);
+        for node in reporters {
+            self.follow_term(node, &table.nodes[node]);
         }
     }
 
@@ -793,10 +880,13 @@ impl State {
         let kept = after.iter().flatten().count() - reconnected.len();
         let returned =
             reconnected.iter().find(is_return).filter(|_| kept < self.known.quorum().size());
-        let had_failed = returned.map(|node| !outages_before[*node].1);
+        // A connection that is back at the first attempt was no outage.
+        let had_failed = returned.is_some_and(|node| !outages_before[*node].1);
         self.update_all(|request, cx| {
             reconnected.iter().for_each(|node| request.handle_reconnect(*node));
-            had_failed.inspect(|had_failed| request.handle_return(*had_failed, cx));
+            if had_failed {
+                request.handle_return(cx);
+            }
         });
     }
 

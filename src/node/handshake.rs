@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join4;
+use futures::future::join5;
 use redis::{Cmd, RedisResult, Value, cmd};
 
 use super::{
@@ -45,6 +45,8 @@ pub(super) struct ServerInfo {
     pub(super) eviction: Option<Eviction>,
     /// Whether the client is subscribed to its channel.
     pub(super) listens: bool,
+    /// Whether sentinels watch the server.
+    pub(super) is_watched: bool,
     /// Why the server refuses writes at present, if it does.
     pub(super) refusal: Option<NodeError>,
 }
@@ -108,11 +110,13 @@ pub(super) async fn handshake(
         [Script::Batch, Script::Term].map(|it| PinnedScript::of(it, incarnation.id));
     // The probe follows the subscription, which it must see (R4).
     let (subscribe, probe) = (subscribe(connection, context, listen), probe(connection, context));
-    let (loaded, is_subscribed, is_heard, has_keys) = join4(
+    let has_had_replica = identity.replication.as_ref().is_some_and(|found| found.has_backlog);
+    let (loaded, is_subscribed, is_heard, has_keys, is_watched) = join5(
         connection.request(&batch.load()),
         subscribe,
         probe,
         check_key_patterns(connection, context),
+        async { has_had_replica && is_watched(connection).await },
     )
     .await;
     has_keys?;
@@ -132,8 +136,20 @@ pub(super) async fn handshake(
         replication,
         eviction,
         listens,
+        is_watched,
         refusal,
     })
+}
+
+/// Whether sentinels watch the server. Each of them subscribes to this channel there.
+async fn is_watched(connection: &Connection) -> bool {
+    let count = cmd("PUBSUB").arg(&["NUMSUB", "__sentinel__:hello"]).clone();
+    let Ok(reply) = connection.request(&count).await else { return false };
+    let subscribers = match &reply {
+        Value::Array(pair) => pair.get(1),
+        _ => None,
+    };
+    subscribers.and_then(codec::number).is_some_and(|subscribers| subscribers > 0)
 }
 
 /// A write that changes nothing, since its key never exists. A server that is full or cannot

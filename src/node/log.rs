@@ -27,6 +27,8 @@ pub(super) struct NodeLog {
     /// replication.
     is_polled: bool,
     hides_replication: bool,
+    /// Whether it has warned that the node's URL bypasses its sentinels.
+    bypasses_sentinels: bool,
     /// The last server's incarnation.
     incarnation: Option<u64>,
     /// The id of the last term, and whether locks are known to be paused in it.
@@ -43,6 +45,7 @@ impl NodeLog {
             causes: Vec::new(),
             is_polled: false,
             hides_replication: false,
+            bypasses_sentinels: false,
             incarnation: None,
             term: None,
             is_paused: false,
@@ -65,6 +68,10 @@ impl NodeLog {
         }
         if found.replication.is_none() && !std::mem::replace(&mut self.hides_replication, true) {
             telemetry::replication_unknown(&self.name);
+        }
+        if found.is_watched && session.endpoint.epoch().is_none() && !self.bypasses_sentinels {
+            self.bypasses_sentinels = true;
+            telemetry::sentinels_bypassed(&self.name);
         }
         let is_another = self
             .incarnation

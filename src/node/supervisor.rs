@@ -29,7 +29,10 @@ use super::{
 use crate::{
     error::{NodeError, WrongServer},
     health::Recovery,
-    proto::{nodes::Status, time::Time},
+    proto::{
+        nodes::{Status, TermInfo},
+        time::Time,
+    },
     runtime::{Owned, spawn},
     telemetry,
 };
@@ -136,6 +139,28 @@ impl Node {
         let state = self.state.borrow();
         if let (Ok(primary), true) = (state.live(), state.term.is_awaited) {
             reclaimed(primary.session.id).inspect(|counter| primary.set_reclaimed(*counter));
+        }
+    }
+
+    /// The id of the present session and its term, if the client is an admitted member.
+    pub(crate) fn term(&self) -> Option<(u64, TermInfo)> {
+        let state = self.state.borrow();
+        Some((state.live().ok()?.session.id, state.term.info?))
+    }
+
+    /// Lets the client leave over the session `session_id`, whose server has all its releases.
+    pub(crate) fn set_released(&self, session_id: u64) {
+        if let Ok(primary) = self.state.borrow().live()
+            && primary.session.id == session_id
+        {
+            primary.set_released();
+        }
+    }
+
+    /// Makes the replicas acknowledge the writes so far now, instead of within a second.
+    pub(crate) fn hurry_replicas(&self) {
+        if let Ok(primary) = self.state.borrow().live() {
+            primary.wants_replication.notify_one();
         }
     }
 

@@ -44,6 +44,15 @@ pub(crate) struct Takeover {
     pub(crate) is_failover: bool,
 }
 
+/// What a member knows of its term, to decide which releases it must repeat (R16).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct TermInfo {
+    /// The session over which the client joined the term.
+    pub(crate) first_session: u64,
+    /// A successor would have all writes that were confirmed before this time.
+    pub(crate) replicated: Time,
+}
+
 /// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines
 /// need (R1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -71,6 +71,15 @@ pub(crate) struct Sent {
     pub(crate) expires_before: Time,
 }
 
+/// What a confirmed release has removed from a node. A successor may still have it (R16).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Removed {
+    /// When the node confirmed the release.
+    pub(crate) at: Time,
+    /// When the vote or the place would have ended by itself.
+    pub(crate) expires: Time,
+}
+
 /// The state of the last call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum Call {
@@ -112,6 +121,8 @@ pub(crate) struct Vote {
     pub(crate) is_prompted: bool,
     /// Until when the node may have a vote or a place of the request.
     pub(crate) expires: Time,
+    /// The value of `expires` before the last confirmed release.
+    expires_unless_released: Time,
     /// The rate limiter, which each command advances by a [`PAUSE`].
     pace: Time,
 }
@@ -207,6 +218,17 @@ impl Vote {
         (self.is_prompted, self.failure) = (true, None);
     }
 
+    /// What the last command has removed, if it was a release and the node has confirmed it.
+    pub(crate) fn removed(&self) -> Option<Removed> {
+        let removed = Removed { at: self.replied_at, expires: self.expires_unless_released };
+        self.is_released().then_some(removed)
+    }
+
+    /// Allows for a new primary that still has what the last release removed (R16).
+    pub(crate) fn undo_release(&mut self) {
+        self.expires = self.expires.max(self.expires_unless_released);
+    }
+
     /// Lets the next command go without a pause.
     pub(crate) fn reset_pace(&mut self) {
         self.pace = Time::ORIGIN;
@@ -223,7 +245,7 @@ impl Vote {
     pub(crate) fn send(&mut self, sent: Sent, expires: Time) {
         match (sent.op, &self.standing) {
             // The first release may have run.
-            (Op::Release, Standing::Releasing { .. }) => {
+            (Op::Release, Standing::Releasing { .. } | Standing::Released { .. }) => {
                 self.standing = Standing::Releasing { must_find: false };
             }
             (Op::Release, _) => {
@@ -268,6 +290,7 @@ impl Vote {
             }
             Reply::Gone | Reply::Revoked | Reply::Foreign(_) => Standing::Gone,
             Reply::Released { found } => {
+                self.expires_unless_released = self.expires_unless_released.max(self.expires);
                 self.expires = Time::ORIGIN;
                 let must_find = self.standing == Standing::Releasing { must_find: true };
                 Standing::Released { was_missing: must_find && !found }
@@ -286,12 +309,8 @@ impl Vote {
 
     /// Records that the open call has failed.
     pub(crate) fn on_error(&mut self, error: NodeError) {
-        // A command that was refused has left nothing to release. A bare `ERR` may be a proxy's
-        // timeout, though.
-        let has_not_run = match &error {
-            NodeError::Refused(code) => code != "ERR",
-            error => *error == NodeError::Late,
-        };
+        // A command that was refused has left nothing to release.
+        let has_not_run = error.has_not_run();
         if let (true, Some(last)) = (has_not_run, self.last) {
             self.expires = last.expires_before;
         }

@@ -466,6 +466,13 @@ pub(crate) fn replication_unknown(node: &str) {
     warn!(target: TARGET, node, help, "failovers are not covered");
 }
 
+/// Sentinels watch a server that the client reaches by a plain address.
+pub(crate) fn sentinels_bypassed(node: &str) {
+    let help = "if the address ever leads back to a primary that was replaced, a lock can have two \
+                holders: use a redis+sentinel:// URL";
+    warn!(target: TARGET, node, help, "sentinels watch this server");
+}
+
 /// A client ends while it is a member of a node's term.
 pub(crate) fn still_a_member(node: &str) {
     let help = "a failover in the next 40 s would wait for this client, and take the full pause: \

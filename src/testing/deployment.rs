@@ -85,9 +85,10 @@ impl Deployment {
             let join = join
                 .with("run", format!("{:040x}", server.run_id))
                 .with("replid", format!("{:040x}", server.replication.id));
-            let join = ["delay", "grace", "uptime", "lone_votes", "replicas"]
+            let join = ["delay", "grace", "lone_votes"]
                 .into_iter()
                 .fold(join, |it, name| it.with(name, 0));
+            let join = join.with("uptime", AGE * 1000);
             let join = join.with("attachments", format!("1/{}/0", server.replication.syncs));
             for command in [Script::Term.load(), join.encode(Script::Term.hash(), None)] {
                 let words =

@@ -48,6 +48,8 @@ pub(crate) struct Server {
     pub(crate) replication: ReplicationState,
     /// The primaries according to this sentinel or cluster member. A sentinel knows only one.
     pub(crate) view: Vec<Shard>,
+    /// Whether this sentinel knows the others. After a reset, it has to meet them again.
+    pub(crate) knows_peers: bool,
     /// How far the clock has been stepped, in microseconds, and how fast it runs, in millionths.
     pub(crate) step: i64,
     pub(crate) drift: i64,
@@ -121,6 +123,7 @@ impl Fleet {
             store: Store::default(),
             replication: ReplicationState::new(),
             view: Vec::new(),
+            knows_peers: true,
             step: 0,
             drift: 0,
             started: 0,
@@ -243,7 +246,8 @@ impl Fleet {
 
     fn sentinel(&self, index: ServerId, words: &[&str]) -> Response {
         let server = &self.servers[index];
-        let others = self.servers.iter().filter(|it| it.mode == ServerMode::Sentinel).count() - 1;
+        let sentinels = self.servers.iter().filter(|other| other.mode == ServerMode::Sentinel);
+        let others = if server.knows_peers { sentinels.count() - 1 } else { 0 };
         match (words, server.view.first()) {
             (["myid"], _) => Ok(member_id(index)),
             (["get-master-addr-by-name", SERVICE], Some(shard)) => {

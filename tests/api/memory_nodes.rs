@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{BuildError, FifoRedlock, testing::MemoryDeployment};
+use redlock_fifo::{
+    BuildError, FifoRedlock,
+    testing::{MemoryDeployment, Topology},
+};
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(10);
@@ -35,4 +38,15 @@ async fn a_restart_fails_the_calls_in_flight() {
     cluster.server(1).stop();
     let outcome = redlock.try_lock("b", TTL).await;
     assert!(matches!(outcome, Ok(Some(_))), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replicated_deployment_grants_its_first_lock_at_once() {
+    for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
+        let memory = MemoryDeployment::replicated(topology);
+        let redlock = FifoRedlock::builder().memory(&memory).connect().await.unwrap();
+
+        let guard = redlock.lock("r", TTL).wait_timeout(Duration::from_secs(1)).await;
+        assert!(guard.is_ok(), "{topology:?}: {guard:?}");
+    }
 }

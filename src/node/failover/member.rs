@@ -28,6 +28,12 @@ pub(crate) struct Member {
     pub(super) id: String,
     /// When the client joined the term.
     pub(super) joined: Time,
+    /// The session over which it joined.
+    pub(super) first_session: u64,
+    /// A successor would have all writes that were confirmed before this time.
+    pub(super) replicated: Time,
+    /// The oldest refresh whose offset the replicas have yet to acknowledge.
+    unacknowledged: Option<Progress>,
     /// What the server last reported.
     pub(super) reading: Reading,
     admission: Admission,
@@ -142,13 +148,11 @@ pub(crate) fn takeover(
     // This client may have renewed its votes in another term until it joined. That term's primary
     // lease must be over before a renewal counts here.
     let renews_from = joined.plus(delay);
-    let (begins, renews_from) = match cause {
+    let begins = match cause {
         TermCause::Start if restart_grace.is_zero() => return None,
         // The client that began the term may not have seen the server replace another.
-        TermCause::Start => (begins.max(server.serves_since.plus(delay)), renews_from),
-        TermCause::Failover => (begins, renews_from),
-        // The address may lead to both servers for longer than the takeover delay.
-        TermCause::Doubt => (begins, Time::NEVER),
+        TermCause::Start => begins.max(server.serves_since.plus(delay)),
+        TermCause::Failover => begins,
     };
     Some(Takeover {
         renews_from,
@@ -164,6 +168,7 @@ impl Member {
         previous: Option<Self>,
         reading: Reading,
         server: &Server,
+        session_id: u64,
         id: impl FnOnce() -> String,
     ) -> Self {
         let previous = match previous {
@@ -185,6 +190,9 @@ impl Member {
         Self {
             id: id(),
             joined: reading.heard,
+            first_session: session_id,
+            replicated: Time::ORIGIN,
+            unacknowledged: None,
             admission: Admission::New,
             prolonged: None,
             vouched: 0,
@@ -277,6 +285,24 @@ impl Member {
             offset: replication.offset,
             acknowledged: offsets.min().unwrap_or(u64::MAX),
             settles: recorded.unwrap_or_default().max(noticed).max(self.settles),
+        }
+    }
+
+    /// Advances [`replicated`](Self::replicated) by what a refresh has found. A look-up last
+    /// confirmed the primary at `confirmed`.
+    pub(super) fn note_progress(&mut self, progress: Progress, confirmed: Time) {
+        let oldest = *self.unacknowledged.get_or_insert(progress);
+
+        // `acknowledged` leaves out a replica that has just left, and that one may be the successor.
+        if confirmed < progress.settles {
+            return;
+        }
+        if progress.acknowledged >= progress.offset {
+            self.replicated = progress.sent;
+            self.unacknowledged = None;
+        } else if progress.acknowledged >= oldest.offset {
+            self.replicated = oldest.sent;
+            self.unacknowledged = Some(progress);
         }
     }
 
@@ -422,7 +448,7 @@ mod tests {
     }
 
     fn join(previous: Option<Member>, term: &str) -> Member {
-        Member::join(previous, reading(term, MemberEntry::Unknown), &server(), || {
+        Member::join(previous, reading(term, MemberEntry::Unknown), &server(), 1, || {
             format!("in {term}")
         })
     }
@@ -446,7 +472,6 @@ mod tests {
     fn s9_every_term_has_a_takeover_delay_and_a_grace() {
         for (cause, begins, serves_since, renews_from, opens) in [
             (TermCause::Failover, 108, 100, at(108), 138),
-            (TermCause::Doubt, 108, 10, Time::NEVER, 138),
             (TermCause::Start, 18, 10, at(108), 48),
             (TermCause::Start, 18, 100, at(108), 138),
         ] {

@@ -1,6 +1,9 @@
 //! A session whose replies count only while its server is known to be the node's primary.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{
+    Arc, Mutex, OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
 
 use futures::{FutureExt, future::join};
 use redis::Value;
@@ -39,6 +42,10 @@ pub(in crate::node) struct Primary {
     pub(super) primary_lease: Arc<PrimaryLease>,
     /// See [`set_reclaimed`](Self::set_reclaimed).
     pub(super) reclaimed: OnceLock<u64>,
+    /// See [`set_released`](Self::set_released).
+    has_released: AtomicBool,
+    /// Asks for an acknowledgement from the replicas.
+    pub(in crate::node) wants_replication: Notify,
     /// Prompts a member's next refresh.
     pub(super) wants_refresh: Notify,
     /// What the last refresh found. It has receivers while a write waits for the replicas.
@@ -101,6 +108,8 @@ impl Primary {
             server,
             primary_lease,
             reclaimed,
+            has_released: AtomicBool::new(false),
+            wants_replication: Notify::new(),
             wants_refresh,
             progress,
             checked,
@@ -114,6 +123,17 @@ impl Primary {
         if self.reclaimed.set(max_counter).is_ok() {
             self.wants_refresh.notify_one();
         }
+    }
+
+    /// Lets the client leave this server's term, because the server has all its releases (R16).
+    pub(in crate::node) fn set_released(&self) {
+        if !self.has_released.swap(true, Ordering::Relaxed) {
+            self.wants_refresh.notify_one();
+        }
+    }
+
+    pub(super) fn has_released(&self) -> bool {
+        self.has_released.load(Ordering::Relaxed)
     }
 
     /// How long the primary lease lasts, if the server has terms.

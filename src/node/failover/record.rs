@@ -2,7 +2,6 @@
 
 use redis::Value;
 
-use super::timing::TermTiming;
 use crate::{
     error::NodeError,
     health::Recovery,
@@ -11,7 +10,7 @@ use crate::{
         error,
         info::Replication,
     },
-    proto::{time::Time, timing::as_millis},
+    proto::time::Time,
 };
 
 /// The term record, and the server's replicas just after the script has run.
@@ -23,15 +22,9 @@ pub(crate) struct Reading {
     pub(super) replication: Replication,
 }
 
-/// Adds the arguments that tell the script about the server's replicas.
-pub(super) fn with_replicas(
-    call: Invocation,
-    replication: &Replication,
-    timing: &TermTiming,
-) -> Invocation {
+/// Adds the argument that tells the script about the server's replicas.
+pub(super) fn with_replicas(call: Invocation, replication: &Replication) -> Invocation {
     call.with("attachments", replication.attachments.as_deref().unwrap_or("-"))
-        .with("replicas", replication.heard_replicas())
-        .with("unattended", as_millis(timing.unattended))
 }
 
 /// The term record; see `term.lua`. Times are in milliseconds of the server's clock.
@@ -64,8 +57,6 @@ pub(crate) enum TermCause {
     /// Nothing shows a predecessor.
     Start,
     Failover,
-    /// The server stayed a primary, but a replica may have been promoted unnoticed.
-    Doubt,
 }
 
 /// What a refresh has found of the client's entry.
@@ -107,7 +98,6 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
             cause: match text(cause)? {
                 "start" => TermCause::Start,
                 "failover" => TermCause::Failover,
-                "doubt" => TermCause::Doubt,
                 _ => return None,
             },
             begins: number(begins)?,
@@ -141,7 +131,7 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
     let answer = answers.first().ok_or(NodeError::Garbled)?;
     if text(answer) == Some("version") {
         return Err(error::unsupported(
-            "the term record is in the format of a newer redlock-fifo (upgrade this client)",
+            "the term record is in the format of another version of redlock-fifo (upgrade this client)",
         ));
     }
     read(answer, fields)

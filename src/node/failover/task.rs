@@ -34,7 +34,7 @@ use crate::{
     },
     proto::{
         id::digest,
-        nodes::{NodeClock, Takeover},
+        nodes::{NodeClock, Takeover, TermInfo},
         time::Time,
         timing::as_millis,
     },
@@ -61,6 +61,8 @@ pub(in crate::node) struct TermState {
     pub(in crate::node) is_awaited: bool,
     /// Set until the client is admitted: by when the entries of all older members will have ended.
     pub(in crate::node) admitted_by: Option<Time>,
+    /// Set for a member.
+    pub(in crate::node) info: Option<TermInfo>,
 }
 
 pub(in crate::node) struct Task<'a> {
@@ -83,7 +85,8 @@ impl Task<'_> {
         let reading = self.introduce(join).await?;
         let name = self.context.settings.client_name.as_deref().unwrap_or_default();
         let id = || format!("{}:{name}", Rng.uuid());
-        *member = Some(Member::join(member.take(), reading, &self.primary.server, id));
+        let Primary { server, session, .. } = self.primary;
+        *member = Some(Member::join(member.take(), reading, server, session.id, id));
         Ok(())
     }
 
@@ -122,6 +125,7 @@ impl Task<'_> {
         tokio::select! {
             biased;
             end = term => end,
+            never = self.hurry_replicas() => never,
             () = self.look_up(&is_due) => if self.primary.kind.has_terms() { SessionEnd::Deposed } else { SessionEnd::Moved },
         }
     }
@@ -134,7 +138,20 @@ impl Task<'_> {
             .with("term", &member.reading.record.id)
             .with("member", &member.id);
         let reply = self.in_time(self.primary.session.invoke(&leave)).await.and_then(record::parse);
-        matches!(reply, Ok(None) | Err(NodeError::Refused(_))).then_some(member)
+        match reply {
+            // The record belongs to another term, so the script has changed nothing.
+            Ok(None) => Some(member),
+            Err(error) if error.has_not_run() => Some(member),
+            Ok(Some(_)) | Err(_) => None,
+        }
+    }
+
+    /// Prompts the replicas whenever the driver has a backlog of releases (R16). Never returns.
+    async fn hurry_replicas(&self) -> SessionEnd {
+        loop {
+            self.primary.wants_replication.notified().await;
+            self.primary.replicate().await;
+        }
     }
 
     /// Looks the primary up when `is_due` is notified or a look-up is [due](look_up::due). Returns
@@ -187,10 +204,13 @@ impl Task<'_> {
         loop {
             let (sent, vouched, leaves) =
                 (clock.now(), member.vouched, *leaving.borrow_and_update());
+            // A client that is not admitted cannot send its releases, and must not wait to do so.
+            let has_released =
+                self.primary.has_released() || !member.is_admitted() && member.check_in.is_none();
             match self.refresh(member, leaves.or(reclaimed.get().copied())).await {
                 Ok(MemberEntry::Missing) => return SessionEnd::Expelled,
                 Ok(MemberEntry::Registered | MemberEntry::Admitted)
-                    if leaves.is_some() && member.may_leave() =>
+                    if leaves.is_some() && member.may_leave() && has_released =>
                 {
                     return SessionEnd::Left;
                 }
@@ -204,6 +224,10 @@ impl Task<'_> {
                     recovery: member.reading.recovery(),
                     objection: member.objection,
                     is_awaited: member.check_in.is_some(),
+                    info: Some(TermInfo {
+                        first_session: member.first_session,
+                        replicated: member.replicated,
+                    }),
                     admitted_by: (!member.is_admitted())
                         .then(|| member.joined.plus(server.timing.entry_ttl)),
                 }),
@@ -250,17 +274,13 @@ impl Task<'_> {
         let server_clock = NodeClock { micros: last.record.now * 1000, at: last.heard };
         let shared_age =
             if primary_lease.get().is_idle(sent) { IDLE_SHARED_AGE } else { LOOK_UP_GAP };
-        let refresh =
-            record::with_replicas(self.invocation("refresh"), &last.replication, &server.timing)
-                .with("route", format!("{:x}", digest(&self.discovery.name())))
-                .with(
-                    "confirmed",
-                    server_clock.at(primary_lease.get().confirmed, server.drift) / 1000,
-                )
-                .with("look_up_age", as_millis(shared_age))
-                .with("look_up_gap", as_millis(LOOK_UP_GAP))
-                .with("primary_lease", as_millis(server.timing.primary_lease))
-                .with("entry_ttl", as_millis(server.timing.entry_ttl));
+        let refresh = record::with_replicas(self.invocation("refresh"), &last.replication)
+            .with("route", format!("{:x}", digest(&self.discovery.name())))
+            .with("confirmed", server_clock.at(primary_lease.get().confirmed, server.drift) / 1000)
+            .with("look_up_age", as_millis(shared_age))
+            .with("look_up_gap", as_millis(LOOK_UP_GAP))
+            .with("primary_lease", as_millis(server.timing.primary_lease))
+            .with("entry_ttl", as_millis(server.timing.entry_ttl));
         let reading = self.update(&member.refresh(refresh, sent, max_counter)).await?;
         // A replica that has left may have been promoted.
         if reading.replication.attachments != last.replication.attachments {
@@ -271,7 +291,10 @@ impl Task<'_> {
             primary_lease
                 .confirm(sent.minus(settings.timing.by_a_slow_clock(member.reading.age())));
             primary_lease.refresh(sent);
-            self.primary.progress.send_replace(member.progress(sent, server));
+
+            let progress = member.progress(sent, server);
+            member.note_progress(progress, primary_lease.get().confirmed);
+            self.primary.progress.send_replace(progress);
         }
         Ok(member.reading.record.entry)
     }
@@ -298,7 +321,7 @@ impl Task<'_> {
     async fn introduce(&self, call: Invocation) -> Result<Reading, NodeError> {
         let (Primary { session, server, .. }, replication) =
             (self.primary, self.replication().await?);
-        let call = record::with_replicas(call, &replication, &server.timing)
+        let call = record::with_replicas(call, &replication)
             .with("run", &session.found.run_id)
             .with("replid", &replication.id)
             .with("former", &replication.former_id)

@@ -26,12 +26,12 @@
 local RECORD, ENDS, SERIALS, REFRESHES, AWAITED = unpack(KEYS)
 
 -- Raise this whenever the format or the meaning of any of the keys changes.
-local VERSION = '1'
+local VERSION = '2'
 
 local TEXTS = {
   'id',       -- random, because a server can serve in several terms
   'run', 'replid', 'epoch', -- the primary: its run id, its replication id, and Sentinel's epoch
-  'cause',    -- why the term began: 'start', 'failover' or 'doubt'
+  'cause',    -- why the term began: 'start' or 'failover'
   'route',    -- how the client that made the latest look-up names the node
   'attachments', -- changes whenever a replica attaches or leaves
   'recovery', -- 'awaiting' or 'early'; or why the term cannot open early: 'empty', 'unknown' or 'late'
@@ -47,7 +47,6 @@ local NUMBERS = {
   'inherited', -- the predecessor's `serial`, in the copy that this server has
   'max_counter', -- the highest counter that a member has seen in earlier terms, in microseconds
   'reattached', -- when `attachments` last changed in a complete term
-  'replicas',  -- the most replicas that the primary has heard from at one time
 }
 
 local time = redis.call('TIME')
@@ -83,28 +82,17 @@ local function remove(member)
   for _, set in ipairs({ ENDS, SERIALS, REFRESHES }) do redis.call('ZREM', set, member) end
 end
 
--- Whether a replica may have been promoted, and the address led there, while no look-up led here.
--- A load balancer can lead back to such a primary. Sentinels cannot, without a new epoch.
---   unattended       for how long no look-up must have been recorded
---   attachments, replicas  the caller's latest reading of the attachments, and of the replicas that are heard
-local function is_in_doubt(term)
-  local has_changed = term.attachments ~= arg.attachments or tonumber(arg.replicas) < term.replicas
-  return has_changed and not arg.epoch and now > term.confirmed + arg.unattended
-end
-
 -- Why a term must begin; nil if the record is this primary's.
 local function cause_of_term(previous)
   if not previous then return (arg.former or tonumber(arg.epoch or 0) > 0) and 'failover' or 'start' end
   local is_same = previous.run == arg.run and (arg.epoch or previous.epoch) == previous.epoch
   -- The replication id also changes when a lone server gets a replica.
   if not is_same or previous.replid ~= arg.replid and arg.former then return 'failover' end
-  return is_in_doubt(previous) and 'doubt' or nil
+  return nil
 end
 
 -- Whether a new term can await its predecessor's members. Returns its `recovery`.
-local function recovery_from(previous, cause)
-  -- An unnoticed successor would not have awaited anybody who checks in here.
-  if cause == 'doubt' then return 'late' end
+local function recovery_from(previous)
   -- The rules of admission cover only copies made by replication or by moving a hash slot.
   local is_heir = previous and (previous.replid == arg.former or previous.replid == arg.replid or arg.cluster)
   if not is_heir or previous.complete == 0 or previous.confirmed < previous.listed then return 'unknown' end
@@ -119,6 +107,7 @@ end
 --   cluster            present if the server is in a cluster
 --   delay, grace       the takeover delay and the restart grace
 --   uptime             a lower bound
+--   attachments        the caller's latest reading of them
 --   lone_votes         how long clients that took the server for a lone one may have valid votes
 local function inspect(previous)
   local cause = cause_of_term(previous)
@@ -127,11 +116,11 @@ local function inspect(previous)
   local begins = math.max(now - (cause == 'start' and arg.uptime or 0), 0) + arg.delay
   return {
     id = arg.term, run = arg.run, replid = arg.replid, epoch = arg.epoch or '-', cause = cause,
-    recovery = recovery_from(previous, cause), begins = begins, opens = begins + arg.grace,
+    recovery = recovery_from(previous), begins = begins, opens = begins + arg.grace,
     listed = cause == 'start' and now + arg.lone_votes or 0, complete = 0, serial = 0, admitted = 0,
     inherited = previous and previous.serial or 0, max_counter = previous and previous.max_counter or 0,
     route = '-', confirmed = now, delegated = 0,
-    attachments = arg.attachments, reattached = 0, replicas = tonumber(arg.replicas),
+    attachments = arg.attachments, reattached = 0,
   }
 end
 
@@ -198,8 +187,9 @@ local function confirmed(term)
   return math.max(unless_future(shared), unless_future(tonumber(arg.confirmed or 0)))
 end
 
--- refresh: shares a look-up, and keeps the caller a member. Returns its `entry`, or 'over'.
+-- refresh: shares a look-up, and keeps the caller a member. Returns its `entry`.
 --   term, member     their ids
+--   attachments      the caller's latest reading of them
 --   route            how the caller names the node
 --   confirmed        a look-up along that route led to this server, and began at this time or later
 --   primary_lease, entry_ttl  how long the primary lease and an entry last
@@ -212,10 +202,9 @@ local function refresh(term)
   local latest = confirmed(term)
   -- A primary that may have been replaced must not change its members.
   if now >= latest + arg.primary_lease then return 'unknown' end
-  if is_in_doubt(term) then return 'over' end
   if latest > unless_future(term.confirmed) then term.confirmed, term.route = latest, arg.route end
   if term.attachments ~= arg.attachments and term.complete == 1 then term.reattached = now end
-  term.attachments, term.replicas = arg.attachments, math.max(term.replicas, tonumber(arg.replicas))
+  term.attachments = arg.attachments
   local serial = prolong(term)
   admit(term, serial)
   open(term)
@@ -241,7 +230,6 @@ else
   if type(tried) == 'table' then return { now, { 'error', tried.err } } end
   if action == 'join' then term = join(term) end
   if action == 'refresh' then entry, looks_up = refresh(term), delegate(term) end
-  if entry == 'over' then return { now, { 'over' } } end
   -- leave: removes the entry of `member`, which has no valid vote, from `term`.
   if action == 'leave' then remove(arg.member) end
   write(term)

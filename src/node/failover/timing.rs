@@ -76,8 +76,6 @@ pub(crate) struct TermTiming {
     pub(crate) entry_ttl: Duration,
     /// How long a client that took the server for a lone one may have valid votes.
     pub(crate) lone_votes: Duration,
-    /// If no look-up is recorded for this long, a whole failover may have gone unnoticed.
-    pub(crate) unattended: Duration,
     /// For this long after a replica has left, it may turn out to have been promoted.
     pub(crate) unsettled: Duration,
 }
@@ -97,7 +95,6 @@ impl TermTiming {
             delay,
             entry_ttl: timing.by_a_slow_clock(votes + PROLONG),
             lone_votes: timing.by_a_slow_clock(votes + LONE_CHECK_AGE),
-            unattended: delay.max(LONGEST_GAP),
             // Sentinels, too, may name the old primary for some seconds after a promotion.
             unsettled: ANNOUNCEMENT + settings.address_lag,
         }

@@ -47,14 +47,15 @@ impl Request {
         self.votes[node].ask_again();
     }
 
-    /// The client has a quorum of connections again, after an attempt `had_failed` or at once.
+    /// The client has a quorum of connections again, after an attempt to connect had failed.
     ///
-    /// The nodes may have dropped earlier waiters whose clients are not back yet. A waiter
-    /// therefore gives them time to return, and then finds out whether it is outranked (F2).
-    pub(crate) fn handle_return(&mut self, had_failed: bool, cx: Cx<'_>) {
+    /// The nodes may have dropped earlier waiters whose clients are not back yet. A request that
+    /// stood in a queue therefore gives them time to return, and then finds out whether it is
+    /// outranked (F2).
+    pub(crate) fn handle_return(&mut self, cx: Cx<'_>) {
+        let stood_in_queue = self.waits() && self.position.is_some();
         // Connections that keep breaking must not put the turn off for ever (L1).
-        let is_back = self.waits() && !self.is_try && self.resumes <= cx.now;
-        if is_back && (had_failed || self.position.is_some()) {
+        if stood_in_queue && self.resumes <= cx.now {
             self.resumes = cx.now.plus(RETURN_TIME + cx.timing.timeout(self.ttl));
         }
     }

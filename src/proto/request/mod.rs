@@ -43,6 +43,7 @@ use std::{sync::Arc, time::Duration};
 
 pub(crate) use self::{
     acquire::{Limit, Wait},
+    release::Release,
     transmit::Purpose,
 };
 use crate::{

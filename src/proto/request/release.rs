@@ -1,17 +1,64 @@
 //! The end of a request, and the release of its votes and places (C1, C3).
 
+use std::sync::Arc;
+
 use super::{CallFailure, Cx, End, Phase, Polled, Request, Step, Tally, Verdict};
 use crate::{
     error::{ErrorKind, LeaseLost, NodeError},
     proto::{
         event::EventKind,
+        id::HolderId,
         quorum::NodeIndex,
+        resource::Resource,
         time::Time,
-        vote::{Standing, Vote},
+        vote::{Removed, Standing, Vote},
     },
 };
 
+/// What is left of a finished request, so that its release can be repeated on a successor (R16).
+#[derive(Debug)]
+pub(crate) struct Release {
+    resource: Arc<Resource>,
+    id: HolderId,
+    /// The end of the request's `min_hold`, which a repeat must not erase.
+    taken_until: Time,
+    pub(crate) removed: Removed,
+}
+
+impl Release {
+    /// An ended request that sends this release to `node` again.
+    pub(crate) fn repeat(self, node: NodeIndex, cx: Cx<'_>) -> Request {
+        let ttl = self.id.period();
+        let mut request = Request::new(self.resource, self.id, ttl, false, cx);
+        request.phase = Phase::Ended(End::Done);
+        request.taken_until = self.taken_until;
+        request.votes[node].expires = self.removed.expires;
+        request
+    }
+}
+
 impl Request {
+    /// The release that a node has confirmed, unless the vote would have expired by now anyway.
+    pub(crate) fn confirmed_release(&self, node: NodeIndex, now: Time) -> Option<Release> {
+        let removed = self.votes[node].removed().filter(|removed| now < removed.expires)?;
+        Some(Release {
+            resource: self.resource.clone(),
+            id: self.id.clone(),
+            taken_until: self.taken_until,
+            removed,
+        })
+    }
+
+    /// The node has a new primary, which may lack the request's release (R16).
+    pub(crate) fn handle_new_term(&mut self, node: NodeIndex) {
+        self.votes[node].undo_release();
+    }
+
+    /// Whether a node may still have a vote or a place of the request.
+    pub(crate) fn may_be_on(&self, node: NodeIndex, now: Time) -> bool {
+        now < self.votes[node].expires
+    }
+
     /// Ends the request, and reports whether a quorum has confirmed the release. The result is
     /// false if too many nodes no longer had the lease.
     pub(crate) fn poll_release(&mut self, cx: Cx<'_>) -> Polled<bool> {

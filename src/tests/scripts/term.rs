@@ -37,7 +37,7 @@ fn action(name: &str, run: &str, replid: &str) -> Invocation {
 }
 
 fn with_a_replica(call: Invocation) -> Invocation {
-    call.with("attachments", "1/1/0").with("replicas", 1).with("unattended", DELAY)
+    call.with("attachments", "1/1/0")
 }
 
 /// The keys that the primaries of a group pass on to each other.
@@ -179,23 +179,15 @@ fn s9_a_term_without_a_record_runs_from_now_if_anything_shows_a_predecessor() {
 }
 
 #[test]
-fn s9_a_term_ends_if_its_replicas_changed_while_no_look_up_confirmed_it() {
-    type Change = fn(Invocation) -> Invocation;
-    let cases: [(u64, Change, bool); 5] = [
-        (DELAY + MINUTE, |it| it, false),
-        (DELAY + MINUTE, |it| it.with("attachments", "1/2/0"), true),
-        (DELAY + MINUTE, |it| it.with("replicas", 0), true),
-        (DELAY + MINUTE, |it| it.with("replicas", 0).with("epoch", "-"), false),
-        (DELAY - MINUTE, |it| it.with("replicas", 0), false),
-    ];
-    for (silence, change, ends) in cases {
-        let mut group = Group::with(&["x"]);
-        group.later(silence);
-        assert_eq!(group.run(change(group.refresh("x"))).is_none(), ends);
-        let record = group.run(change(join("a", "1"))).expect("a term");
-        let is_closed = record.cause == TermCause::Doubt && record.recovery == Recovery::LongOutage;
-        assert_eq!(is_closed, ends);
-    }
+fn l10_a_term_goes_on_if_its_replicas_changed_while_no_client_was_there() {
+    let mut group = Group::with(&["x"]);
+    group.later(DELAY + MINUTE);
+
+    let refresh = group.refresh("x").with("attachments", "1/2/0");
+    assert_eq!(group.entry(refresh), MemberEntry::Admitted);
+
+    let join = join("a", "1").with("term", "another").with("attachments", "0/2/0");
+    assert_eq!(group.run(join).expect("a term").id, "a1");
 }
 
 #[test]
@@ -332,7 +324,7 @@ fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
 #[test]
 fn a_record_of_another_version_is_refused_and_left_as_it_is() {
     let (mut group, [key, ..]) = (Group::with(&["x"]), term_keys(""));
-    group.real.redis(&["SET", &key, "2 in a new format"]).expect("written");
+    group.real.redis(&["SET", &key, "3 in a new format"]).expect("written");
     let leave = Invocation::term("", "leave").with("term", "a1").with("member", "id:x");
     for call in [join("b", "2"), action("inspect", "a", "1"), group.refresh("x"), leave] {
         let (now, replies) = group.real.call(&call);
@@ -340,5 +332,5 @@ fn a_record_of_another_version_is_refused_and_left_as_it_is() {
         let refused = record::parse(reply).expect_err("another version");
         assert!(refused.is_lasting() && refused.to_string().contains("upgrade this client"));
     }
-    assert_eq!(group.real.server.text(&["GET", &key]), "2 in a new format");
+    assert_eq!(group.real.server.text(&["GET", &key]), "3 in a new format");
 }

@@ -17,6 +17,8 @@ const USUAL: Setup = Setup {
     topology: Some(Topology::Address),
     nodes: 1,
     replicas: 2,
+    sentinels: 3,
+    has_one_name: false,
     partitions: 1,
     grace: 6000,
     lag: 5000,

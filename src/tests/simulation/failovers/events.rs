@@ -15,7 +15,7 @@ use crate::{
         deployment::Deployment,
         network::{Exchange, Link, NetworkState},
         resp::{Response, bulk},
-        server::{Condition, ServerId, Shard, host_name},
+        server::{Condition, ServerId, ServerMode, Shard, host_name},
     },
     tests::simulation::{chaos, count::count, history::Ms, routes, world::World},
 };
@@ -28,6 +28,7 @@ pub(super) const SLOT_MOVE: &str = "failover: the hash slots move to another sha
 pub(super) const RESTART: &str = "the only server restarts";
 pub(super) const PRIMARY_RESTARTS: &str = "a primary restarts";
 pub(super) const OTHER_RESTARTS: &str = "a replica or a sentinel restarts";
+pub(super) const STRANDED: &str = "failover: sentinels are cut off with the primary, and reset";
 pub(super) const HANG: &str = "a server hangs";
 pub(super) const LOSS: &str = "a link loses messages and pushes";
 pub(super) const STALL: &str = "a replica stalls";
@@ -40,8 +41,8 @@ pub(super) const RESET: &str = "a connection is reset";
 const LONGEST_DELAY: Ms = 14_000;
 const LONGEST_PAUSE: Ms = LONGEST_DELAY + 31_000;
 
-/// For how long a replica is attached before it may be promoted.
-pub(super) const ATTACHED: Ms = 3000;
+/// How long a replica takes to sync, before it may be promoted.
+pub(super) const SYNC: Ms = 3000;
 
 /// What a server has after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,13 +61,15 @@ pub(super) struct Group {
     pub(super) endpoint: String,
     /// Whether a proxy at the address moves open connections to the new primary.
     pub(super) keeps_connections: bool,
+    /// For how long a former primary must be a replica before it is promoted again.
+    pub(super) demotion: Ms,
     pub(super) truth: Arc<Mutex<Truth>>,
 }
 
 pub(super) struct Truth {
     pub(super) deployment: Deployment,
-    /// When each replica was attached.
-    pub(super) attached: BTreeMap<ServerId, Ms>,
+    /// From when each replica may be promoted.
+    pub(super) fit_from: BTreeMap<ServerId, Ms>,
     /// The failover that each host's DNS reflects.
     pub(super) known: BTreeMap<usize, u64>,
     /// When a replica was last promoted, and when a primary last restarted.
@@ -76,8 +79,13 @@ pub(super) struct Truth {
 
 impl Truth {
     pub(super) fn of(deployment: Deployment) -> Arc<Mutex<Self>> {
-        let (attached, known, promoted, restarted) = Default::default();
-        Arc::new(Mutex::new(Self { deployment, attached, known, promoted, restarted }))
+        Arc::new(Mutex::new(Self {
+            deployment,
+            fit_from: BTreeMap::new(),
+            known: BTreeMap::new(),
+            promoted: None,
+            restarted: None,
+        }))
     }
 }
 
@@ -162,6 +170,54 @@ impl Group {
         }
     }
 
+    /// Cuts a client off with the primary and a minority of the sentinels, which then forget their
+    /// peers. The other sentinels promote a replica.
+    pub(super) fn strand(&self, world: &mut World, client: usize, lasts: Ms) {
+        let sentinels = sentinels(world);
+        let (minority, majority) = sentinels.split_at(sentinels.len() / 2);
+        let members = self.truth.lock().unwrap().deployment.members[0].clone();
+        let replicas = &members[1..];
+        world.fault(STRANDED, format!("client {client}, sentinels {minority:?}"));
+
+        for server in majority.iter().chain(replicas) {
+            cut(world, (client, *server), [true; 2], lasts);
+        }
+        for sentinel in minority {
+            self.restart_afresh(world, *sentinel, lasts);
+        }
+
+        let news = {
+            let deployment = &mut self.truth.lock().unwrap().deployment;
+            world.network.change(|state| deployment.promote(state, 0, replicas[0]));
+            deployment.shards[0].clone()
+        };
+        for sentinel in majority {
+            tell(world, *sentinel, 0, &news);
+        }
+    }
+
+    /// Restarts a sentinel from its original file, which names the first primary and no peers. It
+    /// hears from the others after `alone`.
+    pub(super) fn restart_afresh(&self, world: &mut World, sentinel: ServerId, alone: Ms) {
+        let first_primary = self.truth.lock().unwrap().deployment.members[0][0];
+        world.network.change(|state| {
+            restart(state, sentinel, Keeps::Nothing);
+            let server = &mut state.fleet.servers[sentinel];
+            server.knows_peers = false;
+            server.view[0].primary = first_primary;
+            server.view[0].epoch = 0;
+        });
+
+        let group = self.clone();
+        world.after(alone, move |world| group.bring_up_to_date(world, sentinel));
+    }
+
+    /// Lets a sentinel hear from the others.
+    pub(super) fn bring_up_to_date(&self, world: &World, sentinel: ServerId) {
+        world.network.state().fleet.servers[sentinel].knows_peers = true;
+        tell(world, sentinel, 0, &self.truth.lock().unwrap().deployment.shards[0]);
+    }
+
     /// The replicas that may be promoted.
     fn candidates(&self, world: &World, shard: usize) -> Vec<ServerId> {
         let (truth, now) = (self.truth.lock().unwrap(), world.now());
@@ -169,7 +225,7 @@ impl Group {
         let is_fit = |member: &ServerId| {
             state.fleet.servers[*member].replication.primary == Some(primary)
                 && state.fleet.is_running(*member)
-                && truth.attached.get(member).is_none_or(|since| since + ATTACHED <= now)
+                && truth.fit_from.get(member).is_none_or(|from| *from <= now)
         };
         truth.deployment.members[shard].iter().copied().filter(is_fit).collect()
     }
@@ -225,7 +281,7 @@ impl Group {
     }
 
     /// Makes a member a replica of its shard's primary. A member that is down starts again, empty.
-    fn follow_primary(&self, world: &World, member: ServerId) {
+    pub(super) fn follow_primary(&self, world: &World, member: ServerId) {
         let truth = &mut *self.truth.lock().unwrap();
         let shards = &truth.deployment.shards;
         shards.iter().enumerate().for_each(|(shard, news)| tell(world, member, shard, news));
@@ -236,11 +292,15 @@ impl Group {
             if member == news.primary || server.replication.primary == Some(news.primary) {
                 return;
             }
-            if server.condition == Condition::Stopped {
+            let is_down = server.condition == Condition::Stopped;
+            let was_primary = !is_down && server.replication.primary.is_none();
+            if is_down {
                 state.fleet.start(member);
             }
             state.fleet.follow(member, news.primary);
-            truth.attached.insert(member, world.now());
+
+            let wait = if was_primary { self.demotion } else { SYNC };
+            truth.fit_from.insert(member, world.now() + wait);
         });
     }
 
@@ -299,10 +359,8 @@ impl Group {
             let Truth { deployment, promoted, .. } = &*self.truth.lock().unwrap();
             (deployment.shards[shard].primary, deployment.members[shard].clone(), *promoted)
         };
-        let servers = world.network.state().fleet.servers.len();
-        let sentinels = (servers.saturating_sub(3)..servers)
-            .filter(|_| self.topology == Some(Topology::Sentinel));
-        let server = world.rng.pick(&Vec::from_iter(members.iter().copied().chain(sentinels)));
+        let servers = [members.clone(), sentinels(world)].concat();
+        let server = world.rng.pick(&servers);
         // A new primary does not restart within seconds of taking over; see "Which Redis?".
         if world.rng.is(60) && promoted.is_none_or(|at| at + LONGEST_DELAY <= now) {
             world.fault(PRIMARY_RESTARTS, format!("server {primary}"));
@@ -347,13 +405,21 @@ impl Group {
         };
         let before = sources();
         world.network.change(|state| truth.deployment.resync(state, server));
+
+        truth.fit_from.insert(server, world.now() + SYNC);
         // A former primary may have become a replica in this step.
-        let changed =
-            sources().into_iter().enumerate().filter(|(it, source)| before[*it] != *source);
-        truth
-            .attached
-            .extend(changed.map(|(it, _)| it).chain([server]).map(|it| (it, world.now())));
+        for (member, source) in sources().into_iter().enumerate() {
+            if before[member] != source {
+                let wait = if before[member].is_none() { self.demotion } else { SYNC };
+                truth.fit_from.insert(member, world.now() + wait);
+            }
+        }
     }
+}
+
+pub(super) fn sentinels(world: &World) -> Vec<ServerId> {
+    let servers = &world.network.state().fleet.servers;
+    (0..servers.len()).filter(|server| servers[*server].mode == ServerMode::Sentinel).collect()
 }
 
 /// Ends a server's process, and starts another one at once.
@@ -447,12 +513,29 @@ pub(super) fn blind(world: &mut World, client: usize, lasts: Ms) {
 }
 
 /// Makes a client's new connections fail at once.
-pub(super) fn refuse(world: &mut World, client: usize, lasts: Ms) {
+fn refuse(world: &mut World, client: usize, lasts: Ms) {
     let names = std::mem::take(&mut world.network.state().hosts[client].names);
     let servers = world.network.state().fleet.servers.len();
     let nowhere = (0..servers).map(host_name).chain(names.keys().cloned());
     world.network.state().hosts[client].names = nowhere.map(|name| (name, [].into())).collect();
     world.after(lasts, move |world| world.network.state().hosts[client].names = names);
+}
+
+/// Closes all connections of a client, and makes its new ones fail for `lasts`.
+pub(super) fn disconnect(world: &mut World, client: usize, lasts: Ms) {
+    let servers = world.network.state().fleet.servers.len();
+    for server in 0..servers {
+        world.reset(client, server);
+    }
+    refuse(world, client, lasts);
+}
+
+/// Cuts a client off from all servers, without closing a connection.
+pub(super) fn isolate(world: &mut World, client: usize, lasts: Ms) {
+    let servers = world.network.state().fleet.servers.len();
+    for server in 0..servers {
+        cut(world, (client, server), [true; 2], lasts);
+    }
 }
 
 /// Blocks the commands, the replies, or both.

@@ -4,13 +4,14 @@
 //! A run is a `storm` of failovers and other faults under the usual workload, takes one `queue` of
 //! waiters through one failover, has others attempt a `takeover` from a holder that stays behind,
 //! has clients come and go as in a `deploy`, runs a scheduled job at `ticks`, takes a queue through
-//! an `outage` without a failover, or plays a `plot`. `SCENARIO` chooses one. The validators judge
-//! what the callers see, and [`invariant`] watches the servers. All faults stay within the
-//! assumptions.
+//! an `outage` without a failover, measures the `pauses` of busy queues, or plays a `plot`.
+//! `SCENARIO` chooses one. The validators judge what the callers see, and [`invariant`] watches the
+//! servers. All faults stay within the assumptions.
 
 mod directed;
 mod events;
 mod invariant;
+mod pauses;
 mod plots;
 mod ticks;
 
@@ -24,9 +25,9 @@ use tokio::{
 
 use self::{
     events::{
-        ATTACHED, BLIND, CRASH, CUT, DNS, Group, HANG, LOSS, OTHER_RESTARTS, PLANNED, PLOTTED,
-        PRIMARY_RESTARTS, RESET, RESTART, SLOT_MOVE, SPLIT, STALL, Truth, blind, cut, disturb,
-        stall,
+        BLIND, CRASH, CUT, DNS, Group, HANG, LOSS, OTHER_RESTARTS, PLANNED, PLOTTED,
+        PRIMARY_RESTARTS, RESET, RESTART, SLOT_MOVE, SPLIT, STALL, STRANDED, SYNC, Truth, blind,
+        cut, disturb, stall,
     },
     invariant::{BACKED, Clients},
 };
@@ -45,10 +46,13 @@ use super::{
 };
 use crate::{
     Builder, FifoRedlock, LockGuard, Recovery,
+    node::failover::timing::TermTiming,
+    proto::timing::as_millis,
     testing::{
         Topology,
         deployment::{Deployment, ENDPOINT},
-        network::Network,
+        network::{Network, NetworkState},
+        server::{SERVICE, ServerMode, host_name},
     },
 };
 
@@ -59,6 +63,7 @@ pub(super) const EXPECTED: &[&str] = &[
     PLANNED,
     PLOTTED,
     SLOT_MOVE,
+    STRANDED,
     RESTART,
     PRIMARY_RESTARTS,
     OTHER_RESTARTS,
@@ -74,6 +79,13 @@ pub(super) const EXPECTED: &[&str] = &[
     "failback",
     "a proxy moves a connection",
     ticks::RAN,
+    pauses::REPLICA_REMOVED,
+    pauses::REPLICA_ADDED,
+    pauses::REPLICA_RESTARTS,
+    pauses::BLIP,
+    pauses::RECONNECT,
+    pauses::FRESH_SENTINEL,
+    pauses::NO_CLIENT,
     OUTAGE,
     "order checked",
     "pause checked",
@@ -82,8 +94,25 @@ pub(super) const EXPECTED: &[&str] = &[
 
 /// The promises that are judged. `order` is F1, F5 and F7 for a queue; `pause` is that locks resume
 /// within seconds if all clients are alive, and that a planned failover costs no lease.
-const PROMISES: &[&str] =
-    &["S1", "S2", "S2 in sequence", "S3", "S6", "S7", "S8", "S10", "L1", "order", "pause", BACKED];
+const PROMISES: &[&str] = &[
+    "S1",
+    "S2",
+    "S2 in sequence",
+    "S3",
+    "S6",
+    "S7",
+    "S8",
+    "S10",
+    "L1",
+    "L9",
+    "L10",
+    "order",
+    "pause",
+    BACKED,
+];
+
+/// The name that leads to each of the sentinels in turn.
+const SENTINELS: &str = "sentinels";
 
 const CHURN: &str = "a client ends, and another one starts";
 
@@ -111,6 +140,10 @@ struct Setup {
     /// How many such deployments the clients use as their nodes. Several must all have addresses.
     nodes: usize,
     replicas: usize,
+    /// How many sentinels there are, if the topology has any, and whether the clients know them by
+    /// one name.
+    sentinels: usize,
+    has_one_name: bool,
     partitions: usize,
     grace: Ms,
     /// `address_lag`.
@@ -124,6 +157,53 @@ struct Setup {
     proxy: Option<Proxy>,
     /// Whether the first term has lasted long enough for a successor to open early.
     is_mature: bool,
+}
+
+impl Setup {
+    /// The durations that the clients derive from their settings.
+    fn timing(self) -> TermTiming {
+        let mut settings = crate::settings::Settings::default();
+        settings.timing.restart_grace = Duration::from_millis(self.grace);
+        settings.address_lag = Duration::from_millis(self.lag);
+        match self.topology {
+            None | Some(Topology::Address) => {
+                TermTiming::new(&settings, settings.address_lag, false)
+            }
+            Some(Topology::Sentinel) => TermTiming::new(&settings, Duration::ZERO, true),
+            Some(Topology::Cluster) => TermTiming::new(&settings, settings.address_lag, true),
+        }
+    }
+
+    /// For how long a former primary must be a replica: until its replies have stopped counting.
+    /// A look-up of an address finds a replica out at once, whereas shards may go on naming it.
+    fn demotion(self) -> Ms {
+        let timing = self.timing();
+        match self.topology {
+            None | Some(Topology::Address) => as_millis(timing.primary_lease),
+            Some(_) => as_millis(timing.delay),
+        }
+    }
+
+    /// Adds the sentinels beyond the usual three, and returns the URL that the manual advises.
+    fn sentinel_url(self, state: &mut NetworkState, deployment: &Deployment) -> String {
+        for _ in 3..self.sentinels {
+            state.fleet.add(ServerMode::Sentinel);
+        }
+        deployment.announce(state);
+
+        let servers = state.fleet.servers.len();
+        let sentinels = servers - self.sentinels..servers;
+        if !self.has_one_name {
+            let hosts = Vec::from_iter(sentinels.map(host_name)).join(",");
+            return format!("redis+sentinel://{hosts}/{SERVICE}");
+        }
+
+        state.hosts[0].names.insert(SENTINELS.to_owned(), sentinels.collect());
+        match self.sentinels {
+            3 => format!("redis+sentinel://{SENTINELS}/{SERVICE}"),
+            count => format!("redis+sentinel://{SENTINELS}/{SERVICE}?sentinel_count={count}"),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,14 +228,14 @@ struct Stage {
 
 async fn play(mut rng: SeededRng) -> History {
     let drawn = rng.pick(&[
-        "storm", "queue", "queue", "takeover", "deploy", "ticks", "outage", "plot", "plot", "plot",
-        "plot", "plot",
+        "storm", "queue", "queue", "takeover", "deploy", "ticks", "outage", "takeover", "pauses",
+        "pauses", "plot", "plot", "plot", "plot", "plot",
     ]);
     let scenario = std::env::var("SCENARIO").unwrap_or(drawn.to_owned());
     let topologies = [Topology::Address, Topology::Address, Topology::Sentinel, Topology::Cluster];
     let (is_takeover, is_storm) = (scenario == "takeover", scenario == "storm");
     let topology = Some(rng.pick(&topologies))
-        .filter(|_| matches!(&*scenario, "queue" | "deploy" | "ticks") || rng.is(85));
+        .filter(|_| matches!(&*scenario, "queue" | "deploy" | "ticks" | "pauses") || rng.is(85));
     let proxies = match topology {
         Some(Topology::Address) => [Some(Proxy::Mesh), Some(Proxy::Switch), None, None],
         Some(Topology::Sentinel) if is_takeover => [Some(Proxy::Mesh), None, None, None],
@@ -173,6 +253,8 @@ async fn play(mut rng: SeededRng) -> History {
             1
         },
         replicas: rng.pick(&[1, 2, 2]),
+        sentinels: rng.pick(&[3, 3, 5]),
+        has_one_name: rng.is(50),
         partitions: if scenario == "queue" { 1 } else { rng.pick(&[1, 1, 4]) },
         grace,
         lag: rng.pick(&[500, 5000, 5000]),
@@ -185,7 +267,7 @@ async fn play(mut rng: SeededRng) -> History {
     let setup = match &*scenario {
         "plot" => plots::setup(&mut rng),
         "ticks" => Setup { is_mature: true, proxy: None, ..setup },
-        "deploy" => {
+        "deploy" | "pauses" => {
             Setup { grace: 30_000, lag: 5000, apart: 0, proxy: None, is_mature: true, ..setup }
         }
         _ => setup,
@@ -198,6 +280,7 @@ async fn play(mut rng: SeededRng) -> History {
         "deploy" => stage.deploy().await,
         "ticks" => ticks::play(&mut stage).await,
         "outage" => stage.outage().await,
+        "pauses" => pauses::play(&mut stage).await,
         "plot" => plots::play(&mut stage).await,
         _ => stage.takeover().await,
     };
@@ -220,7 +303,11 @@ impl Stage {
             let endpoint = if node == 0 { ENDPOINT.to_owned() } else { format!("node-{node}") };
             deployment.url = deployment.url.replace(ENDPOINT, &endpoint);
             state.hosts[0].names.insert(endpoint.clone(), [deployment.shards[0].primary].into());
-            Group { topology, endpoint, keeps_connections, truth: Truth::of(deployment) }
+            if topology == Some(Topology::Sentinel) {
+                deployment.url = setup.sentinel_url(state, &deployment);
+            }
+            let truth = Truth::of(deployment);
+            Group { topology, endpoint, keeps_connections, demotion: setup.demotion(), truth }
         });
         let others = groups.by_ref().take(setup.nodes - 1).collect();
         let group = groups.next().unwrap();
@@ -254,7 +341,7 @@ impl Stage {
         let mut stage =
             Self { sim, rng, setup, group, others, processes: Vec::new(), clients, agenda };
         stage.processes = (0..CLIENTS).map(|client| stage.start(client)).collect();
-        sleep(Duration::from_millis(ATTACHED)).await;
+        sleep(Duration::from_millis(SYNC)).await;
         if setup.is_mature {
             stage.mature().await;
         }
@@ -264,17 +351,12 @@ impl Stage {
     /// Waits until the term has lasted for longer than a member's entry, and no lone client can be
     /// left.
     async fn mature(&self) {
-        let entry_ttl = (self.setup.grace + self.primary_lease()).max(8000);
-        sleep(Duration::from_millis(entry_ttl + 9000)).await;
+        sleep(self.setup.timing().lone_votes + Duration::from_secs(4)).await;
     }
 
-    /// An upper bound on the takeover delay, and on the time after which a primary is unattended.
+    /// An upper bound on the takeover delay.
     fn takeover_delay(&self) -> Ms {
-        (self.primary_lease() + self.setup.lag).max(8000) + 1000
-    }
-
-    fn primary_lease(&self) -> Ms {
-        if matches!(self.setup.topology, None | Some(Topology::Address)) { 8000 } else { 3000 }
+        as_millis(self.setup.timing().delay) + 1000
     }
 
     fn network(&self) -> Network {
@@ -352,17 +434,11 @@ impl Stage {
         sleep(Duration::from_millis(self.rng.between(1500, 4000))).await;
         assert!(self.is_held());
         let mut tasks = vec![holder];
-        let (kind, mut lags, stays) = (self.kind(), self.lags(), self.rng.below(3));
-        lags[0] = self.setup.lag;
-        self.fail_over(kind, &lags);
-        self.sim.with(|world| match stays {
-            0 => blind(world, 0, 60_000),
-            1 => {
-                let servers = world.network.state().fleet.servers.len();
-                (0..servers).for_each(|server| cut(world, (0, server), [true; 2], 20_000));
-            }
-            _ => {}
-        });
+        if self.setup.topology == Some(Topology::Sentinel) && self.rng.is(50) {
+            self.sim.with(|world| self.group.strand(world, 0, 60_000));
+        } else {
+            self.leave_behind(0);
+        }
         for client in 1..CLIENTS {
             sleep(self.rng.millis(2500)).await;
             if self.rng.is(50) {
@@ -371,6 +447,20 @@ impl Stage {
             tasks.push(self.contend(client, resource, ttl, 300));
         }
         tasks
+    }
+
+    /// Fails over, while a client learns of that as late as it may, or cannot follow at all.
+    fn leave_behind(&mut self, client: usize) {
+        let kind = self.kind();
+        let mut lags = self.lags();
+        lags[client] = self.setup.lag;
+        self.fail_over(kind, &lags);
+
+        self.sim.with(|world| match self.rng.below(3) {
+            0 => blind(world, client, 60_000),
+            1 => events::isolate(world, client, 20_000),
+            _ => {}
+        });
     }
 
     /// Starts a task that waits for a lock, and holds it for `holds` or until it is lost.
@@ -471,7 +561,8 @@ impl Stage {
             self.sim.with(|world| blind(world, 0, 30_000));
         }
         let is_smooth = self.setup.is_mature
-            && self.setup.grace >= self.setup.lag + self.primary_lease() + 9700
+            && self.setup.grace
+                >= self.setup.lag + as_millis(self.setup.timing().primary_lease) + 9700
             && kind != RESTART
             && is_prompt
             && !is_left_behind
@@ -513,11 +604,10 @@ impl Stage {
         }
         self.sim.with(|world| {
             world.fault(OUTAGE, format!("{lasts} ms"));
-            let servers = world.network.state().fleet.servers.len();
             for client in 0..CLIENTS {
-                let back = lasts + world.rng.below(800);
-                (0..servers).for_each(|server| world.reset(client, server));
-                events::refuse(world, client, back);
+                // A client that is back at its first attempt may pass the others (F2).
+                let back = lasts + world.rng.between(50, 800);
+                events::disconnect(world, client, back);
             }
         });
         let ((calls, tasks), sim): ((Vec<u16>, Vec<_>), _) =

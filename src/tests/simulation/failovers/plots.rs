@@ -23,6 +23,8 @@ pub(super) fn setup(rng: &mut SeededRng) -> Setup {
         topology: Some(topology),
         nodes: 1,
         replicas: 3,
+        sentinels: 3,
+        has_one_name: false,
         partitions: 1,
         grace: 10 * tick,
         lag: 3 * tick,
@@ -53,8 +55,6 @@ enum Step {
     /// The server restarts, and is no replica then.
     Restart(ServerId, Keeps),
     Hang(ServerId, Ms),
-    /// For some seconds, the address also leads to server 0, which was replaced a while ago.
-    Relapse,
     /// The server restarts empty, and takes the primary's host name. The sentinels notice no
     /// failover, and the old primary runs on.
     Rename(ServerId),
@@ -144,8 +144,10 @@ const PLOTS: &[&[(Ms, Step)]] = &[
     // primary.
     &[(6, Ticket(0)), (7, Restart(0, Keeps::Nothing)), (7, Promote(1)), (8, Lags(0, true)), (9, Cut(0, 1)), (9, Start(1))],
     // A primary thaws long after it was replaced.
-    &[(5, Hang(0, 14)), (6, Promote(1)), (19, Relapse), (19, Start(1)), (20, Start(2))],
-    &[(5, Promote(1)), (6, Hang(0, 14)), (20, Relapse), (20, Start(1)), (21, Start(2))],
+    &[(5, Hang(0, 14)), (6, Promote(1)), (19, Start(1)), (20, Start(2))],
+    // A primary is demoted, and promoted again as soon as it may be. A frozen client misses both.
+    &[(0, Rest(0)), (0, Start(1)), (0, Rest(1)), (3, Stall(1)), (4, Start(0)), (7, Freeze(1, 6)), (7, Cut(0, 0)), (7, Cut(0, 1)),
+        (7, Promote(1)), (7, Follow(0, 1)), (8, Promote(0)), (9, Promote(0)), (10, Promote(0))],
     // The old primary keeps a client whose address never moves.
     &[(1, Misaddress(0)), (7, Cut(0, 1)), (8, Promote(1)), (8, Start(1))],
     // The primary's host name passes to a new server.
@@ -159,10 +161,6 @@ struct Plot<'a> {
     primaries: Vec<(ServerId, Ms)>,
     lags: [bool; CLIENTS],
     snapshot: Option<Store>,
-    /// Whether server 0 still runs as it did when its replica 1 or 2 replaced it, and until when
-    /// the address also leads there.
-    may_relapse: bool,
-    relapses_until: Ms,
     /// How many failovers the sentinels have made.
     epoch: u64,
     /// The processes that take no locks.
@@ -186,8 +184,6 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
         primaries: vec![(0, 0)],
         lags: [false; CLIENTS],
         snapshot: None,
-        may_relapse: true,
-        relapses_until: 0,
         epoch: 0,
         bystanders: Vec::new(),
         rests: Default::default(),
@@ -234,7 +230,6 @@ fn draw(rng: &mut SeededRng, tick: Ms) -> Vec<(Ms, Step)> {
             Restore,
             Restart(server, rng.pick(&[Keeps::Nothing, Keeps::Keys])),
             Hang(server, ticks),
-            Relapse,
             Rename(server),
         ];
         let for_clients = [
@@ -268,23 +263,19 @@ impl Plot<'_> {
         let (now, primary) = (sim.now(), self.primaries[self.primaries.len() - 1].0);
         sim.note(What::Fault("plot", format!("{step:?}")));
         let truth = self.stage.group.truth.clone();
-        let attached = truth.lock().unwrap().attached.clone();
+        let fit_from = truth.lock().unwrap().fit_from.clone();
         let is_replica =
             |it: ServerId| network.state().fleet.servers[it].replication.primary.is_some();
         let has_sentinels = self.stage.setup.topology == Some(Topology::Sentinel);
         let is_settled = |ticks| {
             self.primaries.len() == 1 || self.primaries[self.primaries.len() - 1].1 + ticks <= now
         };
-        let is_listed =
-            |it| network.state().fleet.servers[0].replication.replicas.contains_key(&it);
         match step {
             Promote(server) => {
                 // Only sentinels return to a server that has stayed a primary. A client that names it
                 // by its own address breaks assumption 3, and would check in there.
                 let may_return = server != primary && has_sentinels && self.bystanders.is_empty();
-                self.may_relapse &= primary != 0 || is_listed(server);
-                if is_replica(server) && attached.get(&server).is_none_or(|it| it + ATTACHED <= now)
-                {
+                if is_replica(server) && fit_from.get(&server).is_none_or(|from| *from <= now) {
                     network.change(|state| state.fleet.promote(server));
                 } else if is_replica(server) || !may_return {
                     return;
@@ -294,18 +285,9 @@ impl Plot<'_> {
                 self.epoch += 1;
             }
             Restart(server, keeps) if has_sentinels || self.may_restart(server, keeps) => {
-                self.may_relapse &= server != 0;
                 network.change(|state| events::restart(state, server, keeps));
             }
             Hang(server, ticks) => sim.with(|world| events::hang(world, server, ticks * tick)),
-            // No look-up has led to server 0 for a takeover delay.
-            Relapse
-                if self.may_relapse
-                    && primary != 0
-                    && is_settled(self.stage.setup.lag + self.stage.takeover_delay()) =>
-            {
-                (self.may_relapse, self.relapses_until) = (false, now + 8 * tick);
-            }
             Rename(server)
                 if has_sentinels
                     && server != primary
@@ -327,7 +309,6 @@ impl Plot<'_> {
             Misaddress(server) => {
                 // This breaks assumption 3. The other clients stay safe, unless their own address
                 // also fails them.
-                self.may_relapse = false;
                 let builder = self.stage.builder(&[format!("redis://{}", host_name(server))]);
                 self.bystanders.push(run::start_client(&sim, CLIENTS - 1, builder));
             }
@@ -342,7 +323,7 @@ impl Plot<'_> {
                 if server != primary && server != source && !is_replica(source) =>
             {
                 if !is_replica(server) {
-                    truth.lock().unwrap().attached.insert(server, now);
+                    truth.lock().unwrap().fit_from.insert(server, now + self.stage.group.demotion);
                 }
                 network.change(|state| {
                     state.fleet.servers[server].replication.lag = Duration::from_millis(2);
@@ -353,13 +334,12 @@ impl Plot<'_> {
             Restore if primary == 0 && self.may_restart(0, Keeps::Keys) => {
                 network.change(|state| {
                     let Some(snapshot) = self.snapshot.take() else { return };
-                    self.may_relapse = false;
                     count(PLOTTED);
                     state.stop(0);
                     state.fleet.start_from(0, snapshot);
                 })
             }
-            Follow(..) | Restore | Restart(..) | Relapse | Rename(_) => {}
+            Follow(..) | Restore | Restart(..) | Rename(_) => {}
             Ahead(server) => network.state().fleet.servers[server].step = 5000 * tick as i64,
             Start(client) => self.start(client),
             Rest(client) => self.rests[client].store(true, Ordering::Relaxed),
@@ -402,7 +382,7 @@ impl Plot<'_> {
             network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"));
         // Without `cold_start_grace`, only the term record shows that a server has restarted.
         let is_noticed = self.stage.setup.cold != Some(false) || keeps == Keeps::Keys && has_record;
-        is_noticed && !self.primaries[1..].iter().any(is_new) && self.relapses_until <= now
+        is_noticed && !self.primaries[1..].iter().any(is_new)
     }
 
     /// See [`Ticket`].
@@ -423,14 +403,12 @@ impl Plot<'_> {
     fn resolve(&mut self) {
         let (now, lag) = (self.stage.sim.now(), self.stage.setup.lag - MOMENT);
         let primary = self.primaries[self.primaries.len() - 1].0;
-        // A load balancer takes turns between the servers that call themselves primaries.
-        let is_astray = now < self.relapses_until && self.stage.rng.is(50);
         let oldest = self.primaries.iter().rfind(|(_, since)| since + lag <= now).unwrap().0;
         let network = self.stage.network();
         let state = &mut *network.state();
         for (host, lags) in state.hosts.iter_mut().zip(self.lags) {
             let server = if lags { oldest } else { primary };
-            host.names.insert(ENDPOINT.to_owned(), [if is_astray { 0 } else { server }].into());
+            host.names.insert(ENDPOINT.to_owned(), [server].into());
         }
         for sentinel in state.fleet.servers.iter_mut().skip(4) {
             sentinel.view[0] = Shard { primary, epoch: self.epoch, slots: 0..0 };

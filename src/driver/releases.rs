@@ -1,0 +1,75 @@
+//! The releases that a node's next primary may lack (R16).
+//!
+//! Replication is asynchronous, so a successor can have a vote or a place whose release reached only
+//! the old primary. Nobody holds that vote, but it would block its queue until it expired. The
+//! driver therefore keeps each release until the replicas have it, and repeats it in a new term.
+//!
+//! Only requests that have left the table are kept here. The others repeat their own releases.
+
+use std::collections::BTreeMap;
+
+use super::Key;
+use crate::proto::{nodes::TermInfo, request::Release, time::Time};
+
+/// The most releases that are kept for one node. Each takes about 400 bytes.
+const CAPACITY: usize = 16_384;
+
+/// From this many on, the client does not wait for the replicas to acknowledge by themselves, which
+/// they do once a second.
+const BACKLOG: usize = CAPACITY / 4;
+
+/// The releases that one node's primary has confirmed in its present term.
+#[derive(Debug, Default)]
+pub(super) struct Releases {
+    /// The first session of that term. `None` for a lone server, which has no successor.
+    first_session: Option<u64>,
+    /// In the order in which their requests began.
+    kept: BTreeMap<Key, Release>,
+}
+
+impl Releases {
+    /// Whether the node has terms, so that its releases must be kept.
+    pub(super) fn are_needed(&self) -> bool {
+        self.first_session.is_some()
+    }
+
+    /// Whether a session belonged to an earlier term.
+    pub(super) fn is_of_earlier_term(&self, session_id: u64) -> bool {
+        self.first_session.is_some_and(|first| session_id < first)
+    }
+
+    pub(super) fn is_following(&self, term: TermInfo) -> bool {
+        self.first_session == Some(term.first_session)
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.kept.len() >= BACKLOG
+    }
+
+    /// Keeps the release of the request `key`, if there is room.
+    pub(super) fn keep(&mut self, key: Key, release: Release) {
+        self.kept.insert(key, release);
+
+        // A successor has the votes of the requests that were alive when replication stopped. Those
+        // began before the ones that fill the room afterwards.
+        if self.kept.len() > CAPACITY {
+            self.kept.pop_last();
+        }
+    }
+
+    /// Forgets the releases whose votes would have expired by now.
+    pub(super) fn forget_expired(&mut self, now: Time) {
+        self.kept.retain(|_, release| now < release.removed.expires);
+    }
+
+    /// Takes note of the node's present term. If that is a new one, returns the releases to repeat.
+    pub(super) fn follow(&mut self, term: TermInfo) -> Option<Vec<Release>> {
+        if self.is_following(term) {
+            self.kept.retain(|_, release| term.replicated <= release.removed.at);
+            return None;
+        }
+
+        self.first_session = Some(term.first_session);
+        Some(std::mem::take(&mut self.kept).into_values().collect())
+    }
+}
