@@ -101,8 +101,8 @@ impl From<StillHeld> for Error {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The request gave up before its turn, and lost its place in the queue. By default this
-    /// happens after 12 s without moving forward; see
+    /// The lock is busy: the request gave up behind another one, and lost its place in the queue.
+    /// By default this happens after 12 s without moving forward; see
     /// [`wait_timeout`](crate::LockRequest::wait_timeout) and
     /// [`wait_forever`](crate::LockRequest::wait_forever).
     #[error("timed out after {waited:.1?} {}", waiting(*position, *holder_ttl, *is_foreign))]
@@ -292,6 +292,9 @@ pub enum NodeError {
     /// The node replied, but does not have the lease.
     #[error("no longer has the lease")]
     NoLease,
+    /// The node or its replicas did not confirm a `min_hold` within the time limit.
+    #[error("the min_hold was not stored in time; a replica may be hanging")]
+    HoldNotStored,
     /// The reply is not one that the crate's scripts return.
     #[error("the reply was not understood")]
     Garbled,
@@ -401,7 +404,6 @@ fn waiting(position: u64, holder_ttl: Option<Duration>, is_foreign: bool) -> Str
             );
         }
         Some(left) => format!("{place} (the lease in the way had {left:.1?} left, unless renewed)"),
-        None if position == 0 => "before Redis reported a holder".to_owned(),
         None => place,
     };
     cause + "; see wait_timeout and wait_forever"

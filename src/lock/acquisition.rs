@@ -27,10 +27,10 @@ use futures::{
 use super::{guard::LockGuard, options::Options};
 use crate::{
     driver::{Entry, Watch},
-    error::{Error, ErrorKind, LeaseLost},
+    error::{Error, ErrorKind, NodeError},
     proto::{
         id::Kind,
-        request::{Hold, Limit, Request, Wait},
+        request::{Hold, Limit, Request, Tally, Wait},
         resource::Resource,
         time::Time,
     },
@@ -168,7 +168,7 @@ impl Acquisition {
             // An attempt that starts again much later could outlast another client's `min_hold`.
             let is_late = self.limit.is_attempt && !self.options.hold.min_hold.is_zero();
             if is_late || self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
-                return Err(self.out_of_time());
+                return Err(self.out_of_time(NodeError::NoLease));
             }
         }
     }
@@ -229,6 +229,7 @@ impl Acquisition {
         let is_short = pause <= self.options.client.table.settings.timing.node_timeout;
         match error.kind() {
             ErrorKind::TimedOut { .. } | ErrorKind::NoQuorum { .. } if !self.limit.is_attempt => {
+                self.limit.was_blocked |= matches!(error.kind(), ErrorKind::TimedOut { .. });
                 self.ask_next()
             }
             // A simultaneous attempt may have got this name but not an earlier one. That attempt
@@ -272,7 +273,8 @@ impl Acquisition {
                     .attempts(entry, move |request, cx| request.poll_confirm(it, gives_up, cx))
             })
         });
-        Ok(self.unless_lost(try_join_all(raised)).await?.then_some(highest))
+        let is_raised = self.unless_lost(try_join_all(raised), NodeError::TimedOut).await?;
+        Ok(is_raised.then_some(highest))
     }
 
     /// Waits until the `min_hold` of every name is durable. Returns false if a lease is lost first.
@@ -286,21 +288,23 @@ impl Acquisition {
             try_join_all(holds.collect::<Vec<_>>()).map_ok(drop).boxed().shared()
         };
         let durable = self.durable.get_or_insert_with(begin).clone();
-        let outcome = self.unless_lost(durable).await;
+        let outcome = self.unless_lost(durable, NodeError::HoldNotStored).await;
         self.durable = None;
         outcome
     }
 
-    /// Awaits `work` within the time limit. Returns false if it fails because a lease is lost.
+    /// Awaits `work`, and returns false if it fails because a lease is lost. At the time limit,
+    /// this fails with the cause `if_late`.
     async fn unless_lost<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
+        if_late: NodeError,
     ) -> Result<bool, Error> {
         let clock = self.clock();
         let outcome = tokio::select! {
             biased;
             outcome = work => outcome,
-            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time()),
+            () = clock.sleep_until(self.limit.deadline()) => return Err(self.out_of_time(if_late)),
         };
         match outcome.as_ref().map_err(Error::kind) {
             Err(ErrorKind::Lost(_)) => Ok(false),
@@ -308,16 +312,11 @@ impl Acquisition {
         }
     }
 
-    /// The error of a call that ran out of time although no other request blocked it. A single
-    /// attempt cannot use `TimedOut`, which there means that the lock is taken.
-    fn out_of_time(&self) -> Error {
-        let waited = self.clock().now().since(self.limit.since);
-        self.options.error(match self.limit.is_attempt {
-            true => ErrorKind::Lost(LeaseLost::Expired),
-            false => {
-                ErrorKind::TimedOut { position: 0, holder_ttl: None, waited, is_foreign: false }
-            }
-        })
+    /// The error of a call that ran out of time although no other request blocked it.
+    fn out_of_time(&self, cause: NodeError) -> Error {
+        let table = &self.options.client.partition_of(self.resources[0].name()).table;
+        let failures = (0..table.nodes.len()).map(|node| (node, cause.clone())).collect();
+        self.options.error(table.no_quorum(Tally { failures, ..Tally::default() }))
     }
 
     fn clock(&self) -> Clock {

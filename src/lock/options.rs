@@ -78,7 +78,7 @@ impl Options {
         } else {
             self.wait()
         };
-        Limit { wait, since: table.clock.now(), is_attempt }
+        Limit { wait, since: table.clock.now(), is_attempt, was_blocked: false }
     }
 
     /// Validates the options, and returns the resource of each name.
@@ -146,10 +146,8 @@ impl Options {
     /// one. Returns false if that does not happen within `server_wait` of `since`.
     pub(crate) async fn wait_for_servers(&self, error: &Error, since: Time) -> bool {
         let (table, limit) = (&self.client.table, since.plus(self.server_wait));
-        let is_undecided = match error.kind() {
-            ErrorKind::NoQuorum { .. } => error.is_retryable(),
-            kind => matches!(kind, ErrorKind::Lost(_)),
-        };
+        let is_undecided =
+            matches!(error.kind(), ErrorKind::NoQuorum { .. }) && error.is_retryable();
         let is_ready = |name: &String| self.client.partition_of(name).table.can_try(name);
         while is_undecided && self.wait() == Wait::ONE_ATTEMPT && table.clock.now() < limit {
             table.pause(table.settings.timing.retry_delay.max(PAUSE), self.is_nested).await;

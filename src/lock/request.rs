@@ -49,9 +49,9 @@ use crate::{
 ///
 /// # Errors
 ///
-/// - [`ErrorKind::TimedOut`] when the time limit is reached.
-/// - [`ErrorKind::NoQuorum`] if too few nodes could vote by then, or at once if a majority refuses
-///   the password, the user's rights or the key.
+/// - [`ErrorKind::TimedOut`] if another request was in the way until the time limit.
+/// - [`ErrorKind::NoQuorum`] if Redis could not decide by then, or at once if a majority of the
+///   nodes refuses the password, the user's rights or the key.
 /// - [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and [`ErrorKind::InvalidArgument`].
 ///
 /// # Examples
@@ -266,8 +266,7 @@ impl LockRequest {
     /// # Errors
     ///
     /// [`ErrorKind::NoQuorum`] if too few nodes replied in `retry_count` attempts, or if they have
-    /// restarted too recently to vote. [`ErrorKind::Lost`] if a lease ended while the call waited
-    /// for other names, or for its `min_hold`. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
+    /// restarted too recently to vote. [`ErrorKind::ShutDown`], [`ErrorKind::Stopped`] and
     /// [`ErrorKind::InvalidArgument`].
     ///
     /// # Examples
@@ -311,7 +310,7 @@ impl LockRequest {
     /// # Errors
     ///
     /// [`ErrorKind::QueueFull`] if `fifo_queue_length` waiters are ahead, and those of the request
-    /// itself. `TimedOut` means that the time limit ended before the nodes had replied or failed.
+    /// itself, except `TimedOut`.
     ///
     /// # Examples
     ///

@@ -351,7 +351,7 @@ fn loss(mode: Meter<'_>, why: LeaseLost) {
 pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: Time) {
     let kind = match error {
         NodeError::Down(_) | NodeError::ConnectionRefused | NodeError::Replica => "down",
-        NodeError::TimedOut => "timed_out",
+        NodeError::TimedOut | NodeError::HoldNotStored => "timed_out",
         NodeError::Broken => "broken",
         NodeError::Refused(_) => "refused",
         NodeError::NotALock => "not_a_lock",

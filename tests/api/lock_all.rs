@@ -77,7 +77,7 @@ async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
         held = next.acquire().await.unwrap();
     }
     let outcome = all.now_or_never().expect("it has ended").unwrap();
-    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    assert_eq!(test_support::causes(&outcome), [const { redlock_fifo::NodeError::NoLease }; 3]);
 }
 
 #[tokio::test(start_paused = true)]

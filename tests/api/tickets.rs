@@ -279,14 +279,14 @@ async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c4_an_enqueue_that_is_not_polled_until_its_limit_times_out_and_blames_no_node() {
+async fn c4_an_enqueue_that_is_not_polled_until_its_limit_fails_and_reports_no_rival() {
     let redlock = redlock_fifo::FifoRedlock::in_memory(3);
     let request = redlock.lock("r", Duration::from_secs(10)).wait_timeout(Duration::from_secs(1));
     let mut enqueue = Box::pin(request.enqueue());
     assert!((&mut enqueue).now_or_never().is_none());
     sleep(Duration::from_secs(10)).await;
     let error = enqueue.await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::TimedOut { .. }), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::NoQuorum { .. }), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

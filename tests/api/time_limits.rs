@@ -1,7 +1,10 @@
 //! When a request gives up, and whether its error names the real cause.
 
 use futures::future::join_all;
-use redlock_fifo::{ErrorKind, FifoRedlock, LockRequest, testing::MemoryDeployment};
+use redlock_fifo::{
+    ErrorKind, FifoRedlock, LockRequest,
+    testing::{MemoryDeployment, Topology},
+};
 use tokio::time::{Instant, advance, sleep};
 use tokio_test::{assert_pending, task};
 
@@ -97,8 +100,30 @@ async fn a_stall_beyond_the_time_limit_does_not_fail_a_request_for_a_free_lock()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_limit_that_ends_before_the_replies_blames_no_node() {
+async fn a_free_lock_is_not_reported_as_busy_if_the_limit_ends_before_the_replies() {
     let redlock = client(&nodes(&[20; 3])).await;
+    for request in kinds(&redlock) {
+        let outcome = request.wait_timeout(millis(5)).await;
+        assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+        sleep(TTL).await;
+    }
+
     let outcome = redlock.lock("r", TTL).wait_timeout(millis(5)).enqueue().await;
-    assert!(matches!(outcome.kind(), Err(ErrorKind::TimedOut { .. })), "{outcome:?}");
+    assert!(matches!(outcome.kind(), Err(ErrorKind::NoQuorum { .. })), "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn s10_a_hold_that_cannot_be_stored_is_not_reported_as_a_busy_lock() {
+    for kind in 0..4 {
+        let deployment = MemoryDeployment::replicated(Topology::Address);
+        let redlock = with_defaults(&deployment).await;
+        drop(redlock.lock("first", TTL).await.unwrap());
+        deployment.server(1).pause();
+
+        let request = kinds(&redlock).into_iter().nth(kind).unwrap();
+        let error = request.min_hold(secs(60)).wait_timeout(secs(5)).await.unwrap_err();
+
+        assert!(matches!(error.kind(), ErrorKind::NoQuorum { .. }), "{error}");
+        assert!(error.to_string().contains("min_hold"), "{error}");
+    }
 }

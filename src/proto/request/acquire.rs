@@ -38,6 +38,8 @@ pub(crate) struct Limit {
     /// Whether the call as a whole is a single attempt. A call for several names begins with tries
     /// even if it is not.
     pub(crate) is_attempt: bool,
+    /// Whether an earlier request of the same call has found its lock taken.
+    pub(crate) was_blocked: bool,
 }
 
 impl Limit {
@@ -76,9 +78,8 @@ impl Request {
             self.is_try && !self.may_reconnect(*node, cx) || is_over || error.is_lasting()
         };
         let fatal = obstacles.failures.iter().filter(is_fatal).count();
-        // A try reports that the lock is taken only if it has seen another request.
-        let is_unknown =
-            is_over && self.is_try && !self.has_seen_rival_since(cx.nodes.paused_until());
+        // An outage must not pass for a busy lock.
+        let is_unknown = is_over && !limit.was_blocked && !self.was_blocked(cx);
         Step::Ready(Err(match self.ended() {
             Some(End::NotFree) => self.timed_out(limit, cx),
             Some(_) => ErrorKind::ShutDown.into(),
@@ -101,8 +102,9 @@ impl Request {
             _ if self.ended().is_some() => Err(ErrorKind::ShutDown.into()),
             Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }.into()),
             Some(_) => Ok(()),
-            None if !self.quorum().possible_without(fatal) => Err(CallFailure::NoQuorum(tally)),
-            None if end <= cx.now => Err(self.timed_out(limit, cx)),
+            None if end <= cx.now || !self.quorum().possible_without(fatal) => {
+                Err(CallFailure::NoQuorum(tally))
+            }
             None => return Step::Until(end),
         })
     }
@@ -316,6 +318,15 @@ impl Request {
     /// blocks it.
     pub(super) fn is_stuck(&self) -> bool {
         self.checked.is_some_and(|at| self.known_as_of() >= at && self.has_seen_rival_since(at))
+    }
+
+    /// Whether another request has been in the way. For a try, the votes seen during a pause prove
+    /// nothing, because they may never count.
+    fn was_blocked(&self, cx: Cx<'_>) -> bool {
+        if self.is_try {
+            return self.has_seen_rival_since(cx.nodes.paused_until());
+        }
+        self.position.is_some() || self.has_seen_rival_since(Time::ORIGIN)
     }
 
     /// Whether a reply to a command sent at `time` or later has shown another request in the way.

@@ -202,7 +202,7 @@ const HOLD: Hold = Hold { min_hold: std::time::Duration::ZERO, auto_extend: true
 /// A try has a time limit of its own, and other requests wait forever.
 fn limit(is_try: bool) -> Limit {
     let wait = Wait::WhileMoving(is_try.then_some(Duration::ZERO));
-    Limit { wait, since: Time::ORIGIN, is_attempt: is_try }
+    Limit { wait, since: Time::ORIGIN, is_attempt: is_try, was_blocked: false }
 }
 
 fn cx(nodes: &Nodes, now: Time) -> Cx<'_> {
