@@ -58,9 +58,9 @@ pub(super) struct Discovery {
     /// Set once the node is known to be in a cluster.
     slot: OnceLock<HashSlot>,
     /// The primaries that the cluster had at the last look-up.
-    shards: Mutex<Vec<Address>>,
+    shards: Mutex<Vec<Peer>>,
     /// The replicas that the cluster had at the last look-up.
-    replicas: Mutex<Vec<Address>>,
+    replicas: Mutex<Vec<Peer>>,
     /// How many connections each sentinel's address gets, since it may lead to several sentinels.
     lines: AtomicUsize,
     connections: VoterConnections,
@@ -74,6 +74,14 @@ type Line = (NodeIndex, String, usize);
 
 /// A connection that is open, or being opened.
 type PendingConnection = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
+
+/// A member of a cluster that a look-up can ask.
+#[derive(Clone)]
+struct Peer {
+    address: Address,
+    /// The member's id, if another member has listed it. A seed may lead to any member.
+    id: Option<String>,
+}
 
 /// The primary according to one sentinel or one member of a cluster.
 #[derive(Clone)]
@@ -183,8 +191,13 @@ impl Discovery {
         }
     }
 
-    /// The primaries of the cluster, if the node is in one.
-    pub(super) fn shards(&self) -> Vec<Address> {
+    /// How many shards the node's cluster has; zero outside a cluster.
+    #[cfg(feature = "cli")]
+    pub(super) fn shard_count(&self) -> usize {
+        lock(&self.shards).len()
+    }
+
+    fn shards(&self) -> Vec<Peer> {
         lock(&self.shards).clone()
     }
 
@@ -326,11 +339,12 @@ impl Discovery {
 
     /// The primary that serves `slot`.
     async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, NodeError> {
-        let vote = async |shards: Vec<Address>| {
+        let vote = async |shards: Vec<Peer>| {
             let mut poll = Poll { voters: shards.len(), ..Poll::default() };
             let owner = poll
                 .majority(shards.iter().map(|shard| {
-                    self.view(shard, slot).map_err(|it| error::at("shard", shard.server(), it))
+                    self.view(shard, slot)
+                        .map_err(|it| error::at("shard", shard.address.server(), it))
                 }))
                 .await;
             owner.ok_or_else(|| poll.failure("no majority of the shards names the same primary"))
@@ -343,7 +357,9 @@ impl Discovery {
         }
         // A seed may be a name that has moved to another member, so query it over a new connection.
         self.hang_up(seeds.iter().map(|seed| self.line(seed, 0)));
-        let mut owner = self.first_view(seeds, slot).await;
+        let seeds =
+            Vec::from_iter(seeds.iter().map(|seed| Peer { address: seed.clone(), id: None }));
+        let mut owner = self.first_view(&seeds, slot).await;
         // A seed that is only cut off may still be the primary for other clients. A seed that has
         // stopped cannot be.
         if owner.as_ref().is_err_and(|error| *error == NodeError::ConnectionRefused) {
@@ -358,7 +374,7 @@ impl Discovery {
 
     /// The primary that serves `slot`, according to the first of `members` that replies. Fails with
     /// [`NodeError::ConnectionRefused`] only if all members refuse the connection.
-    async fn first_view(&self, members: &[Address], slot: &HashSlot) -> Result<View, NodeError> {
+    async fn first_view(&self, members: &[Peer], slot: &HashSlot) -> Result<View, NodeError> {
         let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
         let mut failure = NodeError::ConnectionRefused;
         while let Some(view) = views.next().await {
@@ -373,7 +389,8 @@ impl Discovery {
 
     /// The primary that serves `slot`, according to one member of the cluster. Remembers the
     /// members that it names.
-    async fn view(&self, member: &Address, slot: &HashSlot) -> Result<View, NodeError> {
+    async fn view(&self, peer: &Peer, slot: &HashSlot) -> Result<View, NodeError> {
+        let member = &peer.address;
         let line = self.line(member, 0);
         let [reply] = self
             .query(member, &line, [(cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots")])
@@ -385,12 +402,17 @@ impl Discovery {
             .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
         // A cluster may announce IP addresses, although its certificate has only host names.
         let own_name = self.target.seeds().iter().find_map(Address::host_name);
-        let address = |ClusterMember { host, port, name, .. }: ClusterMember<'_>| {
-            Some(member.at(host, port)?.certified_as(name.or(own_name)))
+        let listed = |ClusterMember { host, port, id, name }: ClusterMember<'_>| {
+            // A member that has moved may list itself under its old address (Redis issue 4289).
+            if id.is_some() && id == peer.id.as_deref() {
+                return Some(peer.clone());
+            }
+            let address = member.at(host, port)?.certified_as(name.or(own_name));
+            Some(Peer { address, id: id.map(str::to_owned) })
         };
-        *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
-        *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
-        let primary = address(owner).ok_or(NodeError::Garbled)?;
+        *lock(&self.shards) = primaries.into_iter().filter_map(listed).collect();
+        *lock(&self.replicas) = replicas.into_iter().filter_map(listed).collect();
+        let primary = listed(owner).ok_or(NodeError::Garbled)?.address;
         let known_as = KnownAs { epoch: None, process: owner.id.map(str::to_owned) };
         Ok(View {
             primary,

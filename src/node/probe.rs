@@ -61,6 +61,8 @@ pub struct ProbedServer {
     pub look_up_time: Duration,
     /// Whether waiters would have to poll the server.
     pub is_polled: bool,
+    /// Whether sentinels watch the server.
+    pub is_watched: bool,
     /// Why the server refuses writes, if it does.
     pub refusal: Option<NodeError>,
     /// Whether the server hides its run id or its replication ids from the client.
@@ -166,6 +168,7 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
         tag,
         look_up_time,
         is_polled: !found.listens,
+        is_watched: found.is_watched,
         refusal: found.refusal,
         hides_replication: found.replication.is_none(),
         replicas,
@@ -180,7 +183,7 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
             .map(|it| it.replicas.len() - it.heard_replicas())
             .sum(),
         hides_attachments: attachments.is_none(),
-        shards: discovery.shards().len(),
+        shards: discovery.shard_count(),
         is_group: discovery.is_group(),
         has_lag: !discovery.has_sentinels(),
     })

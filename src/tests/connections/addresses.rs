@@ -1,10 +1,14 @@
 //! Host names that do not always lead to the same server.
 
+use redis::Value;
 use test_support::{awaited, events::Listener, told};
 use tokio::time::{sleep, timeout};
 
 use super::{GRACE, TTL, builder, connections, is_request, millis, secs, servers, tap};
-use crate::{FifoRedlock, testing::MemoryDeployment};
+use crate::{
+    FifoRedlock,
+    testing::{MemoryDeployment, Topology, resp::bulk, server::host_name},
+};
 
 fn point(cluster: &MemoryDeployment, name: &str, server: usize) {
     for host in &mut cluster.network.state().hosts {
@@ -143,5 +147,39 @@ async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid
     for builder in [local, remote().restart_grace(secs(0)), remote().cold_start_grace(false)] {
         let guard = builder.connect().await.unwrap().try_lock("r", TTL).await.unwrap();
         guard.unwrap().release().await.unwrap();
+    }
+}
+
+/// After a restart at a new address, a member may go on listing itself under the old one.
+#[tokio::test(start_paused = true)]
+async fn l1_a_cluster_works_at_once_if_each_member_lists_itself_under_a_stale_address() {
+    for seed in 0..3 {
+        let cluster = MemoryDeployment::replicated(Topology::Cluster);
+        point(&cluster, "service", seed);
+        tap(&cluster, |state, exchange, reply| {
+            let server = state.connections[&exchange.connection].server;
+            if let Ok(slots) = reply
+                && exchange.words == ["CLUSTER", "SLOTS"]
+            {
+                replace(slots, &bulk(host_name(server)), &bulk("stale"));
+            }
+        });
+
+        let redlock = builder(&cluster, 0, &["service"]).partitions(3).connect_lazy().unwrap();
+
+        for name in ["a", "b", "c", "d", "e", "f"] {
+            drop(redlock.lock(name, TTL).wait_timeout(millis(50)).await.unwrap());
+        }
+    }
+}
+
+/// Replaces each occurrence of `old` in a reply.
+fn replace(reply: &mut Value, old: &Value, new: &Value) {
+    if reply == old {
+        *reply = new.clone();
+    } else if let Value::Array(values) = reply {
+        for value in values {
+            replace(value, old, new);
+        }
     }
 }

@@ -171,7 +171,7 @@ fn unusable(error: &NodeError, report: &mut Report) {
         }
         NodeError::Down(cause) if cause.starts_with("the announced") => (
             "reach",
-            "Wait for the failover, or have the servers announce addresses that clients can reach.",
+            "Wait for the failover, or have the servers announce addresses that clients can reach (cluster-announce-ip, replica-announce-ip).",
         ),
         NodeError::Down(cause) if cause.contains("sentinels") => (
             "sentinel",
