@@ -208,7 +208,7 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     replica.follow(&primary).await;
     until("the replica is online", || primary.text(&["INFO", "replication"]).contains("online"))
         .await;
-    until("sentinels watch", || primary.text(&["CLIENT", "LIST"]).contains("name=sentinel-")).await;
+    until("sentinels watch", || primary.text(&["CLIENT", "LIST"]).contains(" sub=1 ")).await;
     let pause = |nodes: &str, options: &str, expected: &[&str]| {
         let server = &finds(nodes, options, expected)["servers"][0];
         assert_eq!((text(&server["address"]), &server["replicas"]), (&*host(&primary), &json!(1)));
@@ -372,4 +372,25 @@ fn an_exercise_takes_real_locks_and_reports_the_step_that_fails() {
         "--exercise",
         &["error keys: :redlock-fifo:seq is a set", "error exercise: a free lock failed"],
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sentinels_that_monitor_a_host_name_or_outnumber_the_url_are_found() {
+    let primary = Server::start_tcp(&[]);
+    let sentinels = [(); 2].map(|()| Server::start_tcp(&["--sentinel"]));
+    for sentinel in &sentinels {
+        run(sentinel, "SENTINEL CONFIG SET resolve-hostnames yes");
+        run(sentinel, "SENTINEL CONFIG SET announce-hostnames yes");
+        run(sentinel, &format!("SENTINEL MONITOR locks localhost {} 2", primary.port()));
+    }
+    let have_met = || sentinels.iter().all(|one| one.info("master0").contains("sentinels=2"));
+    until("the sentinels meet", have_met).await;
+    let service = Proxy::to(&sentinels[0]);
+    service.point_to(&sentinels.each_ref());
+    let address = service.url().replace("redis://", "");
+
+    let (told, _) = doctor(&format!("redis+sentinel://{address}/locks?sentinel_count=1"), "");
+
+    assert!(told.contains("the sentinels monitor a host name"), "{told}");
+    assert!(told.contains("2 sentinels reply, but the URL stands for 1"), "{told}");
 }

@@ -61,12 +61,11 @@ impl ClientSettings {
     }
 }
 
-/// Lists this crate's clients on a server, and says whether sentinels watch it. `db` is the
-/// database in the tool's URL.
+/// Lists this crate's clients on a server. `db` is the database in the tool's URL.
 pub(super) async fn connected(
     connection: &mut MultiplexedConnection,
     db: i64,
-) -> RedisResult<(Vec<ListedClient>, bool)> {
+) -> RedisResult<Vec<ListedClient>> {
     let list: String = cmd("CLIENT").arg("LIST").query_async(connection).await?;
     let ip = |line| Some(field(line, "addr=")?.parse::<SocketAddr>().ok()?.ip());
     let own = list.lines().find(|line| field(line, "name=") == Some("doctor")).and_then(ip);
@@ -78,7 +77,7 @@ pub(super) async fn connected(
             setup: ClientSettings::parse(field(line, "name=")?)?,
         })
     };
-    Ok((list.lines().filter_map(client).collect(), list.contains(" name=sentinel-")))
+    Ok(list.lines().filter_map(client).collect())
 }
 
 /// How the clients in a reply to `CLIENT LIST` differ from one with the connection name `label`.

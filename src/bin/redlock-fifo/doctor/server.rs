@@ -36,8 +36,6 @@ pub(super) struct Examined {
     /// The primary's clock, and those of the replicas that can be reached.
     pub(super) clocks: Vec<ClockOffset>,
     pub(super) clients: Vec<ListedClient>,
-    /// Whether sentinels are connected to the server.
-    is_watched: bool,
     server: ProbedServer,
     version: String,
     uptime: Option<u64>,
@@ -109,13 +107,13 @@ pub(super) async fn examine(
     let mut clocks = replication(&server, report).await;
     clocks.push(clock);
     let connected = clients::connected(&mut connection, server.db).await;
-    if let Ok((clients, _)) = &connected {
+    if let Ok(clients) = &connected {
         let _ = dead_members(&server, clients.len(), &mut connection, report).await;
     }
-    let (clients, is_watched) = connected.unwrap_or_else(|error| {
+    let clients = connected.unwrap_or_else(|error| {
         let problem = format!("the clients were not compared: {}", cause(error));
         report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
-        (Vec::new(), false)
+        Vec::new()
     });
     let mut keys = keys::Checker { connection, server: &server, nodes, report, shares_counter };
     if let Err(error) = keys.check(names).await {
@@ -123,7 +121,7 @@ pub(super) async fn examine(
         report.note("keys", problem, "Run doctor as a user who may run SCAN and TYPE.");
     }
     let (node, run_id) = (node.to_owned(), about.get("run_id"));
-    Ok(Examined { node, run_id, clocks, clients, is_watched, server, version, uptime, round_trip })
+    Ok(Examined { node, run_id, clocks, clients, server, version, uptime, round_trip })
 }
 
 /// Warns if the term record lists more members than are `connected`.
@@ -323,7 +321,7 @@ impl Examined {
                 "Set restart_grace in all clients, unless a duplicate is cheaper than a pause.";
             report.warning("replication", problem, advice);
         }
-        if self.is_watched && *has_lag {
+        if self.server.is_watched && *has_lag {
             let problem = format!(
                 "sentinels watch {}, and after a failover the old primary calls itself a primary for up to {DEMOTION:?}",
                 self.node
