@@ -521,6 +521,31 @@ mod tests {
     }
 
     #[test]
+    fn s10_writes_count_as_replicated_once_acknowledged_and_no_replica_can_have_been_promoted() {
+        // Each refresh has its time, the primary's offset, and the acknowledged one.
+        type Refreshes = &'static [(u64, u64, u64)];
+        let cases: [(Refreshes, u64, u64); 6] = [
+            (&[(101, 7, 7)], 0, 101),
+            (&[(101, 7, 6)], 0, 0),
+            // A busy primary is always ahead of its replicas.
+            (&[(101, 7, 6), (102, 9, 7)], 0, 101),
+            (&[(101, 7, 6), (102, 9, 7), (103, 11, 8)], 0, 101),
+            // The last look-up was at 100 s, and a replica has left just before it.
+            (&[(101, 7, 7)], 108, 0),
+            (&[(101, 7, 7)], 100, 101),
+        ];
+        for (refreshes, settles, expected) in cases {
+            let mut member = join(None, "a");
+            for &(sent, offset, acknowledged) in refreshes {
+                let progress =
+                    Progress { sent: at(sent), offset, acknowledged, settles: at(settles) };
+                member.note_progress(progress, at(100));
+            }
+            assert_eq!(member.replicated, at(expected), "{refreshes:?}, settles at {settles}");
+        }
+    }
+
+    #[test]
     fn s9_an_id_checks_in_with_the_next_term_only() {
         let check_in =
             |terms: &[&str]| terms.iter().fold(None, |it, term| Some(join(it, term)))?.check_in;

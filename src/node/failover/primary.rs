@@ -15,7 +15,7 @@ use tokio::{
 use super::{
     kind::{Evidence, Kind},
     lease::PrimaryLease,
-    member::{Progress, Server},
+    member::Server,
     timing::{LONE_CHECK_AGE, LOOK_UP_AGE, LOOK_UP_GAP, TermTiming},
 };
 use crate::{
@@ -48,8 +48,9 @@ pub(in crate::node) struct Primary {
     pub(in crate::node) wants_replication: Notify,
     /// Prompts a member's next refresh.
     pub(super) wants_refresh: Notify,
-    /// What the last refresh found. It has receivers while a write waits for the replicas.
-    pub(super) progress: watch::Sender<Progress>,
+    /// Sent after each refresh: a successor would have all writes that were confirmed before this
+    /// time. It has receivers while a write waits for the replicas.
+    pub(super) replicated: watch::Sender<Time>,
     /// When the last heartbeat began that found a server without terms unchanged.
     checked: Mutex<Time>,
     clock: Clock,
@@ -100,7 +101,7 @@ impl Primary {
             session.found.incarnation.earliest_start = Time::ORIGIN;
         }
         primary_lease.start(kind, server.timing.primary_lease, asked);
-        let (checked, (reclaimed, wants_refresh, progress)) =
+        let (checked, (reclaimed, wants_refresh, replicated)) =
             (Mutex::new(began), Default::default());
         Ok(Self {
             session,
@@ -111,7 +112,7 @@ impl Primary {
             has_released: AtomicBool::new(false),
             wants_replication: Notify::new(),
             wants_refresh,
-            progress,
+            replicated,
             checked,
             clock,
         })
@@ -188,23 +189,21 @@ impl Primary {
         if self.kind != Kind::Member {
             return true;
         }
-        let (began, mut readings, mut needed) = (self.clock.now(), self.progress.subscribe(), None);
+
+        let began = self.clock.now();
         let limit = began.plus(SILENT_REPLICA + self.server.timing.unsettled + LOOK_UP_AGE);
+        let mut replicated = self.replicated.subscribe();
         while self.session.liveness.cause().is_none() {
             self.wants_refresh.notify_one();
-            let is_fresh = timeout(LOOK_UP_GAP, readings.changed()).await.is_ok();
-            let (progress, now) = (*readings.borrow(), self.clock.now());
-            if !is_fresh || progress.sent < began {
-                // The primary itself is silent or unconfirmed, so the limit is no excuse.
-                if limit <= now {
-                    return false;
-                }
-                continue;
-            }
-            let has_spread = progress.acknowledged >= *needed.get_or_insert(progress.offset);
-            if has_spread && self.primary_lease.get().confirmed >= progress.settles || limit <= now
-            {
+            let has_refreshed = timeout(LOOK_UP_GAP, replicated.changed()).await.is_ok();
+            if *replicated.borrow() >= began {
                 return true;
+            }
+
+            // The limit excuses the replicas, but not a primary that is silent or unconfirmed.
+            let now = self.clock.now();
+            if limit <= now {
+                return has_refreshed;
             }
             sleep((now.since(began) / 2).clamp(PAUSE, LOOK_UP_GAP)).await;
         }

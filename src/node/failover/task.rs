@@ -244,7 +244,7 @@ impl Task<'_> {
             if member.must_look_up() {
                 is_due.notify_one();
             }
-            if !member.is_admitted() || self.primary.progress.receiver_count() > 0 {
+            if !member.is_admitted() || self.primary.replicated.receiver_count() > 0 {
                 self.prompt_replicas(&member.reading.replication).await;
             }
             tokio::select! {
@@ -294,7 +294,7 @@ impl Task<'_> {
 
             let progress = member.progress(sent, server);
             member.note_progress(progress, primary_lease.get().confirmed);
-            self.primary.progress.send_replace(progress);
+            self.primary.replicated.send_replace(member.replicated);
         }
         Ok(member.reading.record.entry)
     }
