@@ -8,7 +8,7 @@
 
 pub(crate) mod partitions;
 mod queues;
-mod releases;
+pub(crate) mod releases;
 mod table;
 
 use std::{
@@ -143,21 +143,21 @@ type Calls = FuturesUnordered<BoxFuture<'static, Replies>>;
 
 /// Serves the table until it is closed and empty, and then leaves the nodes' terms.
 async fn drive(table: &Table, mut pushes: mpsc::Receiver<Pushed>) {
-    serve(table, &mut pushes, false).await;
+    serve(table, &mut pushes, || table.is_unused()).await;
 
     // The client may follow a failover before it leaves, and must then repeat its releases (R16).
     tokio::select! {
         biased;
         () = table.leave() => {}
-        () = serve(table, &mut pushes, true) => {}
+        () = serve(table, &mut pushes, || false) => {}
     }
 }
 
-/// Sends commands and delivers replies, until the table is closed and empty. If the client
-/// `is_leaving`, this never returns.
-async fn serve(table: &Table, pushes: &mut mpsc::Receiver<Pushed>, is_leaving: bool) {
+/// Sends commands and delivers replies, until the driver `is_done`.
+async fn serve(table: &Table, pushes: &mut mpsc::Receiver<Pushed>, is_done: impl Fn() -> bool) {
     let (mut calls, mut pushed, mut batches) = (Calls::new(), Vec::new(), Vec::new());
-    while let Some(wake_at) = table.plan_sleep(table.clock.now().plus(LONGEST_SLEEP), is_leaving) {
+    while !is_done() {
+        let wake_at = table.plan_sleep(table.clock.now().plus(LONGEST_SLEEP));
         let mut answered = None;
         tokio::select! {
             biased;

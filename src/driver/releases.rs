@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 
 use super::Key;
-use crate::proto::{nodes::TermInfo, request::Release, time::Time};
+use crate::proto::{nodes::TermInfo, request::Release, time::Time, vote::Removed};
 
 /// The most releases that are kept for one node. Each takes about 400 bytes.
-const CAPACITY: usize = 16_384;
+pub(crate) const CAPACITY: usize = 16_384;
 
 /// From this many on, the client does not wait for the replicas to acknowledge by themselves, which
 /// they do once a second.
@@ -57,15 +57,13 @@ impl Releases {
         }
     }
 
-    /// Forgets the releases whose votes would have expired by now.
-    pub(super) fn forget_expired(&mut self, now: Time) {
-        self.kept.retain(|_, release| now < release.removed.expires);
-    }
-
     /// Takes note of the node's present term. If that is a new one, returns the releases to repeat.
-    pub(super) fn follow(&mut self, term: TermInfo) -> Option<Vec<Release>> {
+    /// Otherwise forgets those that the replicas have, or whose votes would have expired by `now`.
+    pub(super) fn follow(&mut self, term: TermInfo, now: Time) -> Option<Vec<Release>> {
         if self.is_following(term) {
-            self.kept.retain(|_, release| term.replicated <= release.removed.at);
+            let may_be_needed =
+                |removed: Removed| term.replicated <= removed.at && now < removed.expires;
+            self.kept.retain(|_, release| may_be_needed(release.removed));
             return None;
         }
 

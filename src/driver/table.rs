@@ -293,18 +293,21 @@ impl Table {
 
     // ---- For the driver
 
-    /// Returns when the driver must run again, at `latest` or before; `None` if it is no longer
-    /// needed. While the client `is_leaving` its terms, it may have releases to repeat.
-    pub(super) fn plan_sleep(&self, latest: Time, is_leaving: bool) -> Option<Time> {
+    /// Whether the client has no handles and no requests left.
+    pub(super) fn is_unused(&self) -> bool {
+        let state = self.lock();
+        state.has_no_handles && state.rows.is_empty()
+    }
+
+    /// Returns when the driver must run again, at `latest` or before.
+    pub(super) fn plan_sleep(&self, latest: Time) -> Time {
         let mut state = self.lock();
-        if state.has_no_handles && state.rows.is_empty() && !is_leaving {
-            return None;
-        }
         let can_send =
             state.queues.iter().any(|it| Lane::ALL.iter().any(|lane| it.room(*lane) > 0));
         let next = if can_send { Some(state.now) } else { state.timers.first().map(|(at, _)| *at) };
-        state.asleep_until = Some(next.map_or(latest, |next| next.min(latest)));
-        state.asleep_until
+        let wake_at = next.map_or(latest, |next| next.min(latest));
+        state.asleep_until = Some(wake_at);
+        wake_at
     }
 
     /// Begins a turn of the driver: applies the nodes' reports, and delivers pushes.
@@ -365,22 +368,32 @@ impl Table {
     /// Fires the timers that are due, and builds one batch's worth of commands for each lane that
     /// has room. Building a whole burst would use up the timeouts of its first commands.
     pub(super) fn collect(&self, batches: &mut Vec<Batch>) {
-        while self.with_state(State::fire_timers) {}
-        self.with_state(|state| {
-            state.apply_reports(self);
-            if state.known.have_clocks_changed(&self.settings.timing) {
-                state.apply(BTreeMap::new());
-            }
-            for node in state.known.indices() {
-                Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
-                if state.known.has_failed_over(node) && state.now < state.known.grace_end(node) {
-                    self.nodes[node].check_in(|session_id| state.reclaimed(node, session_id));
+        // The table is unlocked between bursts of timers.
+        let mut has_timers = true;
+        while has_timers {
+            self.with_state(|state| {
+                has_timers = state.fire_timers();
+                if !has_timers {
+                    self.collect_from(state, batches);
                 }
-                if state.is_leaving {
-                    state.allow_leaving(node, &self.nodes[node]);
-                }
+            });
+        }
+    }
+
+    fn collect_from(&self, state: &mut State, batches: &mut Vec<Batch>) {
+        state.apply_reports(self);
+        if state.known.have_clocks_changed(&self.settings.timing) {
+            state.apply(BTreeMap::new());
+        }
+        for node in state.known.indices() {
+            Lane::ALL.into_iter().for_each(|lane| state.collect(node, lane, batches));
+            if state.known.has_failed_over(node) && state.now < state.known.grace_end(node) {
+                self.nodes[node].check_in(|session_id| state.reclaimed(node, session_id));
             }
-        });
+            if state.is_leaving {
+                state.allow_leaving(node, &self.nodes[node]);
+            }
+        }
     }
 
     /// Records that the driver has stopped, and wakes all waiting callers.
@@ -688,9 +701,8 @@ impl State {
     /// Repeats the releases if `node` has a new term, and otherwise forgets those that its replicas
     /// have (R16).
     fn follow_term(&mut self, index: NodeIndex, node: &Node) {
-        self.releases[index].forget_expired(self.now);
         let Some((_, term)) = node.term() else { return };
-        let Some(releases) = self.releases[index].follow(term) else { return };
+        let Some(releases) = self.releases[index].follow(term, self.now) else { return };
 
         self.update_all(|request, _| request.handle_new_term(index));
         for release in releases {
