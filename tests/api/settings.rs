@@ -33,6 +33,14 @@ async fn no_nodes_are_too_few() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_user_without_a_password_is_refused() {
+    for url in ["redis://secret@a", "redis+cluster://secret@a", "redis+sentinel://secret@a/one"] {
+        let error = refusal_of("nodes", on(&[url])).await;
+        assert!(error.contains("a user but no password"), "{url}: {error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_address_is_one_node_however_it_is_spelt() {
     for twins in [
         ["redis://a", "redis://a"],

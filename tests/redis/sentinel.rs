@@ -4,9 +4,11 @@ use std::{fs, path::Path, process, time::Duration};
 
 use redlock_fifo::{BuildError, Builder, FifoRedlock, NodeError};
 use test_support::{
-    Server, TIMEOUT, connect, patient,
+    Server, TIMEOUT, connect,
+    events::Listener,
+    patient,
     sentinel::{Group, SERVICE},
-    soon, until,
+    soon, told, until,
 };
 
 const TTL: Duration = Duration::from_secs(3);
@@ -160,6 +162,20 @@ async fn lasting_problem(builder: Builder) -> String {
     assert!(!error.is_retryable(), "{error}");
     assert_no_password(&format!("{refusal} {refusal:?} {error} {error:?} {health} {health:?}"));
     problem.to_string()
+}
+
+#[tokio::test]
+async fn s9_a_client_warns_if_its_url_bypasses_the_sentinels() {
+    let group = Group::start(1).await;
+    let watchers = || group.primary.command(&["PUBSUB", "CHANNELS", "__sentinel__:hello"]);
+    until("a sentinel subscribes", || watchers() != redis::Value::Array(Vec::new())).await;
+    let (listener, _listening) = Listener::listen();
+
+    let _through_sentinels = connect(builder(&group.url())).await;
+    assert!(told(&listener, "sentinels watch this server").is_empty());
+
+    let _directly = connect(builder(&group.primary.url())).await;
+    listener.only("sentinels watch this server");
 }
 
 fn assert_names_a_sentinel(group: &Group, problem: &str, cause: &str) {

@@ -1,11 +1,14 @@
 //! Single failovers that are worth a test of their own. They use the stage and the validators of
 //! the sweep.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use test_support::events::Listener;
 
 use super::*;
 use crate::{
     NodeError,
+    driver::releases::CAPACITY,
     proto::resource::term_keys,
     testing::server::{Condition, SERVICE, ServerMode, host_name},
 };
@@ -613,6 +616,53 @@ fn a_restarted_primary_is_not_reported_as_a_failover() {
         pass(2000).await;
         let health = stage.health(0);
         assert!(health.contains("started recently") && !health.contains("failover"), "{health}");
+        Vec::new()
+    });
+}
+
+/// Far more releases than a client keeps come between the stall of the replicas and the failover.
+#[test]
+fn l9_the_releases_of_the_oldest_requests_are_repeated_and_keep_their_holds() {
+    let ttl = Duration::from_secs(6);
+    assert_kept(Setup { grace: 30_000, ..USUAL }, async |stage| {
+        let redlock = stage.processes[0].redlock.clone();
+        let other = stage.processes[1].redlock.clone();
+        let busy = redlock.lock("busy", ttl).await.unwrap();
+        let tick = redlock.lock("tick", ttl).min_hold(10 * ttl).await.unwrap();
+
+        stage.stall_replicas(60_000);
+        busy.release().await.unwrap();
+        tick.release().await.unwrap();
+        let fresh = |number| redlock.lock(format!("fresh {number}"), ttl).run(|_| async {});
+        for outcome in join_all((0..CAPACITY + 100).map(fresh).map(tokio::spawn)).await {
+            outcome.unwrap().unwrap();
+        }
+        stage.fail_over(events::CRASH, &[0; CLIENTS]);
+        pass(2000).await;
+
+        assert!(other.try_lock("busy", ttl).await.unwrap().is_some());
+        assert!(other.try_lock("tick", ttl).await.unwrap().is_none());
+        Vec::new()
+    });
+}
+
+/// The proxy has forwarded the command, so the client's entry may be gone.
+#[test]
+fn s9_a_client_whose_leave_got_a_bare_error_does_not_stay_a_member() {
+    assert_kept(USUAL, async |stage| {
+        let leaves = Arc::new(AtomicUsize::new(0));
+        let counter = leaves.clone();
+        *stage.network().tap.lock().unwrap() = Some(Box::new(move |exchange, reply| {
+            if exchange.words.iter().any(|word| word == "leave") {
+                counter.fetch_add(1, Ordering::Relaxed);
+                *reply = Err("ERR upstream timed out".to_owned());
+            }
+        }));
+
+        let leaver = stage.processes.pop().unwrap();
+        leaver.redlock.shutdown(Duration::from_secs(5)).await.unwrap();
+
+        assert_eq!(leaves.load(Ordering::Relaxed), 1);
         Vec::new()
     });
 }
