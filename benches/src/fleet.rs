@@ -11,8 +11,8 @@ use tokio::{
 
 use crate::{
     Result,
-    client::{TTL, url},
-    recovery::{self, MATURE},
+    client::TTL,
+    recovery::{COLUMNS, Fleet, MATURE},
     servers::Pair,
     workloads::section,
 };
@@ -31,20 +31,17 @@ pub async fn fleet() -> Result<String> {
     for size in [1, 100, 1000] {
         let pair = Pair::start();
         pair.attached().await?;
-        let mut clients = Vec::new();
-        for _ in 0..size {
-            clients.push(FifoRedlock::connect([url(pair.address.port)]).await?);
-        }
+        let fleet = Fleet::of_pair(&pair, size as usize).await?;
         sleep(MATURE).await;
         rows.push(format!("{size} | idle | {}", per_second(&pair.primary).await?));
         let mut work = JoinSet::new();
-        for (index, client) in (0..).zip(&clients) {
+        for (index, client) in (0..).zip(&fleet.clients) {
             work.spawn(take_locks(client.clone(), index, PERIOD * index / size));
         }
         sleep(PERIOD).await;
         rows.push(format!("{size} | active | {}", per_second(&pair.primary).await?));
         if size == 1000 {
-            failover = recovery::measure(&clients, pair.hand_over()).await?;
+            failover = fleet.measure("`FAILOVER`", pair.hand_over()).await?;
         }
     }
     let about = format!(
@@ -57,9 +54,8 @@ pub async fn fleet() -> Result<String> {
         "clients | state | commands | new connections | replicated bytes",
         &rows,
     );
-    let (about, columns) =
-        ("A planned `FAILOVER`.", "outage | then, until a lock | the lease | the waiters' order");
-    Ok(load + &section("A failover with 1,000 active clients", about, columns, &[failover]))
+    let about = "The same traffic as in the table of recoveries runs beside these clients.";
+    Ok(load + &section("A failover with 1,000 active clients", about, COLUMNS, &[failover]))
 }
 
 async fn take_locks(client: FifoRedlock, index: u32, offset: Duration) {

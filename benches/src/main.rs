@@ -14,10 +14,12 @@ mod chart;
 mod client;
 mod etcd;
 mod fleet;
+mod load;
 mod names;
 mod recovery;
 mod relay;
 mod servers;
+mod traffic;
 mod workloads;
 
 use std::{env, fs, path::Path, process::ExitCode, thread, time::Duration};
@@ -29,7 +31,8 @@ use crate::{
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const WORKLOADS: [&str; 12] = [
+const WORKLOADS: [&str; 13] = [
+    "load",
     "free",
     "names",
     "instructions",
@@ -69,6 +72,10 @@ async fn run(names: Vec<String>) -> Result<()> {
     publish(header().await?);
 
     let mut chart = None;
+    // This comes first, because the process keeps the memory that other workloads have used.
+    if is_wanted("load") {
+        publish(load::load().await?);
+    }
     if is_wanted("free") {
         publish(workloads::free().await?);
     }

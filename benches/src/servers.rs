@@ -96,7 +96,7 @@ impl Address {
 pub struct Pair {
     pub address: Relay,
     pub primary: Server,
-    replica: Server,
+    pub replica: Server,
 }
 
 impl Pair {
