@@ -76,8 +76,8 @@ impl Builder {
     /// is always verified. The connection speaks RESP3, unless the URL says `?protocol=resp2`; then
     /// the node is polled, as it cannot push.
     ///
-    /// A client needs a majority of three sentinels, or of as many as the URL lists. If there are
-    /// more, or fewer, give their number as in `?sentinel_count=5`. A socket's URL takes the
+    /// A client assumes at least three sentinels, and needs a majority. If you run fewer, or more
+    /// than the URL lists, give their number as in `?sentinel_count=5`. A socket's URL takes the
     /// parameters `db`, `user` and `pass`. Any other parameter is refused.
     ///
     /// Use one, three or five nodes. Two are less available than one, because a quorum needs both.

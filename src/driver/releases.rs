@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use super::Key;
 use crate::proto::{nodes::TermInfo, request::Release, time::Time, vote::Removed};
 
-/// The most releases that are kept for one node. Each takes about 400 bytes.
+/// The most releases that are kept for one node. Together they take about 8 MB.
 pub(crate) const CAPACITY: usize = 16_384;
 
 /// From this many on, the client does not wait for the replicas to acknowledge by themselves, which
@@ -38,10 +38,6 @@ impl Releases {
         self.first_session.is_some_and(|first| session_id < first)
     }
 
-    pub(super) fn is_following(&self, term: TermInfo) -> bool {
-        self.first_session == Some(term.first_session)
-    }
-
     pub(super) fn has_backlog(&self) -> bool {
         self.kept.len() >= BACKLOG
     }
@@ -60,7 +56,7 @@ impl Releases {
     /// Takes note of the node's present term. If that is a new one, returns the releases to repeat.
     /// Otherwise forgets those that the replicas have, or whose votes would have expired by `now`.
     pub(super) fn follow(&mut self, term: TermInfo, now: Time) -> Option<Vec<Release>> {
-        if self.is_following(term) {
+        if self.first_session == Some(term.first_session) {
             let may_be_needed =
                 |removed: Removed| term.replicated <= removed.at && now < removed.expires;
             self.kept.retain(|_, release| may_be_needed(release.removed));

@@ -30,7 +30,7 @@ use crate::{
     proto::{
         event::{EventKind, Subject},
         message::Reply,
-        nodes::{Nodes, Status},
+        nodes::{Nodes, Status, TermInfo},
         quorum::{NodeIndex, PerNode, Quorum},
         request::{Cx, End, Outlook, Purpose, Request, Step, Tally},
         resource::Resource,
@@ -382,6 +382,7 @@ impl Table {
 
     fn collect_from(&self, state: &mut State, batches: &mut Vec<Batch>) {
         state.apply_reports(self);
+        // Replies have brought readings of the clocks.
         if state.known.have_clocks_changed(&self.settings.timing) {
             state.apply(BTreeMap::new());
         }
@@ -700,8 +701,7 @@ impl State {
 
     /// Repeats the releases if `node` has a new term, and otherwise forgets those that its replicas
     /// have (R16).
-    fn follow_term(&mut self, index: NodeIndex, node: &Node) {
-        let Some((_, term)) = node.term() else { return };
+    fn follow_term(&mut self, index: NodeIndex, term: TermInfo) {
         let Some(releases) = self.releases[index].follow(term, self.now) else { return };
 
         self.update_all(|request, _| request.handle_new_term(index));
@@ -714,9 +714,7 @@ impl State {
     /// Lets the client leave a node's term, once the primary has confirmed all releases (R16).
     fn allow_leaving(&mut self, index: NodeIndex, node: &Node) {
         let Some((session_id, term)) = node.term() else { return };
-        if !self.releases[index].is_following(term) {
-            self.follow_term(index, node);
-        }
+        self.follow_term(index, term);
 
         let mut requests = self.rows.values().map(|row| &row.request);
         if !requests.any(|request| request.may_be_on(index, self.now)) {
@@ -844,7 +842,9 @@ impl State {
         let reporters: PerNode<_> = reports.keys().copied().collect();
         self.apply(reports);
         for node in reporters {
-            self.follow_term(node, &table.nodes[node]);
+            if let Some((_, term)) = table.nodes[node].term() {
+                self.follow_term(node, term);
+            }
         }
     }
 

@@ -16,7 +16,7 @@ use crate::{
     health::Recovery,
     node::{codec::Invocation, info::Replication},
     proto::{
-        nodes::Takeover,
+        nodes::{Takeover, TermInfo},
         time::Time,
         timing::{as_millis, scaled},
     },
@@ -28,10 +28,7 @@ pub(crate) struct Member {
     pub(super) id: String,
     /// When the client joined the term.
     pub(super) joined: Time,
-    /// The session over which it joined.
-    pub(super) first_session: u64,
-    /// A successor would have all writes that were confirmed before this time.
-    pub(super) replicated: Time,
+    pub(super) info: TermInfo,
     /// The oldest refresh whose offset the replicas have yet to acknowledge.
     unacknowledged: Option<Progress>,
     /// What the server last reported.
@@ -65,7 +62,7 @@ enum Admission {
 }
 
 /// How far the replicas have got, as a refresh has found.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Progress {
     /// When the refresh was sent.
     pub(super) sent: Time,
@@ -157,7 +154,7 @@ pub(crate) fn takeover(
     Some(Takeover {
         renews_from,
         opens: begins.plus(grace),
-        is_failover: cause != TermCause::Start,
+        is_failover: cause == TermCause::Failover,
     })
 }
 
@@ -190,8 +187,7 @@ impl Member {
         Self {
             id: id(),
             joined: reading.heard,
-            first_session: session_id,
-            replicated: Time::ORIGIN,
+            info: TermInfo { first_session: session_id, replicated: Time::ORIGIN },
             unacknowledged: None,
             admission: Admission::New,
             prolonged: None,
@@ -288,7 +284,7 @@ impl Member {
         }
     }
 
-    /// Advances [`replicated`](Self::replicated) by what a refresh has found. A look-up last
+    /// Advances [`TermInfo::replicated`] by what a refresh has found. A look-up last
     /// confirmed the primary at `confirmed`.
     pub(super) fn note_progress(&mut self, progress: Progress, confirmed: Time) {
         let oldest = *self.unacknowledged.get_or_insert(progress);
@@ -298,10 +294,10 @@ impl Member {
             return;
         }
         if progress.acknowledged >= progress.offset {
-            self.replicated = progress.sent;
+            self.info.replicated = progress.sent;
             self.unacknowledged = None;
         } else if progress.acknowledged >= oldest.offset {
-            self.replicated = oldest.sent;
+            self.info.replicated = oldest.sent;
             self.unacknowledged = Some(progress);
         }
     }
@@ -374,7 +370,7 @@ impl Reading {
 
     /// What has become of the failover that began the term; `None` if there was none.
     pub(super) fn recovery(&self) -> Option<Recovery> {
-        (self.record.cause != TermCause::Start).then(|| self.record.recovery.clone())
+        (self.record.cause == TermCause::Failover).then(|| self.record.recovery.clone())
     }
 
     /// The time since the latest look-up that speaks for this client.
@@ -541,7 +537,7 @@ mod tests {
                     Progress { sent: at(sent), offset, acknowledged, settles: at(settles) };
                 member.note_progress(progress, at(100));
             }
-            assert_eq!(member.replicated, at(expected), "{refreshes:?}, settles at {settles}");
+            assert_eq!(member.info.replicated, at(expected), "{refreshes:?}, settles at {settles}");
         }
     }
 

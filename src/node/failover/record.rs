@@ -131,7 +131,7 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
     let answer = answers.first().ok_or(NodeError::Garbled)?;
     if text(answer) == Some("version") {
         return Err(error::unsupported(
-            "the term record is in the format of another version of redlock-fifo (upgrade this client)",
+            "the term record is in the format of another version of redlock-fifo (upgrade this client; if the record is the older one, stop all clients and delete PREFIX:redlock-fifo:term*)",
         ));
     }
     read(answer, fields)

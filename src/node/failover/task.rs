@@ -224,10 +224,7 @@ impl Task<'_> {
                     recovery: member.reading.recovery(),
                     objection: member.objection,
                     is_awaited: member.check_in.is_some(),
-                    info: Some(TermInfo {
-                        first_session: member.first_session,
-                        replicated: member.replicated,
-                    }),
+                    info: Some(member.info),
                     admitted_by: (!member.is_admitted())
                         .then(|| member.joined.plus(server.timing.entry_ttl)),
                 }),
@@ -265,7 +262,8 @@ impl Task<'_> {
     ) -> Result<MemberEntry, NodeError> {
         let Context { clock, settings, .. } = self.context;
         let Primary { primary_lease, server, .. } = self.primary;
-        // After a silence, the script must learn what has become of the replicas meanwhile.
+        // A replica that left during a silence must be in the record before a write can count as
+        // replicated (S10).
         if clock.now().since(member.reading.heard) > SILENT_REPLICA {
             let (replication, heard) = (self.replication().await?, clock.now());
             member.read_replicas(replication, heard, server);
@@ -294,7 +292,7 @@ impl Task<'_> {
 
             let progress = member.progress(sent, server);
             member.note_progress(progress, primary_lease.get().confirmed);
-            self.primary.replicated.send_replace(member.replicated);
+            self.primary.replicated.send_replace(member.info.replicated);
         }
         Ok(member.reading.record.entry)
     }

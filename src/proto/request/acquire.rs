@@ -96,8 +96,8 @@ impl Request {
     pub(crate) fn poll_enqueue(&mut self, limit: Limit, most: u64, cx: Cx<'_>) -> Polled<()> {
         self.attend(cx.now);
         let (end, tally) = (self.gives_up_at(limit, cx), self.record_tally(cx));
-        let is_last = limit.is_attempt || end <= cx.now;
-        let fatal = tally.failures.iter().filter(|(_, it)| is_last || it.is_lasting()).count();
+        let fatal =
+            tally.failures.iter().filter(|(_, it)| limit.is_attempt || it.is_lasting()).count();
         Step::Ready(match self.recorded() {
             _ if self.ended().is_some() => Err(ErrorKind::ShutDown.into()),
             Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }.into()),

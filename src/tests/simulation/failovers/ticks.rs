@@ -13,6 +13,9 @@ const TICKS: u64 = 8;
 const MIN_HOLD: Duration = Duration::from_secs(120);
 const SERVER_WAIT: Duration = Duration::from_secs(60);
 
+/// The kind of request that uses `lock_all`.
+const SEVERAL_NAMES: u64 = 2;
+
 /// The host that starts a process for each tick.
 const CRON: usize = CLIENTS - 1;
 
@@ -29,7 +32,7 @@ pub(super) async fn play(stage: &mut Stage) -> Vec<JoinHandle<()>> {
     for tick in 0..TICKS {
         let kind = stage.rng.below(3);
         let tries = hosts.map(|host| attempt(stage, host, format!("tick{tick}"), kind));
-        judges.push(tokio::spawn(judge(stage.sim.clone(), tick, tries)));
+        judges.push(tokio::spawn(judge(stage.sim.clone(), tick, kind, tries)));
         if tick == fails_at {
             // A replica that is silent for longer counts as hung.
             let (kind, lags, lag) = (stage.kind(), stage.lags(), stage.rng.below(2000));
@@ -88,11 +91,13 @@ fn attempt(
 }
 
 /// A tick must run once, or else somebody must have got an error.
-async fn judge(sim: Sim, tick: u64, tries: [JoinHandle<Result<bool, Error>>; CLIENTS]) {
+async fn judge(sim: Sim, tick: u64, kind: u64, tries: [JoinHandle<Result<bool, Error>>; CLIENTS]) {
     let outcomes = Vec::from_iter(join_all(tries).await.into_iter().map(Result::unwrap));
     match outcomes.iter().filter(|it| matches!(it, Ok(true))).count() {
         1 => count(RAN),
         0 if outcomes.iter().any(Result::is_err) => {}
+        // Simultaneous tries for several names can all fail (L3).
+        0 if kind == SEVERAL_NAMES => {}
         _ => sim.with(|world| world.broken("S10", &[], format!("tick {tick}: {outcomes:?}"))),
     }
 }
