@@ -1,8 +1,8 @@
 # Three independent servers to try the lock on:
 #
 #   docker compose -f examples/compose.yaml up -d
-#   export REDIS_URLS=redis://127.0.0.1:7001,redis://127.0.0.1:7002,redis://127.0.0.1:7003
-#   cargo run -p quickstart
+#   export LOCK_NODES=redis://127.0.0.1:7001,redis://127.0.0.1:7002,redis://127.0.0.1:7003
+#   cargo run --example service
 #
 # Stop one of them with `docker compose -f examples/compose.yaml stop a`, and the lock keeps working.
 

@@ -1,6 +1,6 @@
 //! Keeps locks of all three kinds busy and serves their metrics, until you stop it.
 //!
-//! `cargo run -p monitoring` runs on three nodes in memory, or on the servers in `REDIS_URLS`. It
+//! `cargo run --example monitoring` runs on three nodes in memory, or on the servers in `LOCK_NODES`. It
 //! listens on `METRICS_ADDRESS`, which defaults to `127.0.0.1:9464`. To scrape it and evaluate the
 //! alerts, run `prometheus --config.file examples/monitoring/prometheus.yml`.
 
@@ -17,7 +17,7 @@ const TTL: Duration = Duration::from_secs(3);
 async fn main() -> Result<(), Box<dyn Error>> {
     // The recorder comes first, because a new client starts the counters at zero.
     let metrics = install_recorder()?;
-    let redlock = match env::var("REDIS_URLS") {
+    let redlock = match env::var("LOCK_NODES") {
         Ok(urls) => FifoRedlock::connect([urls]).await?,
         Err(_) => FifoRedlock::in_memory(3),
     };

@@ -2,12 +2,13 @@
 
 use std::{convert::Infallible, time::Duration};
 
+use anyhow::Result;
 use axum::{
     extract::State,
     response::sse::{Event, KeepAlive, Sse},
 };
 use futures::{Stream, StreamExt, channel::mpsc};
-use redlock_fifo::{Error, FifoRedlock};
+use redlock_fifo::FifoRedlock;
 
 async fn post_deploy(
     State(redlock): State<FifoRedlock>,
@@ -15,6 +16,7 @@ async fn post_deploy(
     let (sender, events) = mpsc::unbounded();
     // The deploy has its own task, so it keeps its place if the caller hangs up.
     tokio::spawn(async move {
+        // Sending fails if the caller has hung up, and then nobody needs the report.
         let report = |text: &str| _ = sender.unbounded_send(Event::default().data(text));
         match deploy_in_turn(&redlock, &report).await {
             Ok(()) => report("deployed"),
@@ -27,7 +29,7 @@ async fn post_deploy(
     Sse::new(events.map(Ok)).keep_alive(KeepAlive::default())
 }
 
-async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<(), Error> {
+async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<()> {
     let lock = redlock.lock("deploy", Duration::from_secs(10)).wait_forever();
     let mut ticket = lock.enqueue().await?;
     let mut positions = ticket.positions();
@@ -37,28 +39,31 @@ async fn deploy_in_turn(redlock: &FifoRedlock, report: impl Fn(&str)) -> Result<
             Some(ahead) = positions.next() => report(&format!("{ahead} ahead")),
         }
     };
-    guard.run(|lease| deploy(lease.fencing_token())).await
+    guard.run(|lease| deploy(lease.fencing_token())).await?
 }
 
 /// Stands in for your work.
-async fn deploy(_fencing_token: u64) {}
+async fn deploy(_fencing_token: u64) -> Result<()> {
+    Ok(())
+}
 
 /// A caller watches its deploy move up behind two others.
-pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
-    let [_, shut_down] = crate::broken().await?;
-    assert!(deploy_in_turn(&shut_down, |_| {}).await.is_err());
+pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
+    use crate::stage::{Events, shut_down_client};
 
+    assert!(deploy_in_turn(&shut_down_client().await?, |_| {}).await.is_err());
+
+    let first = redlock.lock("deploy", Duration::from_secs(10)).await?;
+    let mut ticket = redlock.lock("deploy", Duration::from_secs(10)).enqueue().await?;
     let routes = axum::Router::new().route("/deploy", axum::routing::post(post_deploy));
-    let address = crate::http::spawn(routes.with_state(redlock.clone())).await?;
+    let mut events = Events::post(routes.with_state(redlock.clone()), "/deploy").await?;
+    assert_eq!(events.next().await?, "1 ahead");
 
-    let running = redlock.lock("deploy", Duration::from_secs(10)).await?;
-    let mut next = redlock.lock("deploy", Duration::from_secs(10)).enqueue().await?;
-    let mut events = crate::http::post(address, "/deploy").await?;
-    assert_eq!(events.line("data: ").await?, "1 ahead");
-    drop(running);
-    let running = next.acquire().await?;
-    assert_eq!(events.line("data: ").await?, "0 ahead");
-    drop(running);
-    events.line("data: deployed").await?;
+    drop(first);
+    let second = ticket.acquire().await?;
+    assert_eq!(events.next().await?, "0 ahead");
+
+    drop(second);
+    assert_eq!(events.next().await?, "deployed");
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The handler that the README shows.
 
 use std::{
+    io,
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
@@ -9,29 +10,35 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use redlock_fifo::{ErrorKind, FifoRedlock};
-use tokio::sync::{Mutex, watch};
+use redlock_fifo::FifoRedlock;
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::stage::{revoke, shut_down_client, until_waiting};
 
 #[derive(Clone)]
 struct App {
     redlock: FifoRedlock,
-    stopping: watch::Receiver<bool>,
+    stopping: CancellationToken,
 }
 
-async fn pay(State(mut app): State<App>, Path(id): Path<u64>) -> StatusCode {
-    let lock = app.redlock.lock(format!("invoice:{id}"), Duration::from_secs(10));
+async fn pay(State(app): State<App>, Path(id): Path<u64>) -> StatusCode {
+    let request = app.redlock.lock(format!("invoice:{id}"), Duration::from_secs(10));
     let guard = tokio::select! {
-        guard = lock.wait_timeout(Duration::from_secs(5)) => guard,
+        outcome = request => outcome,
         // Dropping the request gives up its place in the queue.
-        _ = app.stopping.wait_for(|it| *it) => return StatusCode::SERVICE_UNAVAILABLE,
+        () = app.stopping.cancelled() => return StatusCode::SERVICE_UNAVAILABLE,
     };
-    // A task finishes the payment even if the caller hangs up.
-    let work = async move { guard?.run(|lease| charge(id, lease.fencing_token())).await };
-    let Err(error) = tokio::spawn(work).await.expect("no panic") else { return StatusCode::OK };
-    eprintln!("{error}");
-    match error.kind() {
-        ErrorKind::Lost(_) => StatusCode::INTERNAL_SERVER_ERROR, // It may be half done.
-        _ => StatusCode::SERVICE_UNAVAILABLE,
+    let Ok(guard) = guard else {
+        return StatusCode::SERVICE_UNAVAILABLE; // The account is busy, or Redis is down.
+    };
+
+    // The task finishes the payment even if the caller hangs up. `run` stops it if the lock is lost.
+    let payment = tokio::spawn(guard.run(move |_lease| charge(id)));
+    match payment.await.expect("the payment has panicked") {
+        Ok(Ok(())) => StatusCode::OK,
+        Ok(Err(_declined)) => StatusCode::PAYMENT_REQUIRED,
+        Err(_lock_lost) => StatusCode::INTERNAL_SERVER_ERROR, // The payment may be half done.
     }
 }
 
@@ -39,37 +46,50 @@ async fn pay(State(mut app): State<App>, Path(id): Path<u64>) -> StatusCode {
 static BANK: Mutex<()> = Mutex::const_new(());
 static PAID: AtomicU32 = AtomicU32::new(0);
 
-async fn charge(_invoice: u64, _fencing_token: u64) {
+const DECLINED_INVOICE: u64 = 13;
+
+async fn charge(invoice: u64) -> io::Result<()> {
     let _bank = BANK.lock().await;
+    if invoice == DECLINED_INVOICE {
+        return Err(io::Error::other("the card was declined"));
+    }
     PAID.fetch_add(1, Ordering::Relaxed);
+    Ok(())
 }
 
-/// A caller hangs up during its payment, a waiting one sees a shutdown, and Redis is down.
-pub(crate) async fn check(redlock: &FifoRedlock) -> crate::Outcome {
-    let (stop, stopping) = watch::channel(false);
-    let call = |redlock: &FifoRedlock| {
+/// Each outcome of the handler gets its status.
+pub(crate) async fn demo(redlock: &FifoRedlock) -> anyhow::Result<()> {
+    let stopping = CancellationToken::new();
+    let call = |redlock: &FifoRedlock, invoice| {
         let app = App { redlock: redlock.clone(), stopping: stopping.clone() };
-        tokio::spawn(pay(State(app), Path(1)))
+        tokio::spawn(pay(State(app), Path(invoice)))
     };
+
+    assert_eq!(call(redlock, DECLINED_INVOICE).await?, StatusCode::PAYMENT_REQUIRED);
+    assert_eq!(call(&shut_down_client().await?, 1).await?, StatusCode::SERVICE_UNAVAILABLE);
+
+    // The first caller hangs up during its payment, which goes through all the same.
     let slow_bank = BANK.lock().await;
-    let working = call(redlock);
-    crate::until_waiting(redlock, "invoice:1", 0).await?;
-    let patient = call(redlock);
-    crate::until_waiting(redlock, "invoice:1", 1).await?;
-    working.abort();
+    let first = call(redlock, 1);
+    until_waiting(redlock, "invoice:1", 0).await?;
+    let second = call(redlock, 1);
+    until_waiting(redlock, "invoice:1", 1).await?;
+    first.abort();
     drop(slow_bank);
-    assert_eq!((patient.await?, PAID.load(Ordering::Relaxed)), (StatusCode::OK, 2));
+    assert_eq!(second.await?, StatusCode::OK);
+    assert_eq!(PAID.load(Ordering::Relaxed), 2);
 
-    for broken in crate::broken().await? {
-        assert_eq!(call(&broken).await?, StatusCode::SERVICE_UNAVAILABLE);
-    }
-
-    let _guard = redlock.lock("invoice:1", Duration::from_secs(10)).await?;
-    let waiting = call(redlock);
-    crate::until_waiting(redlock, "invoice:1", 1).await?;
-    stop.send_replace(true);
+    // The service stops while one caller waits, and then the other loses its lock.
+    let _slow_bank = BANK.lock().await;
+    let working = call(redlock, 2);
+    until_waiting(redlock, "invoice:2", 0).await?;
+    let waiting = call(redlock, 2);
+    until_waiting(redlock, "invoice:2", 1).await?;
+    stopping.cancel();
     assert_eq!(waiting.await?, StatusCode::SERVICE_UNAVAILABLE);
-    crate::until_waiting(redlock, "invoice:1", 0).await?;
-    println!("the payment outlived its caller, and an outage and a shutdown gave 503");
+    revoke(redlock, "invoice:2").await?;
+    assert_eq!(working.await?, StatusCode::INTERNAL_SERVER_ERROR);
+
+    println!("only the payments that went through got the status 200");
     Ok(())
 }

@@ -2,26 +2,35 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{Error, FifoRedlock};
+use anyhow::{Result, ensure};
+use redlock_fifo::FifoRedlock;
 
 /// Create `redlock` once per process, with `connect_lazy`.
-async fn invoke(redlock: &FifoRedlock, account: u64) -> Result<(), Error> {
-    let lock = redlock.lock(format!("account:{account}"), Duration::from_secs(10));
+async fn invoke(redlock: &FifoRedlock, account: u64) -> Result<()> {
+    let request = redlock.lock(format!("account:{account}"), Duration::from_secs(10));
+    let request = request.wait_timeout(Duration::from_secs(5));
+
     // `run` awaits the release. A dropped guard would be released only after the next thaw.
-    lock.wait_timeout(Duration::from_secs(5)).run(|lease| bill(lease.fencing_token())).await
+    request.run(|_lease| bill(account)).await?
 }
 
 /// Stands in for your work.
-async fn bill(_fencing_token: u64) {}
+async fn bill(account: u64) -> Result<()> {
+    ensure!(account != 0, "there is no such account");
+    Ok(())
+}
 
-/// The lock is free as soon as the invocation returns.
-pub(crate) async fn demo(redlock: &FifoRedlock) -> crate::Outcome {
-    for broken in crate::broken().await? {
-        assert!(invoke(&broken, 1).await.is_err());
+/// The lock is free as soon as the invocation returns, even if the work has failed.
+pub(crate) async fn demo(redlock: &FifoRedlock) -> Result<()> {
+    use crate::stage::{shut_down_client, spawnable};
+
+    assert!(invoke(&shut_down_client().await?, 7).await.is_err());
+
+    spawnable(invoke(redlock, 7)).await?;
+    assert!(invoke(redlock, 0).await.is_err());
+    for name in ["account:7", "account:0"] {
+        assert!(redlock.admin().inspect(name).await?.holders().is_empty());
     }
-
-    crate::spawnable(invoke(redlock, 7)).await?;
-    assert!(redlock.admin().inspect("account:7").await?.holders().is_empty());
-    println!("the invocation left no lock behind");
+    println!("the invocations left no lock behind");
     Ok(())
 }

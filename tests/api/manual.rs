@@ -112,10 +112,13 @@ fn each_recipe_shows_the_start_of_its_program() {
     let mut programs = 0;
     for (name, text) in files("examples/recipes", ".rs") {
         let Some((start, _)) = text.split_once("pub(crate) async fn demo") else { continue };
+        if name == "readme" {
+            continue;
+        }
         // Leave out the comments on the module and on `demo`.
         let code = start.split_once("\n\n").unwrap().1.rsplit_once("\n\n").unwrap().0;
         assert!(page.contains(&format!("```rust\n{code}\n```")), "recipes.md should show:\n{code}");
-        assert!(page.contains(&format!("-p recipes -- {name}`")), "no command for {name}");
+        assert!(page.contains(&format!("--example recipes -- {name}`")), "no command for {name}");
         programs += 1;
     }
     assert_eq!(page.matches("```rust").count(), programs, "a recipe has no program");

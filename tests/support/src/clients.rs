@@ -81,7 +81,7 @@ pub fn causes<T: Debug>(outcome: &Result<T, Error>) -> Vec<NodeError> {
     let Err(ErrorKind::NoQuorum { failures, .. }) = outcome.as_ref().map_err(Error::kind) else {
         panic!("expected no quorum: {outcome:?}");
     };
-    failures.iter().map(|(_, cause)| cause.clone()).collect()
+    failures.clone()
 }
 
 /// All events named `name`.
@@ -153,4 +153,15 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         }
     };
     soon(what, looks).await;
+}
+
+/// A command that runs one of the test's package's examples, which `cargo test` has built.
+pub fn example(name: &str) -> std::process::Command {
+    let test = std::env::current_exe().expect("a path");
+    let program = test.ancestors().nth(2).expect("a target folder").join("examples").join(name);
+    assert!(program.exists(), "{program:?} is missing; `cargo test --test` builds no examples");
+
+    let mut command = std::process::Command::new(program);
+    command.env_clear();
+    command
 }

@@ -1,0 +1,105 @@
+//! A service that tops up accounts. Any number of its replicas can run side by side.
+//!
+//! `cargo run --example service` starts it on nodes in memory. [`settings`] lists the environment
+//! variables, among them the URL of your Redis.
+//!
+//! - [`routes`] takes a lock per account around a payment, and answers `/healthz`.
+//! - [`store`] is the database, which checks fencing tokens.
+//! - [`jobs`] has a leader, and a job that one replica runs at each tick.
+//! - This file starts them, and shuts them down in order.
+
+mod jobs;
+mod routes;
+mod settings;
+mod store;
+
+use std::{io, sync::Arc};
+
+use redlock_fifo::FifoRedlock;
+use tokio::{
+    net::TcpListener,
+    time::{Instant, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::{settings::Settings, store::Store};
+
+/// What the handlers and the jobs share.
+#[derive(Clone)]
+struct App {
+    redlock: FifoRedlock,
+    store: Store,
+    settings: Arc<Settings>,
+    /// Cancelled when the process has been asked to stop.
+    stopping: CancellationToken,
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    // The library's warnings say what is wrong with Redis, and what to do about it.
+    tracing_subscriber::fmt().with_writer(io::stderr).init();
+
+    let settings = Settings::from_env()?;
+    let app = App {
+        // This does not wait for Redis, so the service also starts during an outage.
+        redlock: settings::lock_builder()?.connect_lazy()?,
+        store: Store::open(&settings.database)?,
+        settings: Arc::new(settings),
+        stopping: CancellationToken::new(),
+    };
+    let stop_signal = stop_signal()?;
+
+    let listener = TcpListener::bind(&app.settings.listen).await?;
+    let address = listener.local_addr()?;
+    println!("Listening on {address}. Try a payment; those above 10000 cents are declined:");
+    println!("  curl -i -X POST http://{address}/accounts/1/top-up/500");
+
+    let server = axum::serve(listener, routes::router(app.clone()))
+        .with_graceful_shutdown(app.stopping.clone().cancelled_owned());
+    let server = tokio::spawn(server.into_future());
+    tokio::spawn(jobs::lead(app.clone()));
+    tokio::spawn(jobs::report_at_each_tick(app.clone()));
+
+    stop_signal.await;
+    info!("stopping");
+    let limit = app.settings.shutdown_timeout;
+    let began = Instant::now();
+
+    // First finish the requests in flight. `shutdown` would fail those that still wait for a lock.
+    app.stopping.cancel();
+    match timeout_at(began + limit * 2 / 3, server).await {
+        Ok(outcome) => outcome??,
+        Err(_) => warn!("some requests are still in flight"),
+    }
+
+    // Then wait for all work under a lock, including the jobs, and say goodbye to Redis. A failover
+    // would otherwise wait half a minute for this process.
+    app.redlock.shutdown(limit.saturating_sub(began.elapsed())).await?;
+    info!("stopped");
+    Ok(())
+}
+
+/// Completes on SIGTERM or Ctrl-C.
+#[cfg(unix)]
+fn stop_signal() -> io::Result<impl Future<Output = ()>> {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+/// Completes on Ctrl-C.
+#[cfg(windows)]
+fn stop_signal() -> io::Result<impl Future<Output = ()>> {
+    let mut interrupt = tokio::signal::windows::ctrl_c()?;
+    Ok(async move {
+        interrupt.recv().await;
+    })
+}

@@ -1,0 +1,119 @@
+//! The HTTP handlers.
+
+use std::time::Duration;
+
+use axum::{
+    Router,
+    extract::{Path, State},
+    http::StatusCode,
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use redlock_fifo::Lease;
+use tokio::time::sleep;
+use tracing::{error, warn};
+
+use crate::{App, store::Store};
+
+/// How long a request waits for its account. This outlasts an ordinary failover.
+const LONGEST_WAIT: Duration = Duration::from_secs(15);
+
+pub fn router(app: App) -> Router {
+    Router::new()
+        .route("/accounts/{account}/top-up/{cents}", post(top_up))
+        .route("/healthz", get(healthz))
+        .with_state(app)
+}
+
+/// Charges the account's card, credits the account, and replies with the new balance.
+async fn top_up(
+    State(app): State<App>,
+    Path((account, cents)): Path<(u32, u32)>,
+) -> Result<String, Failure> {
+    let request = app.redlock.lock(format!("account:{account}"), app.settings.lock_ttl);
+
+    // Dropping the request gives up its place in the queue. That also happens if the caller hangs
+    // up, because axum then drops this whole future.
+    let guard = tokio::select! {
+        outcome = request.wait_timeout(LONGEST_WAIT) => match outcome {
+            Ok(guard) => guard,
+            Err(error) => {
+                warn!(%error, "no lock");
+                return Err(Failure::NotStarted);
+            }
+        },
+        () = no_time_left(&app) => return Err(Failure::NotStarted),
+    };
+
+    // A payment must not stop halfway if the caller hangs up, so it gets a task of its own.
+    let work = guard.run(move |lease| pay(app.store, lease, account, cents));
+    let finished = tokio::spawn(work).await.map_err(unfinished)?;
+
+    // The outer result says whether the lease lasted, and the inner one is the work's own.
+    let paid = finished.map_err(unfinished)?;
+    let balance = paid?;
+    Ok(format!("{balance}\n"))
+}
+
+/// Completes when this replica is stopping, and could soon no longer finish a payment.
+async fn no_time_left(app: &App) {
+    app.stopping.cancelled().await;
+    sleep(app.settings.shutdown_timeout / 2).await;
+}
+
+/// The work under the lock. Without the lock, two payments could overwrite each other's balance.
+async fn pay(store: Store, lease: Lease, account: u32, cents: u32) -> Result<i64, Failure> {
+    let token = lease.fencing_token();
+    let balance = store.balance(account, token).await.map_err(|error| {
+        error!(%error, "the balance could not be read");
+        Failure::NotStarted
+    })?;
+
+    charge_card(cents).await?;
+
+    let balance = balance + i64::from(cents);
+    store.set_balance(account, balance, token).await.map_err(unfinished)?;
+    Ok(balance)
+}
+
+/// Stands in for a payment provider.
+async fn charge_card(cents: u32) -> Result<(), Failure> {
+    sleep(Duration::from_millis(20)).await;
+    if cents > 10_000 {
+        return Err(Failure::Declined);
+    }
+    Ok(())
+}
+
+/// Why a top-up has failed, as far as its caller needs to know. The details name your servers, so
+/// they go only to the log.
+enum Failure {
+    NotStarted,
+    Declined,
+    Unfinished,
+}
+
+fn unfinished(error: impl std::fmt::Display) -> Failure {
+    error!(%error, "a card may have been charged without a credit");
+    Failure::Unfinished
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let response = match self {
+            Self::NotStarted => (StatusCode::SERVICE_UNAVAILABLE, "nothing was done; try again\n"),
+            Self::Declined => (StatusCode::PAYMENT_REQUIRED, "the card was declined\n"),
+            Self::Unfinished => (StatusCode::INTERNAL_SERVER_ERROR, "the outcome is unknown\n"),
+        };
+        response.into_response()
+    }
+}
+
+/// Says whether locks can be had now. The body names your servers, so keep this route internal.
+///
+/// Never use this as a liveness probe: a restart of the service does not bring Redis back.
+async fn healthz(State(app): State<App>) -> (StatusCode, String) {
+    let health = app.redlock.health();
+    let status = if health.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, format!("{health}\n"))
+}

@@ -1,0 +1,69 @@
+//! The settings, which come from the environment. A duration needs its unit, as in `10s`.
+//!
+//! | variable | default | meaning |
+//! |---|---|---|
+//! | `LOCK_NODES` | nodes in memory | the URL of your Redis |
+//! | `LOCK_RESTART_GRACE` | `30s` | set `0s` in CI and Compose, or a new Redis grants no lock for 30 s |
+//! | other `LOCK_…` | | the other keys of `redlock_fifo::Config`, such as `LOCK_PASSWORD` |
+//! | `LOCK_TTL` | `10s` | how long a crashed replica blocks an account |
+//! | `LISTEN` | `127.0.0.1:3000` | the address to serve on |
+//! | `DATABASE` | in memory | an SQLite file, which all replicas must share |
+//! | `TICK` | `60s` | the interval between two reports |
+//! | `SHUTDOWN_TIMEOUT` | `9s` | fits into Compose's 10 s; on Kubernetes, set `25s` |
+
+use std::{env, time::Duration};
+
+use anyhow::{Context, ensure};
+use redlock_fifo::{Builder, Config, FifoRedlock, testing::MemoryDeployment};
+use tracing::warn;
+
+/// The one variable that begins with `LOCK_`, but is the service's own.
+const LOCK_TTL: &str = "LOCK_TTL";
+
+pub struct Settings {
+    pub listen: String,
+    pub database: String,
+    pub lock_ttl: Duration,
+    pub tick: Duration,
+    pub shutdown_timeout: Duration,
+}
+
+impl Settings {
+    pub fn from_env() -> anyhow::Result<Self> {
+        Ok(Self {
+            listen: text("LISTEN", "127.0.0.1:3000"),
+            database: text("DATABASE", ":memory:"),
+            lock_ttl: duration(LOCK_TTL, "10s")?,
+            tick: duration("TICK", "60s")?,
+            shutdown_timeout: duration("SHUTDOWN_TIMEOUT", "9s")?,
+        })
+    }
+}
+
+/// A builder with the settings in the `LOCK_…` variables. The tool `redlock-fifo` reads them too.
+pub fn lock_builder() -> anyhow::Result<Builder> {
+    // `Config` refuses unknown keys, so that a typo does not go unnoticed.
+    let is_for_library = |name: &str| name.starts_with("LOCK_") && name != LOCK_TTL;
+    let variables: Vec<_> = env::vars().filter(|(name, _)| is_for_library(name)).collect();
+
+    // Delete this in a real service: a missing URL must be an error there.
+    if variables.is_empty() {
+        warn!("LOCK_NODES is not set, so the locks are in memory, and exclude no other process");
+        return Ok(FifoRedlock::builder().memory(&MemoryDeployment::new(1)));
+    }
+
+    let config = envy::prefixed("LOCK_").from_iter::<_, Config>(variables);
+    Ok(config.context("a LOCK_… variable is missing or wrong")?.into())
+}
+
+fn text(name: &str, default: &str) -> String {
+    env::var(name).unwrap_or_else(|_| default.to_owned())
+}
+
+fn duration(name: &str, default: &str) -> anyhow::Result<Duration> {
+    let parsed = humantime::parse_duration(&text(name, default));
+    let duration =
+        parsed.with_context(|| format!("{name} must be a duration, such as {default}"))?;
+    ensure!(duration >= Duration::from_millis(100), "{name} must be at least 100ms");
+    Ok(duration)
+}

@@ -1,0 +1,227 @@
+//! The service, run as processes on real servers.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    process::Stdio,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use redlock_fifo::FifoRedlock;
+use rusqlite::Connection;
+use test_support::{Server, eventually, example, sentinel::Group, soon, until};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::TcpStream,
+    process::{Child, ChildStdout, Command},
+    task::JoinSet,
+    time::sleep,
+};
+
+const ACCEPTED: &str = "POST /accounts/1/top-up/1";
+const DECLINED: &str = "POST /accounts/1/top-up/1000000";
+
+/// One process of the service, which is killed on drop.
+struct Replica {
+    process: Child,
+    address: String,
+    _output: BufReader<ChildStdout>,
+}
+
+impl Replica {
+    async fn start(variables: &[(&str, &str)]) -> Self {
+        let mut command = Command::from(example("service"));
+        command.env("LISTEN", "127.0.0.1:0").env("SHUTDOWN_TIMEOUT", "60s");
+        command.envs(variables.iter().copied()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut process = command.spawn().unwrap();
+
+        let mut output = BufReader::new(process.stdout.take().unwrap());
+        let mut line = String::new();
+        output.read_line(&mut line).await.unwrap();
+        let (address, _) = line.strip_prefix("Listening on ").unwrap().split_once(". ").unwrap();
+        Self { process, address: address.to_owned(), _output: output }
+    }
+
+    fn signal(&self, name: &str) {
+        let id = self.process.id().unwrap().to_string();
+        let kill = std::process::Command::new("kill").args(["-s", name, &id]).status();
+        assert!(kill.unwrap().success());
+    }
+
+    async fn exits_cleanly(&mut self) {
+        assert!(soon("an exit", self.process.wait()).await.unwrap().success());
+    }
+}
+
+/// Sends a request such as `GET /`, and returns the status; `None` if the replica did not take it.
+async fn call(address: &str, request: &str) -> Option<u16> {
+    let mut stream = TcpStream::connect(address).await.ok()?;
+    stream.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    response.split(' ').nth(1)?.parse().ok()
+}
+
+/// An empty database for one test.
+fn database(name: &str) -> PathBuf {
+    let file = format!("{name}-{}.sqlite", std::process::id());
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(file);
+    std::fs::write(&path, "").unwrap();
+    path
+}
+
+fn numbers(database: &Path, query: &str) -> Vec<i64> {
+    let connection = Connection::open(database).unwrap();
+    let mut statement = connection.prepare(query).unwrap();
+    statement.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+}
+
+async fn until_waiting(redlock: &FifoRedlock, name: &str, waiters: usize) {
+    let has_them = async || {
+        let seen = redlock.admin().inspect(name).await;
+        seen.is_ok_and(|lock| !lock.holders().is_empty() && lock.waiters().len() == waiters)
+    };
+    eventually(&format!("`{name}` has a holder and {waiters} waiters"), has_them).await;
+}
+
+/// Callers that pay all the time, and what they were told.
+#[derive(Default)]
+struct Callers {
+    addresses: Vec<String>,
+    is_stopping: bool,
+    paid: i64,
+    /// The payments that ended with status 500, and so may have been credited.
+    unknown: i64,
+    declined: i64,
+}
+
+async fn keep_paying(callers: Arc<Mutex<Callers>>, replica: usize, request: &str) {
+    while !callers.lock().unwrap().is_stopping {
+        let address = callers.lock().unwrap().addresses[replica].clone();
+        match (request, call(&address, request).await) {
+            (ACCEPTED, Some(200)) => callers.lock().unwrap().paid += 1,
+            (ACCEPTED, Some(500)) => callers.lock().unwrap().unknown += 1,
+            (DECLINED, Some(402)) => callers.lock().unwrap().declined += 1,
+            (_, None | Some(500 | 503)) => sleep(Duration::from_millis(20)).await,
+            (_, Some(status)) => panic!("`{request}` got the status {status}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_replicas_get_through_a_failover_and_a_rolling_restart() {
+    let group = Group::start(1).await;
+    let url = group.url();
+    let database = database("rollout");
+    let variables = [
+        ("LOCK_NODES", url.as_str()),
+        ("LOCK_RESTART_GRACE", "8s"),
+        ("LOCK_TTL", "5s"),
+        ("TICK", "300ms"),
+        ("DATABASE", database.to_str().unwrap()),
+    ];
+    let mut replicas = Vec::new();
+    for _ in 0..3 {
+        replicas.push(Replica::start(&variables).await);
+    }
+
+    let addresses = replicas.iter().map(|replica| replica.address.clone()).collect();
+    let callers = Arc::new(Mutex::new(Callers { addresses, ..Callers::default() }));
+    let mut tasks = JoinSet::new();
+    for replica in 0..3 {
+        tasks.spawn(keep_paying(callers.clone(), replica, ACCEPTED));
+        tasks.spawn(keep_paying(callers.clone(), replica, DECLINED));
+    }
+    let ticks = || numbers(&database, "SELECT tick FROM reports");
+    let work_goes_on = async || {
+        let paid = callers.lock().unwrap().paid;
+        let last_tick = ticks().into_iter().max();
+        until("more payments", || callers.lock().unwrap().paid >= paid + 20).await;
+        until("a later report", || ticks().into_iter().max() > last_tick).await;
+    };
+
+    group.discover().await;
+    work_goes_on().await;
+    group.fail_over().await;
+    group.primary.kill();
+    work_goes_on().await;
+
+    for (index, replica) in replicas.iter_mut().enumerate() {
+        replica.signal("TERM");
+        replica.exits_cleanly().await;
+        *replica = Replica::start(&variables).await;
+        callers.lock().unwrap().addresses[index] = replica.address.clone();
+        work_goes_on().await;
+    }
+
+    callers.lock().unwrap().is_stopping = true;
+    tasks.join_all().await;
+    let Callers { paid, unknown, declined, .. } = *callers.lock().unwrap();
+    let balance = numbers(&database, "SELECT balance FROM accounts")[0];
+    assert!((paid..=paid + unknown).contains(&balance), "{balance} after {paid} payments");
+    assert!(declined > 0);
+    let ticks = ticks();
+    assert_eq!(BTreeSet::from_iter(&ticks).len(), ticks.len(), "a tick was repeated: {ticks:?}");
+}
+
+#[tokio::test]
+async fn it_runs_without_any_setting() {
+    let mut replica = Replica::start(&[]).await;
+
+    assert_eq!(call(&replica.address, ACCEPTED).await, Some(200));
+    assert_eq!(call(&replica.address, DECLINED).await, Some(402));
+    assert_eq!(call(&replica.address, "GET /healthz").await, Some(200));
+
+    replica.signal("INT");
+    replica.exits_cleanly().await;
+}
+
+#[tokio::test]
+async fn a_stopping_replica_serves_its_waiting_requests_and_resigns() {
+    let server = Server::start();
+    let redlock = FifoRedlock::connect(server.url()).await.unwrap();
+    let mut replica = Replica::start(&[("LOCK_NODES", &server.url())]).await;
+    let address = replica.address.clone();
+    until_waiting(&redlock, "leader", 0).await;
+    let account = redlock.lock("account:1", Duration::from_secs(10)).await.unwrap();
+
+    let stop_meanwhile = async {
+        until_waiting(&redlock, "account:1", 1).await;
+        replica.signal("TERM");
+        eventually("it stops listening", async || TcpStream::connect(&address).await.is_err())
+            .await;
+        account.release().await.unwrap();
+    };
+    let (status, ()) = tokio::join!(call(&address, ACCEPTED), stop_meanwhile);
+
+    assert_eq!(status, Some(200));
+    replica.exits_cleanly().await;
+    assert!(redlock.admin().inspect("leader").await.unwrap().holders().is_empty());
+}
+
+#[tokio::test]
+async fn the_store_refuses_a_holder_with_an_older_token() {
+    let database = database("fencing");
+    let replica = Replica::start(&[("DATABASE", database.to_str().unwrap())]).await;
+    let later_holder = "INSERT INTO accounts VALUES (1, 7, 9000000000000000) RETURNING balance";
+    numbers(&database, later_holder);
+
+    assert_eq!(call(&replica.address, ACCEPTED).await, Some(503));
+    assert_eq!(numbers(&database, "SELECT balance FROM accounts"), [7]);
+}
+
+#[tokio::test]
+async fn a_replica_leads_and_is_ready_once_its_password_is_accepted() {
+    let server = Server::start();
+    let redlock = FifoRedlock::connect(server.url()).await.unwrap();
+    let url = format!("{}?user=locks&pass=secret", server.url());
+    let replica = Replica::start(&[("LOCK_NODES", &url)]).await;
+    assert_eq!(call(&replica.address, ACCEPTED).await, Some(503));
+    assert_eq!(call(&replica.address, "GET /healthz").await, Some(503));
+
+    server.run("ACL SETUSER locks on >secret ~* &* +@all");
+
+    until_waiting(&redlock, "leader", 0).await;
+    assert_eq!(call(&replica.address, "GET /healthz").await, Some(200));
+}
