@@ -203,7 +203,7 @@ async fn count(kind: Kind, tasks: usize, cycles: usize) -> Result<[f64; 2]> {
 
 /// The program whose instructions are counted. Its arguments are those that [`count`] passes.
 #[tokio::main(flavor = "current_thread")]
-pub async fn cycles(args: &[String]) -> Result<()> {
+pub async fn cycles(args: &[&str]) -> Result<()> {
     let numbers =
         args.iter().map(|it| it.parse()).collect::<std::result::Result<Vec<usize>, _>>()?;
     let [kind, port, tasks, cycles] = numbers[..] else {

@@ -246,10 +246,27 @@ impl Drop for Daemon {
 }
 
 /// Finds one of PostgreSQL's programs, which Debian keeps out of `PATH`.
-pub fn postgres_program(name: &str) -> PathBuf {
+fn postgres_program(name: &str) -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let programs = versions.map(|version| version.path().join("bin").join(name));
     programs.filter(|program| program.exists()).max().unwrap_or_else(|| name.into())
+}
+
+/// The version of the server that a kind of lock runs on, or how to install that server.
+pub fn server_version(kind: Kind) -> Result<String> {
+    match kind {
+        Kind::Postgres => version(postgres_program("postgres"), "postgresql"),
+        Kind::Etcd => version("etcd", "etcd-server"),
+        _ => {
+            let program = env::var_os("REDIS_SERVER_BIN").unwrap_or("redis-server".into());
+            version(program, "redis-server")
+        }
+    }
+}
+
+/// Those of `kinds` whose servers are installed.
+pub fn installed(kinds: &[Kind]) -> Vec<Kind> {
+    kinds.iter().copied().filter(|kind| server_version(*kind).is_ok()).collect()
 }
 
 /// The version number of `program`, or an error that names its Debian `package`.

@@ -13,7 +13,7 @@ use crate::{
     Result, chart,
     client::{Client, Kind, NODE_TIMEOUT, RETRY, TTL, redis_client, url},
     recovery::MATURE,
-    servers::{Network, Pair, Subject, until},
+    servers::{Network, Pair, Subject, installed, until},
     time,
 };
 
@@ -40,7 +40,7 @@ pub async fn ping() -> Result<Duration> {
 }
 
 pub async fn free() -> Result<String> {
-    let kinds = [&Kind::LOCKS[..], &[Kind::Floor]].concat();
+    let kinds = installed(&[&Kind::LOCKS[..], &[Kind::Floor]].concat());
     let mut rows: Vec<_> = kinds.iter().map(|kind| kind.name().to_owned()).collect();
     for network in [Network::Relay, Network::Loopback] {
         for nodes in [1, 3] {
@@ -117,7 +117,7 @@ pub struct Wait {
 /// Also returns the chart, unless one of its subjects failed.
 pub async fn contention() -> Result<(String, Option<String>)> {
     const ROUNDS: u32 = 3;
-    const TURN: Duration = Duration::from_secs(3);
+    const TURN: Duration = Duration::from_secs(2);
     let mut subjects = start(&Kind::LOCKS, 1, Network::Relay).await?;
     subjects.extend(start(&Kind::LOCKS, 3, Network::Relay).await?);
     let mut runs: Vec<Outcome<Vec<Wait>>> = subjects.iter().map(|_| Ok(Vec::new())).collect();
@@ -286,7 +286,7 @@ pub async fn failover() -> Result<String> {
     let _members = try_join_all([connect(&planned), connect(&crashing)]).await?;
     sleep(MATURE).await;
     let mut rows = Vec::new();
-    for kind in Kind::LOCKS.into_iter().filter(|kind| kind.runs_on(3)) {
+    for kind in installed(&Kind::LOCKS).into_iter().filter(|kind| kind.runs_on(3)) {
         let mut subject = Subject::start(kind, 3, Network::Relay).await?;
         // etcd's leader becomes the last node, so the client connects to a member that survives.
         subject.nodes.rotate_left(1);
@@ -347,10 +347,10 @@ async fn gap(
     Ok(recovery.map_or_else(|word| word.to_string(), |()| time(longest.unwrap_or_default())))
 }
 
-/// Starts those of `kinds` that can run on so many nodes.
+/// Starts those of `kinds` that are installed, and can run on so many nodes.
 async fn start(kinds: &[Kind], nodes: usize, network: Network) -> Result<Vec<Subject>> {
     let mut subjects = Vec::new();
-    for &kind in kinds.iter().filter(|kind| kind.runs_on(nodes)) {
+    for kind in installed(kinds).into_iter().filter(|kind| kind.runs_on(nodes)) {
         subjects.push(Subject::start(kind, nodes, network).await?);
     }
     Ok(subjects)
