@@ -8,7 +8,7 @@ use test_support::{Server, builder, connect, proxy::Proxy, servers, unhurried, u
 
 use super::{
     command,
-    groups::{cluster, host, sentinels},
+    groups::{cluster, host, sentinels, until_met},
     outcome,
 };
 
@@ -69,7 +69,8 @@ fn changes(server: &Server) -> String {
 async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
     let servers = servers(3);
     let nodes = urls(&servers).join(",");
-    let notes = ["note clients: no client was found", "note nodes: cold_start_grace is off"];
+    let notes =
+        ["note clients: no client is connected", "note nodes: wait_after_cold_start is off"];
     let report = finds(&servers[0].url(), "unused", &notes);
     assert_eq!(report["servers"][0]["failover_pause_ms"], json!(null));
     assert!(changes(&servers[0]).ends_with(":0"));
@@ -194,6 +195,7 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
     let sentinels = sentinels(&primary);
     let hosts = sentinels.each_ref().map(host).join(",");
+    until_met(&sentinels).await;
     let direct = primary.url();
     let group = format!("redis+sentinel://{hosts}/locks?sentinel_count=2");
     // The long grace keeps the young server paused, however slow this machine is.
@@ -216,7 +218,7 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     };
     assert_eq!(pause(&group, long, &[paused, bare]), 603_000);
     // A client without sentinels must wait for the address to follow, and for a slow resolver.
-    let options = "--cold-start-grace --restart-grace 600 --address-lag 20";
+    let options = "--wait-after-cold-start --restart-grace 600 --address-lag 20";
     let watched = "warning replication: sentinels watch";
     assert_eq!(pause(&direct, options, &[paused, watched]), 628_000);
     for look in ["list", "show r", "top", "revoke r"] {
@@ -225,7 +227,7 @@ async fn a_replicated_group_is_checked_directly_and_through_its_sentinels() {
     }
     assert_eq!(primary.keys(), [""; 0], "looking joins no term");
 
-    finds(&direct, long, &[paused, "warning nodes: cold_start_grace is off", watched]);
+    finds(&direct, long, &[paused, "warning nodes: wait_after_cold_start is off", watched]);
     finds(&group, "--restart-grace 0", &[bare, "warning replication: restart_grace is zero"]);
     finds(&replica.url(), "", &["error replication: is a replica"]);
     run(&primary, "ZADD :redlock-fifo:term:ends 9000000000000 dead");
@@ -266,8 +268,8 @@ async fn clients_that_disagree_are_found() {
     let _lone = connect(builder(&servers[..1])).await;
     let list = "warning clients: list of nodes is different";
     finds(&nodes, "", &[list]);
-    let _odd = connect(odd(builder(&servers)).cold_start_grace(true)).await;
-    let settings = ["restart_grace", "cold_start_grace", "address_lag", "partitions"];
+    let _odd = connect(odd(builder(&servers)).wait_after_cold_start(true)).await;
+    let settings = ["restart_grace", "wait_after_cold_start", "address_lag", "partitions"];
     let [a, b, c, d] = settings.map(|setting| format!("error clients: {setting} is "));
     finds(&nodes, "", &[list, &a, &b, &c, &d]);
 }
@@ -383,8 +385,7 @@ async fn sentinels_that_monitor_a_host_name_or_outnumber_the_url_are_found() {
         run(sentinel, "SENTINEL CONFIG SET announce-hostnames yes");
         run(sentinel, &format!("SENTINEL MONITOR locks localhost {} 2", primary.port()));
     }
-    let have_met = || sentinels.iter().all(|one| one.info("master0").contains("sentinels=2"));
-    until("the sentinels meet", have_met).await;
+    until_met(&sentinels).await;
     let service = Proxy::to(&sentinels[0]);
     service.point_to(&sentinels.each_ref());
     let address = service.url().replace("redis://", "");
@@ -393,4 +394,60 @@ async fn sentinels_that_monitor_a_host_name_or_outnumber_the_url_are_found() {
 
     assert!(told.contains("the sentinels monitor a host name"), "{told}");
     assert!(told.contains("2 sentinels reply, but the URL stands for 1"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_clients_the_longest_waits_and_the_limits_of_the_checks_are_shown() {
+    let servers = servers(1);
+    let holder = connect(builder(&servers).client_name("web-1")).await;
+    let waiter = connect(builder(&servers)).await;
+    let _quiet = holder.lock("quiet", TTL).await.unwrap();
+    let _stuck = holder.lock("stuck", TTL).await.unwrap();
+    let _ticket = waiter.lock("stuck", TTL).enqueue().await.unwrap();
+
+    let (told, code) = doctor(&servers[0].url(), "");
+
+    let expected =
+        [", 2 clients", "2 locks in use", "stuck: held by web-1", "1 waiting", "not checked:"];
+    assert!(expected.iter().all(|part| told.contains(part)) && code == Some(0), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_that_a_replica_lacks_is_found() {
+    let primary = Server::start_tcp(&["--repl-diskless-sync-delay", "0"]);
+    let replica = Server::start_tcp(&[]);
+    replica.follow(&primary).await;
+    run(&primary, &format!("ACL SETUSER ann on >{SECRET} ~* &* +@all"));
+    let report = || doctor(&primary.url(), "--user ann").0;
+
+    assert!(report().contains("the password is missing or wrong, so locks would stop"));
+    run(&replica, &format!("ACL SETUSER ann on >{SECRET} ~* &* +@all -evalsha"));
+    assert!(report().contains("lacks permission for `evalsha`, so locks would stop"));
+    run(&replica, "ACL SETUSER ann +evalsha");
+    assert!(!report().contains("locks would stop"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sentinels_that_could_not_agree_on_a_failover_are_found() {
+    let primary = Server::start_tcp(&[]);
+    let sentinels = sentinels(&primary);
+    for sentinel in &sentinels {
+        run(sentinel, "SENTINEL SET locks quorum 3");
+    }
+    let hosts = sentinels.each_ref().map(host).join(",");
+
+    let (told, _) = doctor(&format!("redis+sentinel://{hosts}/locks?sentinel_count=2"), "");
+
+    assert!(told.contains("2 of 2 sentinels reach too few others for a failover"), "{told}");
+}
+
+#[test]
+fn the_advice_follows_from_the_cause_and_not_from_its_words() {
+    let (told, _) = doctor("redis+sentinel://127.0.0.1:1/shards", "");
+    assert!(told.contains("leads to all sentinels") && !told.contains("CLUSTER"), "{told}");
+    assert!(!told.contains("no client"), "{told}");
+
+    let server = Server::start_tcp(&[]);
+    let (told, _) = doctor(&format!("rediss://{}", host(&server)), "--node-timeout 500ms");
+    assert!(told.contains("no TLS, use redis://"), "{told}");
 }

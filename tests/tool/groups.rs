@@ -41,10 +41,16 @@ pub(super) fn sentinels(primary: &Server) -> [Server; 2] {
     })
 }
 
+/// Waits until two sentinels know each other.
+pub(super) async fn until_met(sentinels: &[Server; 2]) {
+    let have_met = || sentinels.iter().all(|one| one.info("master0").contains("sentinels=2"));
+    until("the sentinels meet", have_met).await;
+}
+
 /// Holds a lock in each of three partitions, and has the program find them at `url`.
 async fn finds_the_locks(url: &str) {
     let builder = FifoRedlock::builder().nodes([url]).partitions(3).restart_grace(Duration::ZERO);
-    let builder = builder.credentials(|| ("ann".to_owned(), "sec,ret".to_owned()));
+    let builder = builder.credentials(|_| redlock_fifo::Credentials::new("ann", "sec,ret"));
     let redlock = builder.connect().await.expect("connected");
     let _held = redlock.lock_all(NAMES, Duration::from_secs(60)).await.expect("free");
 

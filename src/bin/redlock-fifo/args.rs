@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::{env, time::Duration};
 
 use clap::{Parser, Subcommand};
-use redlock_fifo::{Builder, FifoRedlock};
+use redlock_fifo::{Builder, Credentials, FifoRedlock};
 
 use crate::failure::Failure;
 
@@ -75,10 +75,10 @@ pub(crate) struct NodeArgs {
     /// The `restart_grace` that the lock's clients use
     #[arg(long, value_name = "DURATION", env = "LOCK_RESTART_GRACE", global = true, value_parser = duration, default_value = "30s")]
     pub(crate) restart_grace: Duration,
-    /// The `cold_start_grace` that the lock's clients use (default: true, unless all nodes are
+    /// The `wait_after_cold_start` that the lock's clients use (default: true, unless all nodes are
     /// local)
-    #[arg(long, value_name = "BOOL", env = "LOCK_COLD_START_GRACE", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    cold_start_grace: Option<bool>,
+    #[arg(long, value_name = "BOOL", env = "LOCK_WAIT_AFTER_COLD_START", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    wait_after_cold_start: Option<bool>,
     /// The `address_lag` that the lock's clients use
     #[arg(long, value_name = "DURATION", env = "LOCK_ADDRESS_LAG", global = true, value_parser = duration, default_value = "5s")]
     address_lag: Duration,
@@ -197,7 +197,7 @@ pub(crate) struct Revoke {
 /// Checks that the nodes can be reached, and how quickly. Checks their versions, permissions,
 /// eviction, clocks and replication, and tells what a failover would cost. Finds a server that is
 /// listed under two names, connected clients whose nodes or settings disagree, and keys of the
-/// wrong type. It changes no key, except with --exercise.
+/// wrong type. Shows the longest waits, and says what it has not checked. It changes no key, except with --exercise.
 ///
 /// Pass the nodes, the user and the settings that the clients use. The checks of clients and keys
 /// also need permission for CLIENT LIST, SCAN and TYPE; a note says so if that is missing.
@@ -369,8 +369,8 @@ impl NodeArgs {
             .clock_drift_factor(self.clock_drift_factor)
             .node_timeout(self.node_timeout)
             .connect_timeout(CONNECT_TIMEOUT);
-        if let Some(cold_start_grace) = self.cold_start_grace {
-            builder = builder.cold_start_grace(cold_start_grace);
+        if let Some(wait_after_cold_start) = self.wait_after_cold_start {
+            builder = builder.wait_after_cold_start(wait_after_cold_start);
         }
         #[cfg(feature = "tls")]
         {
@@ -397,8 +397,15 @@ impl NodeArgs {
         if let Some(password) =
             env::var("LOCK_PASSWORD").ok().or(fallback).filter(|it| !it.is_empty())
         {
-            let user = self.user.clone();
-            builder = builder.credentials(move || (user.clone(), password.clone()));
+            let login = match self.user.as_str() {
+                "" => Credentials::from_password(password),
+                user => Credentials::new(user, password),
+            };
+            builder = builder.credentials(move |_node| login.clone());
+        } else if !self.user.is_empty() && !urls.split("://").any(has_password) {
+            return Err(Failure::usage(
+                "--user needs a password in LOCK_PASSWORD or REDISCLI_AUTH",
+            ));
         }
         Ok(builder.nodes([urls]))
     }

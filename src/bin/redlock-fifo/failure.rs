@@ -37,10 +37,11 @@ impl From<BuildError> for Failure {
         match &error {
             // The library's message ends with advice for programmers.
             BuildError::Unreachable { failures, .. } => {
-                let causes = failures.iter().map(|(node, why)| format!("; {node}: {why}"));
+                let causes =
+                    failures.iter().map(|failure| format!("; {}: {failure}", failure.node()));
                 Self::new(UNAVAILABLE, format!("cannot reach Redis{}", String::from_iter(causes)))
             }
-            BuildError::WrongServer { .. } => Self::new(UNAVAILABLE, error.to_string()),
+            BuildError::WrongServer(_) => Self::new(UNAVAILABLE, error.to_string()),
             _ => Self::usage(error.to_string()),
         }
     }

@@ -84,7 +84,7 @@ fn requests(requests: &[admin::RequestInfo]) -> Vec<RequestJson> {
     let request = |request: &admin::RequestInfo| {
         let (mode, permits) = match request.mode() {
             Mode::Shared => ("shared", None),
-            Mode::Permits { count, total } => ("permits", Some((count, total))),
+            Mode::Permits { count, total, .. } => ("permits", Some((count, total))),
             _ => ("exclusive", None),
         };
         RequestJson {

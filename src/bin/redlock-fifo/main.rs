@@ -44,7 +44,7 @@ async fn carry_out(args: Args) -> Result<u8, Failure> {
     let nodes = &args.nodes;
     let admin = async || {
         doctor::warn_of_disagreement(nodes).await;
-        Ok::<_, Failure>(nodes.builder()?.observe().await?)
+        Ok::<_, Failure>(redlock_fifo::unstable::observe(nodes.builder()?).await?)
     };
     match args.command {
         #[cfg(unix)]

@@ -6,7 +6,7 @@ use crate::{
     args,
     failure::{Failure, NOTHING},
     json::{self, Revoked},
-    text::{describe, plain, print},
+    text::{describe, detailed, plain, print},
 };
 
 const AFTER_TTL: &str = "The holder will find out at its next renewal. The next waiter gets the lock when the ttl expires.";
@@ -17,7 +17,7 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
     let (handoff, then) =
         if args.now { (Handoff::Now, NOW) } else { (Handoff::AfterTtl, AFTER_TTL) };
     let target = target(&args, seen.holders());
-    let is_kept = |it: &&RequestInfo| Ok(it.id()) == target && !it.min_hold().is_zero();
+    let is_kept = |it: &&RequestInfo| target == Ok(it.id()) && !it.min_hold().is_zero();
     let then = match seen.holders().iter().find(is_kept).filter(|_| !args.now) {
         Some(holder) => format!(
             "The lock stays taken for {:.0?}, the rest of its min_hold. With --now it is free at once, and the job may run again.",
@@ -30,7 +30,7 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
         Err(_) => false,
     };
     if args.json {
-        print(&json::text(&Revoked { name, holder_id: target.ok(), revoked }))?;
+        print(&json::text(&Revoked { name, holder_id: target.as_deref().ok(), revoked }))?;
     }
     let why = match target {
         Ok(_) if revoked && args.json => return Ok(0),
@@ -39,14 +39,14 @@ pub(crate) async fn revoke(admin: &Admin, args: args::Revoke) -> Result<u8, Fail
             return Ok(0);
         }
         Ok(id) => format!("{} does not hold the lock", plain(id)),
-        Err(why) => why.to_owned(),
+        Err(why) => why,
     };
     let state = describe(name, &admin.inspect(name).await?, true);
     Err(Failure::new(NOTHING, format!("{}: {why}\n{}", plain(name), state.trim_end())))
 }
 
 /// The id to revoke, or why there is none.
-fn target<'a>(args: &'a args::Revoke, holders: &'a [RequestInfo]) -> Result<&'a str, &'static str> {
+fn target<'a>(args: &'a args::Revoke, holders: &'a [RequestInfo]) -> Result<&'a str, String> {
     let is_meant = |holder: &&RequestInfo| {
         // `show` escapes control characters, such as the tab before a label.
         let matches = |text: &str| {
@@ -61,12 +61,22 @@ fn target<'a>(args: &'a args::Revoke, holders: &'a [RequestInfo]) -> Result<&'a 
             return args
                 .holder
                 .as_deref()
-                .ok_or("no one holds the lock on a majority of the nodes");
+                .ok_or("no one holds the lock on a majority of the nodes".to_owned());
         }
-        _ => return Err("there are several holders; name one with --holder"),
+        ref several => return Err(ambiguous(several)),
     };
     if holder.is_revoked() && !args.now {
-        return Err("already revoked; use --now to free the lock before its ttl expires");
+        return Err("already revoked; use --now to free the lock before its ttl expires".to_owned());
     }
     Ok(holder.id())
+}
+
+/// Lists the ids among which the user must choose. The first part of an id is enough to name it.
+fn ambiguous(holders: &[&RequestInfo]) -> String {
+    let mut message = "there are several holders; pass one of these ids to --holder:".to_owned();
+    for holder in holders {
+        let id = holder.id().split(':').next().unwrap_or_default();
+        message += &format!("\n  {}  {}", plain(id), detailed(holder));
+    }
+    message
 }

@@ -53,7 +53,7 @@ fn kinds(holders: &[RequestInfo]) -> String {
     for holder in holders {
         match holder.mode() {
             Mode::Shared => readers += 1,
-            Mode::Permits { count, total } => (used, limit) = (used + u64::from(count), total),
+            Mode::Permits { count, total, .. } => (used, limit) = (used + u64::from(count), total),
             _ => {}
         }
     }
@@ -77,7 +77,7 @@ fn named(request: &RequestInfo) -> String {
 }
 
 /// Describes a request by its name, mode and age.
-fn detailed(request: &RequestInfo) -> String {
+pub(crate) fn detailed(request: &RequestInfo) -> String {
     let mode = match request.mode() {
         Mode::Shared => " (shared)".into(),
         Mode::Permits { count, .. } => format!(" ({})", counted(count.into(), "permit")),

@@ -158,7 +158,7 @@ fn min_hold_keeps_the_lock_taken_after_the_tool_has_exited() {
 
 #[test]
 fn no_wait_waits_for_a_server_that_is_in_its_grace() {
-    let options = "r --no-wait --quiet --cold-start-grace --restart-grace 2s";
+    let options = "r --no-wait --quiet --wait-after-cold-start --restart-grace 2s";
     Job::run(&servers(1), options, "echo ran").ends(0, &["ran"]);
 }
 

@@ -3,9 +3,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use redis::{RedisResult, aio::MultiplexedConnection, cmd};
-
-use super::{report::Report, server::Examined};
+use super::report::Report;
 use crate::text::counted;
 
 const OTHER_LOCKS: &str =
@@ -18,11 +16,9 @@ pub(super) struct ClientSettings {
     prefix: String,
     nodes: String,
     pub(super) restart_grace: Duration,
-    pub(super) cold_start_grace: bool,
+    pub(super) wait_after_cold_start: bool,
     pub(super) address_lag: Duration,
     pub(super) partitions: usize,
-    /// Whether the client was connected before, perhaps to an earlier process.
-    pub(super) has_reconnected: bool,
 }
 
 pub(super) struct ListedClient {
@@ -37,36 +33,38 @@ pub(super) struct ListedClient {
 impl ClientSettings {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let fields: Vec<_> = name.split(':').collect();
-        let ["redlock-fifo", prefix, nodes, grace, cold, lag, partitions, ..] = fields[..] else {
+        let ["redlock-fifo", prefix, nodes, grace, cold, lag, partitions] = fields[..] else {
             return None;
         };
         Some(Self {
             prefix: prefix.to_owned(),
             nodes: nodes.to_owned(),
             restart_grace: Duration::from_millis(grace.parse().ok()?),
-            cold_start_grace: cold == "1",
+            wait_after_cold_start: cold == "1",
             address_lag: Duration::from_millis(lag.parse().ok()?),
             partitions: partitions.parse().ok()?,
-            has_reconnected: name.ends_with(":again"),
         })
     }
 
     fn settings(&self) -> [(&'static str, String); 4] {
         [
             ("restart_grace", format!("{:?}", self.restart_grace)),
-            ("cold_start_grace", self.cold_start_grace.to_string()),
+            ("wait_after_cold_start", self.wait_after_cold_start.to_string()),
             ("address_lag", format!("{:?}", self.address_lag)),
             ("partitions", self.partitions.to_string()),
         ]
     }
 }
 
-/// Lists this crate's clients on a server. `db` is the database in the tool's URL.
-pub(super) async fn connected(
-    connection: &mut MultiplexedConnection,
-    db: i64,
-) -> RedisResult<Vec<ListedClient>> {
-    let list: String = cmd("CLIENT").arg("LIST").query_async(connection).await?;
+impl ListedClient {
+    /// Whether the client shares its locks with a client that has the settings `own`.
+    pub(super) fn shares_locks(&self, own: &ClientSettings) -> bool {
+        self.has_same_db && self.setup.prefix == own.prefix
+    }
+}
+
+/// Finds this crate's clients in a reply to `CLIENT LIST`. `db` is the database in the tool's URL.
+pub(super) fn parse(list: &str, db: i64) -> Vec<ListedClient> {
     let ip = |line| Some(field(line, "addr=")?.parse::<SocketAddr>().ok()?.ip());
     let own = list.lines().find(|line| field(line, "name=") == Some("doctor")).and_then(ip);
     let client = |line| {
@@ -77,24 +75,21 @@ pub(super) async fn connected(
             setup: ClientSettings::parse(field(line, "name=")?)?,
         })
     };
-    Ok(list.lines().filter_map(client).collect())
+    list.lines().filter_map(client).collect()
 }
 
-/// How the clients in a reply to `CLIENT LIST` differ from one with the connection name `label`.
-pub(super) fn disagreement(label: &str, list: &str) -> Option<String> {
-    let own = ClientSettings::parse(label)?;
-    let db = list
-        .lines()
-        .find(|it| field(it, "name=") == Some("") && it.contains(" cmd=client"))
-        .and_then(|it| field(it, "db="));
-    let client = |line| Some((ClientSettings::parse(field(line, "name=")?)?, field(line, "db=")));
-    let all = Vec::from_iter(list.lines().filter_map(client));
-    let Some((peer, _)) = all.iter().find(|it| it.0.prefix == own.prefix && it.1 == db) else {
-        return all.first().map(|_| OTHER_LOCKS.to_owned());
+/// How the connected `clients` differ from the tool's `own` settings, if they do.
+pub(super) fn disagreement(clients: &[ListedClient], own: &ClientSettings) -> Option<String> {
+    if clients.is_empty() {
+        return None;
+    }
+    let Some(peer) = clients.iter().find(|client| client.shares_locks(own)) else {
+        return Some(OTHER_LOCKS.to_owned());
     };
-    let (its, own) =
-        peer.settings().into_iter().zip(own.settings()).find(|(its, own)| its != own)?;
-    Some(format!("{} is {} for a connected client, but {} here", own.0, its.1, own.1))
+
+    let mut pairs = peer.setup.settings().into_iter().zip(own.settings());
+    let ((setting, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
+    Some(format!("{setting} is {theirs} for a connected client, but {ours} here"))
 }
 
 fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {
@@ -104,24 +99,29 @@ fn field<'a>(line: &'a str, key: &str) -> Option<&'a str> {
 /// Compares the clients that have the same key prefix as the tool's `own` setup. Returns the setup
 /// that they use.
 pub(super) fn compare(
-    servers: &[Examined],
+    all: &[&ListedClient],
     own: ClientSettings,
     report: &mut Report,
 ) -> ClientSettings {
-    let all = servers.iter().flat_map(|server| &server.clients);
     let (clients, elsewhere): (Vec<_>, Vec<_>) = all
+        .iter()
+        .copied()
         .filter(|client| client.setup.prefix == own.prefix)
         .partition(|client| client.has_same_db);
     if !elsewhere.is_empty() {
         let problem = format!("another database is used by {}", named(&elsewhere));
-        report.note("clients", problem, "Locks in different databases do not exclude each other.");
+        let advice = "Locks in different databases do not exclude each other. If those clients are \
+                      unrelated, give them another key_prefix.";
+        report.warning("clients", problem, advice);
     }
     let Some(first) = clients.first() else {
-        let advice =
-            "Run doctor while the clients are running, with their URL and LOCK_KEY_PREFIX.";
-        match servers.iter().any(|it| !it.clients.is_empty()) {
-            true => report.warning("clients", OTHER_LOCKS, advice),
-            false => report.note("clients", "no client was found to compare", advice),
+        if all.is_empty() {
+            let advice = "If clients are running, they cannot reach this Redis: check their logs. \
+                          Otherwise run doctor again while they are, to compare their settings.";
+            report.note("clients", "no client is connected", advice);
+        } else {
+            let advice = "Run doctor with the clients' URL and LOCK_KEY_PREFIX.";
+            report.warning("clients", OTHER_LOCKS, advice);
         }
         return own;
     };

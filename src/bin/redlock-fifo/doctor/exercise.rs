@@ -3,7 +3,7 @@
 use std::{error::Error, process, time::Duration};
 
 use futures::future::try_join_all;
-use redlock_fifo::{Builder, FifoRedlock};
+use redlock_fifo::{Builder, FifoRedlock, unstable::disconnect};
 use tokio::time::sleep;
 
 use super::report::Report;
@@ -63,8 +63,8 @@ async fn steps(one: &FifoRedlock, other: &FifoRedlock, mut pass: impl FnMut()) -
     second.verify().await?;
     pass();
 
-    other.disconnect(&name);
-    one.disconnect(&name);
+    disconnect(other, &name);
+    disconnect(one, &name);
     sleep(TTL * 4 / 3).await;
     second.release().await?;
     // A service that hides its uptime has a grace after each reconnect.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use redis::{RedisResult, aio::MultiplexedConnection, cmd, pipe};
-use redlock_fifo::probe::{self, ProbedServer};
+use redlock_fifo::unstable::{self, ProbedServer};
 
 use super::report::Report;
 use crate::args::NodeArgs;
@@ -20,7 +20,7 @@ const COUNTER_LIMIT: u64 = (1 << 53) - 1;
 /// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
 /// name is not valid.
 pub(super) fn of(nodes: &NodeArgs, name: &str) -> Vec<String> {
-    probe::keys(&nodes.key_prefix, name)
+    unstable::keys(&nodes.key_prefix, name)
 }
 
 pub(super) struct Checker<'a> {

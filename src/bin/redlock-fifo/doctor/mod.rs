@@ -1,25 +1,24 @@
 //! `doctor`: checks a deployment, and says what to do about each problem.
 //!
 //! The library finds and connects to each server as a client would. [`server`] then examines one
-//! server, [`keys`] its keys, and [`clients`] compares the clients of all servers. [`exercise`]
-//! takes real locks.
+//! server, [`keys`] its keys, and [`clients`] compares the clients of all servers. [`locks`]
+//! finds the longest waits, and [`exercise`] takes real locks.
 
+mod advice;
 mod clients;
 mod exercise;
 mod keys;
+mod locks;
 mod report;
 mod server;
 
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlock_fifo::{
-    NodeError, WrongServer,
-    probe::{Probe, Sentinels},
-};
+use redlock_fifo::unstable::{self, Cause, Probe, Sentinels};
 use tokio::time::timeout;
 
-use self::{clients::ClientSettings, report::Report, server::Examined};
+use self::{advice::unusable, clients::ClientSettings, report::Report, server::Examined};
 use crate::{
     args::{Doctor, NodeArgs},
     failure::{Failure, NOTHING},
@@ -31,14 +30,12 @@ use crate::{
 /// not working.
 const CLOCKS_APART: Duration = Duration::from_secs(1);
 
-const CLUSTER: &str = "Check CLUSTER NODES for failed shards, unassigned slots and addresses that clients cannot \
- reach. With cluster-require-full-coverage no, locks survive the loss of another shard.";
-
 /// For the other commands: says if the connected clients use other settings than the tool.
 pub(crate) async fn warn_of_disagreement(nodes: &NodeArgs) {
     let Ok(builder) = nodes.builder() else { return };
-    if let Ok(Some((label, list))) = timeout(nodes.node_timeout * 2, builder.client_list()).await
-        && let Some(problem) = clients::disagreement(&label, &list)
+    let own = own_settings(&builder);
+    if let Ok(Some(list)) = timeout(nodes.node_timeout * 2, unstable::client_list(&builder)).await
+        && let Some(problem) = clients::disagreement(&clients::parse(&list.text, list.db), &own)
     {
         complain(format!(
             "warning: {problem}; set LOCK_KEY_PREFIX and the like as the service does"
@@ -46,12 +43,19 @@ pub(crate) async fn warn_of_disagreement(nodes: &NodeArgs) {
     }
 }
 
+/// The tool's settings, in the form in which a client would show them.
+fn own_settings(builder: &redlock_fifo::Builder) -> ClientSettings {
+    ClientSettings::parse(&unstable::connection_name(builder)).unwrap_or_default()
+}
+
 pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure> {
     if let Some(name) = args.names.iter().find(|it| keys::of(nodes, it).is_empty()) {
         return Err(Failure::usage(format!("{name:?} is not a valid name")));
     }
-    let (label, probes) = nodes.builder()?.probe().await?;
-    let (mut report, own) = (Report::default(), ClientSettings::parse(&label).unwrap_or_default());
+    let builder = nodes.builder()?;
+    let probes = unstable::probe(&builder).await?;
+    let own = own_settings(&builder);
+    let mut report = Report::default();
     let count = probes.len() / own.partitions.max(1);
     if matches!(count, 2 | 4 | 6) {
         let problem = format!("{count} nodes survive no more failures than {} would", count - 1);
@@ -64,29 +68,56 @@ pub(crate) async fn doctor(nodes: &NodeArgs, args: Doctor) -> Result<u8, Failure
         report.merge(&node, found);
         servers.extend(server);
     }
-    let is_cold = own.cold_start_grace;
-    let setup = clients::compare(&servers, own, &mut report);
-    if !is_cold || !setup.cold_start_grace {
+    let is_cold = own.wait_after_cold_start;
+    let lists = Vec::from_iter(servers.iter().filter_map(|server| server.clients.as_ref()));
+    let setup = if lists.is_empty() {
+        own
+    } else {
+        clients::compare(&Vec::from_iter(lists.into_iter().flatten()), own, &mut report)
+    };
+    if !is_cold || !setup.wait_after_cold_start {
         cold_starts(&servers, count, &mut report);
     }
     twins(&servers, &mut report);
     clocks(&servers, &setup, &mut report);
     for server in &servers {
-        server.describe(&setup, &mut report);
+        // Each client has a connection for each of the partitions that share this server.
+        let partitions = servers.iter().filter(|other| other.is_same_server(server)).count();
+        server.describe(&setup, partitions, &mut report);
         // The exercise waits for the pause, and then shows whether locks work.
         if !args.exercise {
             server.report_pause(&setup, &mut report);
         }
     }
+    note_limits(&servers, &args, &mut report);
+    if !servers.is_empty() {
+        locks::examine(builder.clone(), &mut report).await;
+    }
     if args.exercise && !servers.is_empty() {
         if servers.iter().any(Examined::is_paused) {
             complain("waiting for the pause to end");
         }
-        exercise::exercise(nodes.builder()?, &mut report).await;
+        exercise::exercise(builder, &mut report).await;
     }
     // A closed pipe must not turn a problem into the exit code 0.
     let _ = print(&if args.json { json::text(&report) } else { report.to_string() });
     Ok(if report.is_ok() { 0 } else { NOTHING })
+}
+
+/// Lists what no run with these arguments can check.
+fn note_limits(servers: &[Examined], args: &Doctor, report: &mut Report) {
+    if servers.is_empty() {
+        report.unchecked.push("everything else, because no server could be used");
+        return;
+    }
+
+    report.unchecked.push("whether your clients' machines can reach Redis, and their passwords");
+    if servers.iter().any(Examined::depends_on_address_lag) {
+        report.unchecked.push("whether the address follows a failover within address_lag");
+    }
+    if !args.exercise {
+        report.unchecked.push("whether real locks work; see --exercise");
+    }
 }
 
 async fn examine(
@@ -110,7 +141,19 @@ async fn examine(
 }
 
 fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
-    let Sentinels { reached, known, assumed, monitor_a_name, down_after, failures } = sentinels;
+    let Sentinels { reached, known, assumed, monitor_a_name, down_after, failures, .. } = sentinels;
+    if sentinels.without_quorum > 0 {
+        let problem = format!(
+            "{} of {reached} sentinels reach too few others for a failover (SENTINEL CKQUORUM)",
+            sentinels.without_quorum
+        );
+        let advice = "Let the sentinels reach each other; see sentinel announce-ip and \
+                      sentinel-pass. If they have only just started, try again.";
+        report.error("sentinel", problem, advice);
+    } else if !sentinels.is_quorum_checked {
+        let problem = "it was not checked whether the sentinels can agree on a failover";
+        report.note("sentinel", problem, "Run doctor as a user who may run SENTINEL CKQUORUM.");
+    }
     if reached > assumed {
         let problem = format!(
             "{reached} sentinels reply, but the URL stands for {assumed}, so a partition can cause a second holder"
@@ -123,7 +166,7 @@ fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
         report.warning("sentinel", problem, "Let the sentinels monitor IP addresses.");
     }
     server::failover_timeout("down-after-milliseconds", down_after, report);
-    for error in failures.iter().filter(|it| !matches!(it, NodeError::WrongServer(_))) {
+    for error in failures.iter().filter(|it| !matches!(it, Cause::WrongServer(_))) {
         let advice = "Bring the sentinel back; clients need a majority of the sentinels.";
         report.warning("sentinel", error, advice);
     }
@@ -135,69 +178,11 @@ fn check_sentinels(sentinels: Sentinels, report: &mut Report) {
     }
 }
 
-/// Reports why clients cannot use a node.
-fn unusable(error: &NodeError, report: &mut Report) {
-    let (check, advice) = match error {
-        NodeError::WrongServer(WrongServer::NeedsAuthentication) => (
-            "rights",
-            "Put the password in LOCK_PASSWORD or REDISCLI_AUTH, and the username in --user.",
-        ),
-        NodeError::WrongServer(WrongServer::MissingRights(_)) => {
-            ("rights", "Allow it with ACL SETUSER. The manual's settings page lists all commands.")
-        }
-        NodeError::WrongServer(WrongServer::Tls(_)) => {
-            ("tls", "Check the host name and the certificates; see --cacert, --cert and --key.")
-        }
-        NodeError::WrongServer(_) => (
-            "server",
-            "Change that. The manual's page \"Which Redis?\" lists the servers and URLs that work.",
-        ),
-        NodeError::Refused(code) if code == "CLUSTERDOWN" => ("reach", CLUSTER),
-        NodeError::Refused(code) if code == "BUSY" => {
-            ("reach", "Another client's script blocks the server; run SCRIPT KILL.")
-        }
-        NodeError::TimedOut => (
-            "reach",
-            "Check the network, and whether the server hangs or was paused by CLIENT PAUSE.",
-        ),
-        NodeError::Down(cause) if cause.contains("shard") || cause.contains("CLUSTERDOWN") => {
-            ("reach", CLUSTER)
-        }
-        NodeError::Down(cause) if cause.contains("DNS") => {
-            ("dns", "Check the host name, and this machine's name servers.")
-        }
-        NodeError::Down(cause) if cause.contains("maxclients") => {
-            ("reach", "Check maxclients, and whether the URL needs rediss://.")
-        }
-        NodeError::Down(cause) if cause.starts_with("the announced") => (
-            "reach",
-            "Wait for the failover, or have the servers announce addresses that clients can reach (cluster-announce-ip, replica-announce-ip).",
-        ),
-        NodeError::Down(cause) if cause.contains("sentinels") => (
-            "sentinel",
-            "Bring a majority of the sentinels back, and check that the URL leads to different ones.",
-        ),
-        NodeError::Refused(code) if code == "OOM" => ("writes", "Free memory, or raise maxmemory."),
-        NodeError::Refused(code) if code == "MISCONF" => {
-            ("writes", "Repair the server's disk, or set stop-writes-on-bgsave-error no.")
-        }
-        NodeError::Refused(code) if code == "NOREPLICAS" => {
-            ("writes", "Bring the replicas back, or set min-replicas-to-write 0.")
-        }
-        NodeError::Replica => {
-            ("replication", "List only the primary. A primary and its replicas are one node.")
-        }
-        _ => ("reach", "Check that the server is running, and that this URL leads to the primary."),
-    };
-    report.error(check, error, advice);
-}
-
-/// Reports what a restart can do without `cold_start_grace`, which is off for local servers.
+/// Reports what a restart can do without `wait_after_cold_start`, which is off for local servers.
 fn cold_starts(servers: &[Examined], nodes: usize, report: &mut Report) {
     let problem =
-        "cold_start_grace is off, so after a restart a new client can become a second holder";
-    let advice =
-        "Set cold_start_grace(true) in all clients, and pass --cold-start-grace to this tool.";
+        "wait_after_cold_start is off, so after a restart a new client can become a second holder";
+    let advice = "Set wait_after_cold_start(true) in all clients, and pass --wait-after-cold-start to this tool.";
     if servers.iter().any(Examined::is_shared) {
         report.warning("nodes", problem, advice);
     } else if nodes == 1 && servers.iter().any(Examined::stands_alone) {

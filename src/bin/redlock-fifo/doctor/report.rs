@@ -12,7 +12,24 @@ pub(super) struct Report {
     pub(super) servers: Vec<Facts>,
     /// The steps of `--exercise` that have passed.
     pub(super) exercised: Vec<&'static str>,
+    /// How many locks have a holder or a waiter; `None` if they could not be listed.
+    pub(super) locks_in_use: Option<usize>,
+    /// The locks with the longest waits.
+    pub(super) busy_locks: Vec<BusyLock>,
+    /// What this run could not check, besides the findings that say so.
+    pub(super) unchecked: Vec<&'static str>,
     findings: Vec<Finding>,
+}
+
+/// A lock that has waiters, or an old holder.
+#[derive(Serialize)]
+pub(super) struct BusyLock {
+    pub(super) name: String,
+    pub(super) held_by: String,
+    /// How long ago the oldest holder made its request.
+    pub(super) holder_asked_ms: u128,
+    pub(super) waiting: u64,
+    pub(super) longest_wait_ms: u128,
 }
 
 /// A server that clients can use.
@@ -23,6 +40,8 @@ pub(super) struct Facts {
     pub(super) version: String,
     pub(super) round_trip_ms: f64,
     pub(super) replicas: u64,
+    /// How many clients of these locks are connected; `None` if the server does not list them.
+    pub(super) clients: Option<u64>,
     /// How long new locks pause after a failover if a client does not check in; `None` without
     /// replicas.
     pub(super) failover_pause_ms: Option<u128>,
@@ -115,10 +134,13 @@ impl Report {
 
 impl Serialize for Report {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut report = serializer.serialize_struct("Report", 4)?;
+        let mut report = serializer.serialize_struct("Report", 7)?;
         report.serialize_field("ok", &self.is_ok())?;
         report.serialize_field("exercised", &self.exercised)?;
         report.serialize_field("servers", &self.servers)?;
+        report.serialize_field("locks_in_use", &self.locks_in_use)?;
+        report.serialize_field("busy_locks", &self.busy_locks)?;
+        report.serialize_field("unchecked", &self.unchecked)?;
         report.serialize_field("findings", &self.findings)?;
         report.end()
     }
@@ -126,49 +148,87 @@ impl Serialize for Report {
 
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Facts {
-            node,
-            address,
-            version,
-            round_trip_ms,
-            replicas,
-            failover_pause_ms,
-            last_failover,
-        } in &self.servers
-        {
-            let (version, replicas) = (plain(version), counted(*replicas, "replica"));
-            writeln!(
-                f,
-                "{node}\n  {version} at {address}, round trip {round_trip_ms:.2} ms, {replicas}"
-            )?;
-            if let Some(pause) = failover_pause_ms.map(|millis| millis.div_ceil(1000)) {
-                writeln!(
-                    f,
-                    "  after a failover, new locks pause until all clients have checked in, at most {pause} s"
-                )?;
-            }
-            if let Some(recovery) = last_failover {
-                writeln!(f, "  last failover: {}", plain(recovery))?;
-            }
+        for server in &self.servers {
+            write!(f, "{server}")?;
         }
+
+        if let Some(in_use) = self.locks_in_use {
+            writeln!(f, "\n{} in use", counted(in_use as u64, "lock"))?;
+        }
+        for lock in &self.busy_locks {
+            writeln!(f, "  {lock}")?;
+        }
+        if !self.busy_locks.is_empty() {
+            writeln!(f, "  If a holder hangs, `revoke NAME` frees its lock.")?;
+        }
+
         if !self.exercised.is_empty() {
             writeln!(f, "\nreal locks work: {}", self.exercised.join(", "))?;
         }
-        for Finding { level, node, problem, advice, .. } in &self.findings {
-            let level = match level {
-                Level::Error => "error",
-                Level::Warning => "warning",
-                Level::Note => "note",
-            };
-            let node = node.as_ref().map_or_else(String::new, |node| format!("{node}: "));
-            writeln!(f, "\n{level}: {node}{}\n  {advice}", plain(problem))?;
+        for finding in &self.findings {
+            write!(f, "\n{finding}")?;
         }
-        let (errors, warnings) = (self.count(Level::Error), self.count(Level::Warning));
-        match self.is_ok() {
-            true => writeln!(f, "\nno problems found"),
-            false => {
-                writeln!(f, "\n{}, {}", counted(errors, "error"), counted(warnings, "warning"))
-            }
+
+        writeln!(f, "\nnot checked:")?;
+        for item in &self.unchecked {
+            writeln!(f, "  - {item}")?;
         }
+
+        if self.is_ok() {
+            return writeln!(f, "\nno problems found in what was checked");
+        }
+        let errors = counted(self.count(Level::Error), "error");
+        let warnings = counted(self.count(Level::Warning), "warning");
+        writeln!(f, "\n{errors}, {warnings}")
+    }
+}
+
+impl Display for Facts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.node)?;
+        write!(f, "  {} at {}", plain(&self.version), self.address)?;
+        write!(f, ", round trip {:.2} ms", self.round_trip_ms)?;
+        write!(f, ", {}", counted(self.replicas, "replica"))?;
+        if let Some(clients) = self.clients {
+            write!(f, ", {}", counted(clients, "client"))?;
+        }
+        writeln!(f)?;
+
+        if let Some(millis) = self.failover_pause_ms {
+            let seconds = millis.div_ceil(1000);
+            write!(f, "  after a failover, new locks pause until all clients have checked in")?;
+            writeln!(f, ", at most {seconds} s")?;
+        }
+        if let Some(recovery) = &self.last_failover {
+            writeln!(f, "  last failover: {}", plain(recovery))?;
+        }
+        Ok(())
+    }
+}
+
+impl Display for BusyLock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: held by {}", plain(&self.name), self.held_by)?;
+        if self.holder_asked_ms > 0 {
+            write!(f, ", asked {} s ago", self.holder_asked_ms / 1000)?;
+        }
+        if self.waiting > 0 {
+            write!(f, "; {} waiting, for up to {} s", self.waiting, self.longest_wait_ms / 1000)?;
+        }
+        Ok(())
+    }
+}
+
+impl Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.level {
+            Level::Error => "error: ",
+            Level::Warning => "warning: ",
+            Level::Note => "note: ",
+        })?;
+        if let Some(node) = &self.node {
+            write!(f, "{node}: ")?;
+        }
+        writeln!(f, "{}\n  {}", plain(&self.problem), self.advice)
     }
 }

@@ -5,13 +5,13 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use redis::{InfoDict, RedisError, RedisResult, aio::MultiplexedConnection, cmd};
-use redlock_fifo::{NodeError, probe::ProbedServer};
+use redlock_fifo::unstable::{Cause, ProbedReplica, ProbedServer, WrongServer};
 
 use super::{
+    advice::unusable,
     clients::{self, ClientSettings, ListedClient},
     keys,
     report::{Facts, Report},
-    unusable,
 };
 use crate::args::{CONNECT_TIMEOUT, NodeArgs};
 
@@ -35,7 +35,8 @@ pub(super) struct Examined {
     pub(super) run_id: Option<String>,
     /// The primary's clock, and those of the replicas that can be reached.
     pub(super) clocks: Vec<ClockOffset>,
-    pub(super) clients: Vec<ListedClient>,
+    /// `None` if the user may not list them.
+    pub(super) clients: Option<Vec<ListedClient>>,
     server: ProbedServer,
     version: String,
     uptime: Option<u64>,
@@ -56,7 +57,7 @@ pub(super) async fn examine(
     names: &[String],
     shares_counter: bool,
     report: &mut Report,
-) -> Result<Examined, NodeError> {
+) -> Result<Examined, Cause> {
     let mut connection = with_timeout(server.connection.clone());
     let (clock, round_trip) = read_clock(&mut connection, &server.address).await.map_err(cause)?;
     let about = info(&mut connection, "server").await.map_err(cause)?;
@@ -106,15 +107,17 @@ pub(super) async fn examine(
     }
     let mut clocks = replication(&server, report).await;
     clocks.push(clock);
-    let connected = clients::connected(&mut connection, server.db).await;
-    if let Ok(clients) = &connected {
+    let clients = match cmd("CLIENT").arg("LIST").query_async::<String>(&mut connection).await {
+        Ok(list) => Some(clients::parse(&list, server.db)),
+        Err(error) => {
+            let problem = format!("the clients were not compared: {}", cause(error));
+            report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
+            None
+        }
+    };
+    if let Some(clients) = &clients {
         let _ = dead_members(&server, clients.len(), &mut connection, report).await;
     }
-    let clients = connected.unwrap_or_else(|error| {
-        let problem = format!("the clients were not compared: {}", cause(error));
-        report.note("clients", problem, "Run doctor as a user who may run CLIENT LIST.");
-        Vec::new()
-    });
     let mut keys = keys::Checker { connection, server: &server, nodes, report, shares_counter };
     if let Err(error) = keys.check(names).await {
         let problem = format!("not all keys were checked: {}", cause(error));
@@ -236,21 +239,39 @@ async fn replication(server: &ProbedServer, report: &mut Report) -> Vec<ClockOff
         report.note("replication", problem, advice);
     }
     let mut clocks = Vec::new();
-    for (address, replica) in server.replicas.clone() {
-        if let Some(mut replica) = replica.map(with_timeout)
-            && let Ok((clock, _)) = read_clock(&mut replica, &address).await
-        {
-            clocks.push(clock);
-            let name = format!("the replica {address}");
-            eviction(&name, &mut replica, report).await;
-            read_only(&name, &mut replica, report).await;
-        } else {
-            let problem = format!("the replica {address} cannot be reached from here");
-            let advice = "This is usual for managed services. Its clock and its eviction policy were not checked.";
-            report.note("replication", problem, advice);
-        }
+    for replica in &server.replicas {
+        clocks.extend(examine_replica(replica, report).await);
     }
     clocks
+}
+
+/// Checks that a replica could serve the clients after a failover. Returns its clock.
+async fn examine_replica(replica: &ProbedReplica, report: &mut Report) -> Option<ClockOffset> {
+    let name = format!("the replica {}", replica.address);
+    let mut connection = match &replica.connection {
+        Ok(connection) => with_timeout(connection.clone()),
+        Err(Cause::WrongServer(
+            problem @ (WrongServer::NeedsAuthentication | WrongServer::MissingRights(_)),
+        )) => {
+            let problem = format!("{name}: {problem}, so locks would stop after a failover");
+            let advice = "Create the user with the same rights on each replica. Redis does not \
+                          replicate users.";
+            report.error("rights", problem, advice);
+            return None;
+        }
+        Err(cause) => {
+            let problem = format!("{name} cannot be reached from here: {cause}");
+            let advice = "This is usual for managed services. Its users, its clock and its \
+                          eviction policy were not checked.";
+            report.note("replication", problem, advice);
+            return None;
+        }
+    };
+
+    eviction(&name, &mut connection, report).await;
+    read_only(&name, &mut connection, report).await;
+    let (clock, _round_trip) = read_clock(&mut connection, &replica.address).await.ok()?;
+    Some(clock)
 }
 
 impl Examined {
@@ -263,7 +284,17 @@ impl Examined {
     pub(super) fn is_shared(&self) -> bool {
         let is_remote = |client: &ListedClient| client.is_remote;
         !self.server.is_group
-            && (!self.server.replicas.is_empty() || self.clients.iter().any(is_remote))
+            && (!self.server.replicas.is_empty() || self.clients.iter().flatten().any(is_remote))
+    }
+
+    /// Whether safety in a failover depends on how soon all clients learn of it.
+    pub(super) fn depends_on_address_lag(&self) -> bool {
+        self.server.has_lag && !self.server.replicas.is_empty()
+    }
+
+    /// Whether both are the same server of the same node, in two partitions.
+    pub(super) fn is_same_server(&self, other: &Self) -> bool {
+        self.node == other.node && self.server.address == other.server.address
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -277,7 +308,7 @@ impl Examined {
             (&self.node, "Wait: the pause keeps a second holder out, and ends by itself.");
         let grace_left =
             self.uptime.and_then(|it| setup.restart_grace.checked_sub(Duration::from_secs(it)));
-        let has_seen_restart = self.clients.iter().any(|it| it.setup.has_reconnected);
+        let has_clients = self.clients.iter().flatten().any(|client| client.shares_locks(setup));
         match (pause, recovery, grace_left) {
             _ if setup.restart_grace.is_zero() && terms.is_none() => {}
             (Some(pause), Some(_), _) if !is_term_begun => {
@@ -292,20 +323,23 @@ impl Examined {
                 report.error("pause", format!("{node}: {pause}; {recovery}"), wait)
             }
             (Some(pause), ..) => report.error("pause", format!("{node}: {pause}"), wait),
-            (None, _, Some(left))
-                if terms.is_none() && (has_seen_restart || setup.cold_start_grace) =>
-            {
+            (None, _, Some(left)) if terms.is_none() => {
                 let problem = format!(
                     "{node}: the server started recently, so clients that knew an earlier one pause for {left:?}"
                 );
-                report.error("pause", problem, wait);
+                if setup.wait_after_cold_start {
+                    report.error("pause", problem, wait);
+                } else if has_clients {
+                    // Nothing shows whether these clients knew an earlier server.
+                    report.note("pause", problem, wait);
+                }
             }
             _ => {}
         }
     }
 
     /// Lists the server, with the pause that a failover causes for clients with this `setup`.
-    pub(super) fn describe(&self, setup: &ClientSettings, report: &mut Report) {
+    pub(super) fn describe(&self, setup: &ClientSettings, partitions: usize, report: &mut Report) {
         let ProbedServer { address, replicas, terms, has_lag, recovery, .. } = &self.server;
         let lag = if *has_lag { setup.address_lag } else { Duration::ZERO };
         let primary_lease = terms
@@ -337,6 +371,10 @@ impl Examined {
                 version: self.version.clone(),
                 round_trip_ms: self.round_trip.as_micros() as f64 / 1000.0,
                 replicas: replicas.len() as u64,
+                clients: self.clients.as_ref().map(|clients| {
+                    let connections = clients.iter().filter(|client| client.shares_locks(setup));
+                    connections.count().div_ceil(partitions) as u64
+                }),
                 failover_pause_ms: primary_lease
                     .map(|it| (it + lag + setup.restart_grace).as_millis()),
                 last_failover: recovery
@@ -376,13 +414,11 @@ async fn read_clock(
     Ok((ClockOffset { server: server.to_owned(), least_lead, most_lead }, round_trip))
 }
 
-fn cause(error: RedisError) -> NodeError {
+fn cause(error: RedisError) -> Cause {
     match error.code() {
-        Some(code) => {
-            NodeError::Refused(code.chars().take_while(char::is_ascii_uppercase).collect())
-        }
-        None if error.is_timeout() => NodeError::TimedOut,
-        None if error.is_io_error() => NodeError::Broken,
-        None => NodeError::Garbled,
+        Some(code) => Cause::Refused(code.chars().take_while(char::is_ascii_uppercase).collect()),
+        None if error.is_timeout() => Cause::TimedOut,
+        None if error.is_io_error() => Cause::Broken,
+        None => Cause::Garbled,
     }
 }
