@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     driver::{Table, partitions::Client},
-    error::{Error, ErrorKind, NodeError},
+    error::{Cause, Error, ErrorKind, NodeError},
     node::codec::{self, Invocation, NodeReport},
     proto::{
         id::{self, Origin, uuid_of},
@@ -451,6 +451,7 @@ pub enum Mode {
     /// The lock, together with other [readers](crate::LockRequest::shared).
     Shared,
     /// Permits of the semaphore.
+    #[non_exhaustive]
     Permits {
         /// How many permits the request is for.
         count: u32,
@@ -477,8 +478,10 @@ pub(crate) async fn inspect(
         try_join_all(resources.iter().map(ask))
     };
     let nodes = table.nodes.iter().zip(ask_quorum(table, reports).await?);
-    let views =
-        nodes.map(|(node, reports)| (node.name().to_owned(), reports.map(Inspection::of_node)));
+    let views = nodes.map(|(node, reports)| {
+        let view = reports.map(Inspection::of_node).map_err(|cause| node.error(cause));
+        (node.name().to_owned(), view)
+    });
     Ok(Inspection::merge(table.quorum(), views.collect()))
 }
 
@@ -486,10 +489,10 @@ pub(crate) async fn inspect(
 async fn ask_quorum<T, F>(
     table: &Arc<Table>,
     ask: impl Fn(Asked) -> F,
-) -> Result<Vec<Result<T, NodeError>>, ErrorKind>
+) -> Result<Vec<Result<T, Cause>>, ErrorKind>
 where
     T: Send + 'static,
-    F: Future<Output = Result<T, NodeError>> + Send + 'static,
+    F: Future<Output = Result<T, Cause>> + Send + 'static,
 {
     let answers = ask_all(table, ask).await?;
     match tally(&answers) {
@@ -503,10 +506,10 @@ where
 async fn ask_all<T, F>(
     table: &Arc<Table>,
     ask: impl Fn(Asked) -> F,
-) -> Result<Vec<Result<T, NodeError>>, ErrorKind>
+) -> Result<Vec<Result<T, Cause>>, ErrorKind>
 where
     T: Send + 'static,
-    F: Future<Output = Result<T, NodeError>> + Send + 'static,
+    F: Future<Output = Result<T, Cause>> + Send + 'static,
 {
     table.started().await;
     if table.is_stopped() {
@@ -519,10 +522,9 @@ where
     told.await.map_err(|_| ErrorKind::Stopped)
 }
 
-fn tally<T>(answers: &[Result<T, NodeError>]) -> Tally {
-    let failure = |(index, answer): (usize, &Result<T, NodeError>)| {
-        Some((index, answer.as_ref().err()?.clone()))
-    };
+fn tally<T>(answers: &[Result<T, Cause>]) -> Tally {
+    let failure =
+        |(index, answer): (usize, &Result<T, Cause>)| Some((index, answer.as_ref().err()?.clone()));
     let failures: Vec<_> = answers.iter().enumerate().filter_map(failure).collect();
     Tally { agreed: answers.len() - failures.len(), failures, open: Vec::new() }
 }
@@ -535,7 +537,7 @@ struct Asked {
 }
 
 impl Asked {
-    async fn ask<T>(self, call: Invocation, parse: codec::Parse<T>) -> Result<T, NodeError> {
+    async fn ask<T>(self, call: Invocation, parse: codec::Parse<T>) -> Result<T, Cause> {
         let Table { nodes, settings, clock, limits, .. } = &*self.table;
         let (node, deadline) = (&nodes[self.index], clock.now().plus(settings.timing.node_timeout));
         let answer = node.call(node.status().session?.id, call, deadline).await;
@@ -545,7 +547,7 @@ impl Asked {
 }
 
 /// Returns the names in use on a node. Stops early if the `caller` is gone.
-async fn scan(node: Asked, caller: Weak<()>) -> Result<BTreeSet<String>, NodeError> {
+async fn scan(node: Asked, caller: Weak<()>) -> Result<BTreeSet<String>, Cause> {
     let prefix = &node.table.settings.key_prefix;
     let ours = |key: String| {
         let name = key.strip_suffix(SEMAPHORE).unwrap_or(&key).strip_prefix(prefix)?;

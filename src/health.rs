@@ -70,13 +70,6 @@ impl NodeHealth {
     }
 
     /// Why the node cannot vote; `None` if it can.
-    ///
-    /// The node is unreachable ([`Down`](NodeError::Down),
-    /// [`ConnectionRefused`](NodeError::ConnectionRefused)), is a [`Replica`](NodeError::Replica),
-    /// has restarted ([`RestartGrace`](NodeError::RestartGrace)), has a new primary
-    /// ([`Failover`](NodeError::Failover)), refuses writes or is out of memory
-    /// ([`Refused`](NodeError::Refused)), or is set up wrongly
-    /// ([`WrongServer`](NodeError::WrongServer), [`ClockAhead`](NodeError::ClockAhead)).
     pub fn problem(&self) -> Option<&NodeError> {
         self.problem.as_ref()
     }
@@ -89,7 +82,7 @@ impl NodeHealth {
 
     /// What has become of the failover that made the present server the primary; `None` if there
     /// was none, or the node is not connected. While locks are still paused,
-    /// [`problem`](Self::problem) is [`Failover`](NodeError::Failover).
+    /// [`problem`](Self::problem) is [`Paused`](crate::NodeErrorKind::Paused).
     pub fn recovery(&self) -> Option<&Recovery> {
         self.recovery.as_ref()
     }

@@ -76,7 +76,8 @@
 //!
 //! All features are off by default.
 //!
-//! - `cli` builds `redlock-fifo`, a [tool for operators](docs::operating).
+//! - `cli` builds `redlock-fifo`, a [tool for operators](docs::operating). It also adds a hidden
+//!   module for that tool, which is not part of the API.
 //! - `metrics` reports [metrics](docs::monitoring) through the `metrics` facade.
 //! - `serde` adds `Config`, which reads the settings from a file or the environment.
 //! - `test-util` adds [nodes in memory](docs::testing) for your tests. It builds Lua with a C
@@ -107,6 +108,9 @@ mod settings;
 mod telemetry;
 #[cfg(feature = "test-util")]
 pub mod testing;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod unstable;
 
 // These need the repository, whose tests turn that feature on.
 #[cfg(feature = "test-util")]
@@ -118,16 +122,14 @@ pub use client::builder::{Builder, IntoUrls};
 #[cfg(feature = "serde")]
 pub use client::config::Config;
 pub use client::semaphore::Semaphore;
-pub use error::{BuildError, Error, ErrorKind, LeaseLost, NodeError, StillHeld, WrongServer};
+pub use error::{BuildError, Error, ErrorKind, LeaseLost, NodeError, NodeErrorKind, StillHeld};
 pub use health::{Health, NodeHealth, Recovery};
-pub use lock::guard::{Lease, LockGuard, Lost};
+pub use lock::guard::{Lease, LockGuard, WaitForLoss};
 pub use lock::request::LockRequest;
 pub use lock::ticket::{Positions, Ticket};
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use node::probe;
 /// The version of redis-rs whose connections [`Builder::connection`] takes.
 pub use redis;
+pub use settings::Credentials;
 
 // `links.md` precedes each page because the first definition of a link wins. It replaces the file
 // links at the end of the page, which are for reading the repository.

@@ -37,7 +37,7 @@ pub(crate) struct Settings {
     /// `None`: host name and process id.
     pub(crate) client_name: Option<String>,
     /// Overrides the user name and password in the URLs.
-    pub(crate) credentials: Option<Secret<(String, String)>>,
+    pub(crate) credentials: Option<Secret<str, Credentials>>,
     #[cfg(feature = "tls")]
     pub(crate) tls: TlsSettings,
 }
@@ -49,7 +49,7 @@ pub(crate) struct Settings {
 pub(crate) struct TlsSettings {
     /// `None`: the authorities that the platform trusts.
     pub(crate) ca: Option<Vec<u8>>,
-    pub(crate) client: Option<Secret<TlsIdentity>>,
+    pub(crate) client: Option<Secret<(), TlsIdentity>>,
 }
 
 /// A client's certificate chain and private key.
@@ -168,27 +168,54 @@ impl Settings {
     }
 }
 
-/// A user callback that returns a secret, which may rotate. The secret never appears in any output.
-pub(crate) struct Secret<T>(Arc<dyn Fn() -> T + Send + Sync>);
+/// A login for a node; see [`Builder::credentials`](crate::Builder::credentials).
+///
+/// `Debug` shows neither the username nor the password.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credentials {
+    pub(crate) username: Option<String>,
+    pub(crate) password: String,
+}
 
-impl<T> Secret<T> {
-    pub(crate) fn new(get: impl Fn() -> T + Send + Sync + 'static) -> Self {
+impl Credentials {
+    /// Logs in as `username`.
+    pub fn new(username: impl Into<String>, password: impl Into<String>) -> Self {
+        Self { username: Some(username.into()), password: password.into() }
+    }
+
+    /// Logs in as the user in the node's URL, or as the default user if the URL names none.
+    pub fn from_password(password: impl Into<String>) -> Self {
+        Self { username: None, password: password.into() }
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").finish_non_exhaustive()
+    }
+}
+
+/// A user's callback that returns a secret, which may rotate. The secret appears in no output.
+pub(crate) struct Secret<Argument: ?Sized, T>(Arc<dyn Fn(&Argument) -> T + Send + Sync>);
+
+impl<Argument: ?Sized, T> Secret<Argument, T> {
+    pub(crate) fn new(get: impl Fn(&Argument) -> T + Send + Sync + 'static) -> Self {
         Self(Arc::new(get))
     }
 
     /// Returns the current secret.
-    pub(crate) fn get(&self) -> T {
-        (self.0)()
+    pub(crate) fn get(&self, argument: &Argument) -> T {
+        (self.0)(argument)
     }
 }
 
-impl<T> Clone for Secret<T> {
+impl<Argument: ?Sized, T> Clone for Secret<Argument, T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T> fmt::Debug for Secret<T> {
+impl<Argument: ?Sized, T> fmt::Debug for Secret<Argument, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
     }

@@ -11,7 +11,7 @@ use crate::testing::MemoryDeployment;
 use crate::{
     client::FifoRedlock,
     driver::{Driver, partitions::Client},
-    error::{BuildError, NodeError},
+    error::{BuildError, Cause},
     node::{
         Context, Inbox, KnownServers, Node, Pushed, label,
         url::{self, Target},
@@ -21,7 +21,7 @@ use crate::{
         nodes::{Nodes, Status},
     },
     runtime::{Clock, Rng},
-    settings::{Secret, Settings},
+    settings::{Credentials, Secret, Settings},
 };
 
 /// Builds a [`FifoRedlock`] from nodes and settings.
@@ -284,8 +284,8 @@ impl Builder {
     /// developer's server grants locks at once. Set it if that address is a proxy, or if other
     /// machines use the server too. It also defaults to false for a service that hides its uptime,
     /// where every new client would have to wait.
-    pub fn cold_start_grace(mut self, cold: bool) -> Self {
-        self.settings.timing.cold_start_grace = Some(cold);
+    pub fn wait_after_cold_start(mut self, wait: bool) -> Self {
+        self.settings.timing.wait_after_cold_start = Some(wait);
         self
     }
 
@@ -298,16 +298,30 @@ impl Builder {
         self
     }
 
-    /// Sets a callback that returns the current user name and password, for passwords that rotate.
-    /// An empty name selects the user in the URL. The callback runs for each new connection and
-    /// must not block or panic: keep the password in memory, and refresh it elsewhere. If a
-    /// password that has worked is refused, requests wait for a new one as they do in an outage.
+    /// Sets a callback that returns the current login, for passwords that rotate. Its argument is
+    /// the node's address, as [`NodeHealth::name`](crate::NodeHealth::name) shows it but without a
+    /// partition. Sentinels keep the login in their URL.
+    ///
+    /// The callback runs for each new connection, and must not block or panic: keep the password in
+    /// memory, and refresh it elsewhere. If a password that has worked is refused, requests wait for
+    /// a new one as they do in an outage.
     ///
     /// Defaults to the credentials in each node's URL. See [`settings`](crate::docs::settings) for
     /// how to change a password without losing a lease.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_fifo::{Credentials, FifoRedlock};
+    ///
+    /// # fn current_token(_node: &str) -> String { String::new() }
+    /// let builder = FifoRedlock::builder()
+    ///     .nodes("redis://my-redis")
+    ///     .credentials(|node| Credentials::new("locks", current_token(node)));
+    /// ```
     pub fn credentials(
         mut self,
-        credentials: impl Fn() -> (String, String) + Send + Sync + 'static,
+        credentials: impl Fn(&str) -> Credentials + Send + Sync + 'static,
     ) -> Self {
         self.settings.credentials = Some(Secret::new(credentials));
         self
@@ -345,7 +359,7 @@ impl Builder {
         mut self,
         identity: impl Fn() -> (Vec<u8>, Vec<u8>) + Send + Sync + 'static,
     ) -> Self {
-        self.settings.tls.client = Some(Secret::new(identity));
+        self.settings.tls.client = Some(Secret::new(move |()| identity()));
         self
     }
 
@@ -407,42 +421,30 @@ impl Builder {
         Ok(self.start())
     }
 
-    /// For the tool's commands that take no locks: the client joins no term, so it confirms no
-    /// primary for others, and no failover awaits it.
+    /// Makes a client that takes no locks. It joins no term, so it confirms no primary for others,
+    /// and no failover awaits it.
     #[cfg(feature = "cli")]
-    #[doc(hidden)]
-    pub async fn observe(mut self) -> Result<crate::admin::Admin, BuildError> {
+    pub(crate) fn observer(mut self) -> Self {
         self.settings.is_observer = true;
-        Ok(self.connect().await?.admin())
+        self
     }
 
-    /// For `redlock-fifo doctor`: the name that a client would give its connections, and a probe of
-    /// each node in each partition.
+    /// Each node of each partition, for a probe that connects to it by itself.
     #[cfg(feature = "cli")]
-    #[doc(hidden)]
-    pub async fn probe(self) -> Result<(String, Vec<crate::node::probe::Probe>), BuildError> {
+    pub(crate) fn targets(&self) -> Result<Vec<(Target, Context)>, BuildError> {
         self.validate()?;
-        let mut probes = Vec::new();
+        let mut targets = Vec::new();
         for partition in 0..self.settings.partitions {
-            let Opened { context, .. } = Opened::new(&self.settings(), partition, "doctor");
-            probes.extend(self.sources.iter().cloned().enumerate().map(|(index, source)| {
-                crate::node::probe::probe(source, Context { index, ..context.clone() })
-            }));
+            let opened = Opened::new(&self.settings(), partition, "doctor");
+            for (index, source) in self.sources.iter().enumerate() {
+                targets.push((source.clone(), opened.context_of(index, source)));
+            }
         }
-        Ok((self.label(), futures::future::join_all(probes).await))
+        Ok(targets)
     }
 
-    /// For the tool: the name that a client would give its connections, and the first node's list
-    /// of clients.
-    #[cfg(feature = "cli")]
-    #[doc(hidden)]
-    pub async fn client_list(self) -> Option<(String, String)> {
-        let Opened { context, .. } = Opened::new(&self.settings(), 0, "doctor");
-        let list = crate::node::probe::client_list(self.sources.first()?.clone(), context).await?;
-        Some((self.label(), list))
-    }
-
-    fn label(&self) -> String {
+    /// The name of the client's connections.
+    pub(crate) fn label(&self) -> String {
         let names = self.sources.iter().enumerate().map(|(index, source)| source.name(index));
         label(&self.settings(), names.collect())
     }
@@ -454,7 +456,7 @@ impl Builder {
         #[cfg(feature = "test-util")]
         let is_local = is_local || self.memory.is_some();
         if is_local {
-            settings.timing.cold_start_grace.get_or_insert(false);
+            settings.timing.wait_after_cold_start.get_or_insert(false);
         }
         settings
     }
@@ -470,7 +472,8 @@ impl Builder {
         self.settings.validate()?;
         refuse_twins(&self.sources)?;
         if self.settings.credentials.is_none() && self.sources.iter().any(Target::lacks_password) {
-            let reason = "has a URL with a user but no password; a password alone follows a colon";
+            let reason = "has a URL with a user but no password; write user:password@ or :password@ \
+                          (for a nopass user, any password will do)";
             return Err(BuildError::invalid("nodes", reason));
         }
         #[cfg(feature = "tls")]
@@ -516,7 +519,7 @@ impl Builder {
         }
         let now = opened.context.clock.now();
         for (index, source) in self.sources.iter().cloned().enumerate() {
-            let context = Context { index, ..opened.context.clone() };
+            let context = opened.context_of(index, &source);
             opened.nodes.push(Node::open(source, context, known_servers.clone(), now));
         }
         opened
@@ -588,6 +591,7 @@ impl Opened {
         );
         let context = Context {
             index: 0,
+            node: Arc::default(),
             partition,
             clock: Clock::Boot,
             settings,
@@ -600,6 +604,11 @@ impl Opened {
             transport: None,
         };
         Self { nodes: Vec::new(), context, id, pushes }
+    }
+
+    /// The context of the node that has this `index` in the client's list.
+    fn context_of(&self, index: usize, target: &Target) -> Context {
+        Context { index, node: target.name(index).into(), ..self.context.clone() }
     }
 
     fn status(&self) -> Vec<Status> {
@@ -616,13 +625,13 @@ impl Opened {
             let (status, now) = (self.status(), clock.now());
             let mut failures = Vec::new();
             for (node, status) in self.nodes.iter().zip(&status) {
-                match (node.name().to_owned(), status.session.clone()) {
-                    (_, Ok(_)) => {}
-                    _ if status.resumes.is_some() => {}
-                    (node, Err(NodeError::WrongServer(problem))) => {
-                        return Err(BuildError::WrongServer { node, problem });
+                match status.session.clone() {
+                    Ok(_) => {}
+                    Err(_) if status.resumes.is_some() => {}
+                    Err(cause @ Cause::WrongServer(_)) => {
+                        return Err(BuildError::WrongServer(node.error(cause)));
                     }
-                    (node, Err(error)) => failures.push((node, error)),
+                    Err(cause) => failures.push(node.error(cause)),
                 }
             }
             let is_complete = status.iter().all(|status| status.attempt.is_some());

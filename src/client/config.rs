@@ -7,7 +7,7 @@ use serde::{
     de::{Error, IgnoredAny, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use crate::client::builder::Builder;
+use crate::{client::builder::Builder, settings::Credentials};
 
 /// A client's settings, in a form that `serde` can read. Turn it into a [`Builder`] with
 /// `Builder::from`.
@@ -24,7 +24,7 @@ use crate::client::builder::Builder;
 /// | `connect_timeout`, `wait_timeout`, `max_hold`, `node_timeout`, `restart_grace`, `address_lag`, `retry_delay`, `fifo_retry_delay`, `fifo_ephemeral_ttl` | a duration with its unit, such as `"200ms"`, `"10s"` or `"1h 30m"` |
 /// | `fifo_retry_count`, `fifo_queue_length` | a number, or `"unlimited"` |
 /// | `partitions`, `retry_count`, `clock_drift_factor` | a number |
-/// | `cold_start_grace` | `true` or `false` |
+/// | `wait_after_cold_start` | `true` or `false` |
 ///
 /// Neither `Debug` nor this type's errors show a password, and the type cannot be serialized. Some
 /// parsers quote the faulty line of a file in their own errors, though.
@@ -90,7 +90,7 @@ struct Keys {
     restart_grace: Option<Written>,
     address_lag: Option<Written>,
     partitions: Option<usize>,
-    cold_start_grace: Option<bool>,
+    wait_after_cold_start: Option<bool>,
     clock_drift_factor: Option<f64>,
     retry_count: Option<u32>,
     retry_delay: Option<Written>,
@@ -108,8 +108,9 @@ impl From<Config> for Builder {
         };
         let builder = match (config.username, config.password) {
             (user, Some(Password::Text(password))) => {
-                let login = (user.unwrap_or_default(), password);
-                builder.credentials(move || login.clone())
+                let login =
+                    Credentials { username: user.filter(|name| !name.is_empty()), password };
+                builder.credentials(move |_node| login.clone())
             }
             (Some(_), None) => builder.refuse("username", "needs a password"),
             (None, None) => builder,
@@ -124,7 +125,7 @@ impl From<Config> for Builder {
             .duration("restart_grace", config.restart_grace, Self::restart_grace)
             .duration("address_lag", config.address_lag, Self::address_lag)
             .with(config.partitions, Self::partitions)
-            .with(config.cold_start_grace, Self::cold_start_grace)
+            .with(config.wait_after_cold_start, Self::wait_after_cold_start)
             .with(config.clock_drift_factor, Self::clock_drift_factor)
             .with(config.retry_count, Self::retry_count)
             .duration("retry_delay", config.retry_delay, Self::retry_delay)

@@ -170,11 +170,11 @@ impl FifoRedlock {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// # async fn transfer(_: u64) {}
+    /// # async fn transfer(_: u64) -> std::io::Result<()> { Ok(()) }
     /// redlock
     ///     .lock_all(["account:7", "account:3"], Duration::from_secs(10))
     ///     .run(|lease| transfer(lease.fencing_token()))
-    ///     .await?;
+    ///     .await??;
     /// # Ok(())
     /// # }
     /// ```
@@ -271,11 +271,13 @@ impl FifoRedlock {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// # async fn write_report() {}
+    /// # async fn write_report() -> std::io::Result<()> { Ok(()) }
     /// let guard = redlock.lock("report", Duration::from_secs(10)).await?;
-    /// tokio::spawn(guard.run(|_| write_report()));
+    /// let report = tokio::spawn(guard.run(|_| write_report()));
     /// // On SIGTERM:
     /// redlock.shutdown(Duration::from_secs(25)).await?;
+    /// // The task, the lease and the work can each fail.
+    /// report.await???;
     /// # Ok(())
     /// # }
     /// ```
@@ -324,13 +326,6 @@ impl FifoRedlock {
     #[cfg(feature = "test-util")]
     pub fn lose_lease(&self, name: &str) {
         self.client.partition_of(name).table.lose_leases(name);
-    }
-
-    /// For `redlock-fifo doctor`: closes the connections that serve `name`.
-    #[cfg(feature = "cli")]
-    #[doc(hidden)]
-    pub fn disconnect(&self, name: &str) {
-        self.client.partition_of(name).table.nodes.iter().for_each(|node| node.disconnect());
     }
 }
 

@@ -34,8 +34,8 @@ use crate::{
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
 /// let vendor = redlock.semaphore("vendor", 3);
-/// let answer = vendor.acquire(Duration::from_secs(10)).run(|_| call_vendor()).await?;
-/// # async fn call_vendor() -> u8 { 7 }
+/// let answer = vendor.acquire(Duration::from_secs(10)).run(|_| call_vendor()).await??;
+/// # async fn call_vendor() -> std::io::Result<u8> { Ok(7) }
 /// # assert_eq!(answer, 7);
 /// # Ok(())
 /// # }

@@ -31,7 +31,7 @@ use self::{
     table::{Signal, wait},
 };
 use crate::{
-    error::{Error, ErrorKind, LeaseLost, NodeError},
+    error::{Cause, Error, ErrorKind, LeaseLost},
     node::{
         Context, Node, Pushed,
         codec::{self, Invocation},
@@ -135,7 +135,7 @@ struct Batch {
     commands: SmallVec<[Command; 1]>,
 }
 
-type Replies = (Batch, Result<Vec<Result<Reply, NodeError>>, NodeError>);
+type Replies = (Batch, Result<Vec<Result<Reply, Cause>>, Cause>);
 
 /// The calls in flight. A call is sent when it is first polled, which happens in the order of
 /// insertion.
@@ -216,7 +216,7 @@ fn on_replies(table: &Table, (batch, outcome): Replies, calls: &Calls) {
         Ok(replies) => table.deliver(&batch, replies.into_iter()),
         // A server refuses a whole call if the user may not access one of its keys. The other
         // leases must survive.
-        Err(NodeError::Refused(code)) if code == "NOPERM" && batch.keys.len() > 1 => {
+        Err(Cause::Refused(code)) if code == "NOPERM" && batch.keys.len() > 1 => {
             for (key, command) in batch.keys.iter().zip(&batch.commands) {
                 let (keys, commands) = ([*key].into(), [command.clone()].into());
                 calls.push(send(table, Batch { keys, commands, ..batch }));

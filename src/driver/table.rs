@@ -24,7 +24,7 @@ use super::{
     releases::Releases,
 };
 use crate::{
-    error::{ErrorKind, LeaseLost, NodeError},
+    error::{Cause, ErrorKind, LeaseLost},
     health::NodeHealth,
     node::{Inbox, Node, Pushed},
     proto::{
@@ -219,13 +219,13 @@ impl Table {
     /// they matter.
     pub(crate) fn no_quorum(&self, Tally { agreed, mut failures, open }: Tally) -> ErrorKind {
         if self.quorum().possible_without(failures.len()) {
-            failures.extend(open.into_iter().map(|node| (node, NodeError::TimedOut)));
+            failures.extend(open.into_iter().map(|node| (node, Cause::TimedOut)));
             failures.sort_by_key(|(node, _)| *node);
         }
-        let named = |(node, error): (NodeIndex, _)| (self.nodes[node].name().to_owned(), error);
+        let named = |(node, error): (NodeIndex, _)| self.nodes[node].error(error);
         let (nodes, needed) = (self.nodes.len(), self.quorum().size());
         let failures = failures.into_iter().map(named).collect();
-        ErrorKind::NoQuorum { nodes, needed, answered: agreed, failures }
+        ErrorKind::NoQuorum { nodes, needed, agreed, failures }
     }
 
     /// Whether the driver has stopped.
@@ -333,7 +333,7 @@ impl Table {
     pub(super) fn deliver(
         &self,
         batch: &Batch,
-        replies: impl Iterator<Item = Result<Reply, NodeError>>,
+        replies: impl Iterator<Item = Result<Reply, Cause>>,
     ) {
         self.with_state(|state| {
             // The reply has brought a reading of the node's clock.
@@ -484,7 +484,8 @@ impl Table {
                     .or(state.known.clock_error(index))
                     .cloned())
                 .or_else(|| state.known.grace(index, state.now))
-                .or_else(|| node.refusal()),
+                .or_else(|| node.refusal())
+                .map(|cause| node.error(cause)),
                 is_polled: state.known.session(index).is_ok_and(|session| !session.pushes),
                 recovery: node.recovery(),
             };
@@ -861,7 +862,7 @@ impl State {
             nodes.indices().map(session).collect()
         };
         let outages = |nodes: &Nodes| -> PerNode<_> {
-            let is_lasting = |node| nodes.session(node).is_err_and(NodeError::is_lasting);
+            let is_lasting = |node| nodes.session(node).is_err_and(Cause::is_lasting);
             nodes.indices().map(|node| (is_lasting(node), nodes.is_connecting(node))).collect()
         };
         let (before, outages_before) = (state(&self.known), outages(&self.known));

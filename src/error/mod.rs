@@ -3,7 +3,15 @@
 //! No error contains a password, even in its `Debug` output: nodes are named by address, and only
 //! the code of a server's error is kept.
 
-use std::{fmt, time::Duration};
+mod cause;
+mod node;
+
+use std::time::Duration;
+
+pub(crate) use self::cause::SessionEnd;
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub use self::cause::{Cause, Down, Role, WrongServer};
+pub use self::node::{NodeError, NodeErrorKind};
 
 /// Why a call on a lock failed: acquiring, extending, releasing or inspecting it.
 ///
@@ -54,7 +62,8 @@ impl Error {
             ErrorKind::TimedOut { .. } | ErrorKind::QueueFull { .. } => true,
             ErrorKind::Build(error) => matches!(**error, BuildError::Unreachable { .. }),
             ErrorKind::NoQuorum { nodes, needed, failures, .. } => {
-                needed + failures.iter().filter(|(_, error)| error.is_lasting()).count() <= *nodes
+                let lasting = failures.iter().filter(|failure| failure.cause.is_lasting());
+                needed + lasting.count() <= *nodes
             }
             ErrorKind::Lost(_)
             | ErrorKind::ShutDown
@@ -68,11 +77,14 @@ impl Error {
     /// sentinels are being reconfigured.
     pub(crate) fn is_unsuitable_server(&self) -> bool {
         let ErrorKind::NoQuorum { failures, .. } = &self.kind else { return false };
-        failures.iter().any(|(_, error)| {
+        failures.iter().any(|failure| {
             matches!(
-                error,
-                NodeError::WrongServer(
-                    WrongServer::Tls(_) | WrongServer::SeveralServers | WrongServer::Unsupported(_)
+                failure.cause,
+                Cause::WrongServer(
+                    WrongServer::Tls(_)
+                        | WrongServer::SeveralServers
+                        | WrongServer::Unsupported(_)
+                        | WrongServer::At { .. }
                 )
             )
         })
@@ -130,7 +142,7 @@ pub enum ErrorKind {
     },
     /// Redis could not decide the outcome: the server, or a majority of several, is unreachable or
     /// paused. A lease keeps the time that it has left, and a release goes on in the background.
-    #[error("{}", no_quorum(*nodes, *needed, *answered, failures))]
+    #[error("{}", no_quorum(*nodes, *needed, *agreed, failures))]
     #[non_exhaustive]
     NoQuorum {
         /// How many nodes the client has.
@@ -139,13 +151,12 @@ pub enum ErrorKind {
         needed: usize,
         /// How many nodes had sent a reply that counts. The client stops waiting once a quorum is
         /// impossible.
-        answered: usize,
-        /// The nodes that had failed by then, each with its cause. A node's name is its address,
-        /// without credentials.
-        failures: Vec<(String, NodeError)>,
+        agreed: usize,
+        /// The nodes that had failed by then.
+        failures: Vec<NodeError>,
     },
-    /// The lease had ended, so work under it may have overlapped another holder's. It does not come
-    /// back.
+    /// The guard's lease had ended, so work under it may be half done, or may have overlapped
+    /// another holder's. A call that never got a guard does not fail with this.
     #[error("the lease was lost: {0}")]
     Lost(LeaseLost),
     /// [`shutdown`](crate::FifoRedlock::shutdown) was called.
@@ -159,10 +170,10 @@ pub enum ErrorKind {
     #[error("{0}")]
     InvalidArgument(String),
     /// The error of `connect`, converted so that `?` works beside the calls on locks.
-    #[error("{0}")]
+    #[error(transparent)]
     Build(Box<BuildError>),
     /// The error of `shutdown`, converted likewise.
-    #[error("{0}")]
+    #[error(transparent)]
     StillHeld(StillHeld),
 }
 
@@ -231,18 +242,12 @@ pub enum BuildError {
         /// What is wrong with the value.
         reason: String,
     },
-    /// A server replied, but cannot be used as a node.
-    #[error("node {node} cannot be used: {problem}")]
-    #[non_exhaustive]
-    WrongServer {
-        /// The server's address, without credentials.
-        node: String,
-        /// Why the server cannot be used.
-        problem: WrongServer,
-    },
+    /// A server replied, but refuses the login, or cannot be used as a node.
+    #[error("node {} cannot be used: {}", .0.node(), .0)]
+    WrongServer(NodeError),
     /// Fewer than a quorum of the nodes could be reached within `connect_timeout`.
     #[error(
-        "could not reach Redis in {waited:.1?}{}; see connect_timeout and connect_lazy",
+        "could not reach Redis in {waited:.1?}: {}; see connect_timeout and connect_lazy",
         causes(failures)
     )]
     #[non_exhaustive]
@@ -250,7 +255,7 @@ pub enum BuildError {
         /// How long the client tried.
         waited: Duration,
         /// The nodes that were not reached, each with the cause of its last attempt.
-        failures: Vec<(String, NodeError)>,
+        failures: Vec<NodeError>,
     },
 }
 
@@ -258,129 +263,6 @@ impl BuildError {
     pub(crate) fn invalid(setting: &'static str, reason: impl Into<String>) -> Self {
         Self::InvalidSetting { setting, reason: reason.into() }
     }
-}
-
-/// Why one node cannot vote, or sent no usable reply.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
-#[non_exhaustive]
-pub enum NodeError {
-    /// There is no connection; the cause of the last failed attempt is given.
-    #[error("not connected ({0})")]
-    Down(String),
-    /// The host is up, but no server listens at the address.
-    #[error("connection refused")]
-    ConnectionRefused,
-    /// The address leads to a replica. That may be temporary, because a failover may be under way.
-    #[error("the server is a replica, not the primary")]
-    Replica,
-    /// The node did not reply within `node_timeout`.
-    #[error("no reply in time")]
-    TimedOut,
-    /// The connection broke with the request in flight. The request may have run.
-    #[error("the connection broke")]
-    Broken,
-    /// The server replied with this error code, such as `OOM` when it is out of memory.
-    #[error("the server refuses commands with {0}{meaning}", meaning = meaning(.0))]
-    Refused(String),
-    /// The lock's key, or a key that the crate keeps beside it, has no expiry or the wrong type. So
-    /// it belongs to another application. Use [`key_prefix`](crate::Builder::key_prefix) to keep
-    /// the names apart.
-    #[error(
-        "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another application (set key_prefix)"
-    )]
-    NotALock,
-    /// The node replied, but does not have the lease.
-    #[error("no longer has the lease")]
-    NoLease,
-    /// The node or its replicas did not confirm a `min_hold` within the time limit.
-    #[error("the min_hold was not stored in time; a replica may be hanging")]
-    HoldNotStored,
-    /// The reply is not one that the crate's scripts return.
-    #[error("the reply was not understood")]
-    Garbled,
-    /// The request reached the node after its deadline and was not carried out.
-    #[error("the request arrived too late")]
-    Late,
-    /// The node restarted less than `restart_grace` ago, so its vote does not count yet.
-    #[error("the server started recently, so locks resume in {left:.1?} (see restart_grace)")]
-    #[non_exhaustive]
-    RestartGrace {
-        /// The time until the node's vote counts again.
-        left: Duration,
-    },
-    /// The node has a new primary, which may lack the old one's leases. Its vote counts once all
-    /// clients have restored theirs, or those must have ended; see [`Recovery`](crate::Recovery).
-    /// The pause begins when a client first reaches the new primary.
-    #[error("failover: locks resume in {left:.1?} at the latest")]
-    #[non_exhaustive]
-    Failover {
-        /// The time until the node's vote counts again, at the most.
-        left: Duration,
-    },
-    /// The node's clock is ahead of the clocks of a quorum by about `restart_grace` or more.
-    /// Waiters avoid the node, because its clock would inflate their tokens. Holders still use it.
-    #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]
-    ClockAhead,
-    /// The server cannot be a node until somebody changes the setup.
-    #[error(transparent)]
-    WrongServer(#[from] WrongServer),
-}
-
-impl NodeError {
-    /// The error of a server whose term as the primary is over.
-    pub(crate) fn deposed() -> Self {
-        Self::Refused("READONLY".to_owned())
-    }
-
-    /// Whether the server reports that its keys have moved to another server.
-    pub(crate) fn is_deposed(&self) -> bool {
-        matches!(self, Self::Refused(code) if code == "READONLY" || code == "MOVED")
-    }
-
-    /// Whether the command has certainly not run. A bare `ERR` may be a proxy's timeout.
-    pub(crate) fn has_not_run(&self) -> bool {
-        match self {
-            Self::Refused(code) => code != "ERR",
-            Self::Late => true,
-            _ => false,
-        }
-    }
-
-    /// Whether a retry cannot help until somebody changes the setup.
-    pub(crate) fn is_lasting(&self) -> bool {
-        match self {
-            Self::WrongServer(_) | Self::NotALock => true,
-            Self::Refused(code) => code == "NOPERM",
-            _ => false,
-        }
-    }
-}
-
-/// Why a server cannot be a node with its present setup.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
-#[non_exhaustive]
-pub enum WrongServer {
-    /// The password is missing or wrong.
-    #[error("the password is missing or wrong")]
-    NeedsAuthentication,
-    /// The user lacks permission for this command, or this pattern of keys.
-    #[error("the user lacks permission for `{0}`")]
-    MissingRights(String),
-    /// The TLS handshake failed for this reason, such as a certificate that is untrusted, expired
-    /// or for another host.
-    #[error("the TLS handshake failed: {0}")]
-    Tls(String),
-    /// The server is in a cluster, where a supplied connection cannot be used.
-    #[error("the server is part of a cluster (pass its URL instead of a connection)")]
-    InCluster,
-    /// The address is that of a load balancer, so clients could each get the lock from another
-    /// server.
-    #[error("the address leads to several servers")]
-    SeveralServers,
-    /// The server is unsuitable for this reason: it is not Redis, is too old, lacks a command, and
-    /// the like.
-    #[error("{0}")]
-    Unsupported(String),
 }
 
 /// The beginning of a message about the lock `name`. A name may be long, and may hold line breaks.
@@ -409,34 +291,29 @@ fn waiting(position: u64, holder_ttl: Option<Duration>, is_foreign: bool) -> Str
     cause + "; see wait_timeout and wait_forever"
 }
 
-fn no_quorum(
-    nodes: usize,
-    needed: usize,
-    agreed: usize,
-    failures: &[(String, NodeError)],
-) -> String {
-    match failures {
-        [(node, cause)] if nodes == 1 => format!("{cause} [{node}]"),
-        [] if nodes == 1 => "Redis did not confirm the lock in time".to_owned(),
+fn no_quorum(nodes: usize, needed: usize, agreed: usize, failures: &[NodeError]) -> String {
+    match (nodes, failures) {
+        (1, []) => "Redis did not confirm the lock in time".to_owned(),
+        (1, _) => causes(failures),
+        (_, []) => format!("no quorum: {agreed} of {nodes} nodes agreed, {needed} needed"),
         _ => format!(
-            "no quorum: {agreed} of {nodes} nodes agreed, {needed} needed{}",
+            "no quorum: {}; {agreed} of {nodes} nodes agreed, {needed} needed",
             causes(failures)
         ),
     }
 }
 
-fn causes(failures: &[(String, impl fmt::Display)]) -> String {
-    failures.iter().map(|(node, error)| format!("; {node}: {error}")).collect()
-}
-
-fn meaning(code: &str) -> &'static str {
-    match code {
-        "OOM" => " (out of memory)",
-        "MISCONF" => " (it cannot write to its disk)",
-        "NOREPLICAS" => " (too few replicas)",
-        "NOPERM" => " (the user lacks permission)",
-        "READONLY" | "MOVED" => " (it is not the primary)",
-        "ASK" | "TRYAGAIN" => " (the locks' hash slot is being moved)",
-        _ => "",
+/// Lists each cause once, followed by the nodes that have it.
+fn causes(failures: &[NodeError]) -> String {
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+    for failure in failures {
+        let message = failure.to_string();
+        match groups.iter_mut().find(|(known, _)| *known == message) {
+            Some((_, nodes)) => nodes.push(failure.node()),
+            None => groups.push((message, vec![failure.node()])),
+        }
     }
+
+    let groups = groups.iter().map(|(message, nodes)| format!("{message} [{}]", nodes.join(", ")));
+    groups.collect::<Vec<_>>().join("; ")
 }

@@ -27,7 +27,7 @@ use futures::{
 use super::{guard::LockGuard, options::Options};
 use crate::{
     driver::{Entry, Watch},
-    error::{Error, ErrorKind, NodeError},
+    error::{Cause, Error, ErrorKind},
     proto::{
         id::Kind,
         request::{Hold, Limit, Request, Tally, Wait},
@@ -168,7 +168,7 @@ impl Acquisition {
             // An attempt that starts again much later could outlast another client's `min_hold`.
             let is_late = self.limit.is_attempt && !self.options.hold.min_hold.is_zero();
             if is_late || self.limit.end(*self.first_restart.get_or_insert(now)) <= now {
-                return Err(self.out_of_time(NodeError::NoLease));
+                return Err(self.out_of_time(Cause::NoLease));
             }
         }
     }
@@ -273,7 +273,7 @@ impl Acquisition {
                     .attempts(entry, move |request, cx| request.poll_confirm(it, gives_up, cx))
             })
         });
-        let is_raised = self.unless_lost(try_join_all(raised), NodeError::TimedOut).await?;
+        let is_raised = self.unless_lost(try_join_all(raised), Cause::TimedOut).await?;
         Ok(is_raised.then_some(highest))
     }
 
@@ -288,7 +288,7 @@ impl Acquisition {
             try_join_all(holds.collect::<Vec<_>>()).map_ok(drop).boxed().shared()
         };
         let durable = self.durable.get_or_insert_with(begin).clone();
-        let outcome = self.unless_lost(durable, NodeError::HoldNotStored).await;
+        let outcome = self.unless_lost(durable, Cause::HoldNotStored).await;
         self.durable = None;
         outcome
     }
@@ -298,7 +298,7 @@ impl Acquisition {
     async fn unless_lost<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
-        if_late: NodeError,
+        if_late: Cause,
     ) -> Result<bool, Error> {
         let clock = self.clock();
         let outcome = tokio::select! {
@@ -313,7 +313,7 @@ impl Acquisition {
     }
 
     /// The error of a call that ran out of time although no other request blocked it.
-    fn out_of_time(&self, cause: NodeError) -> Error {
+    fn out_of_time(&self, cause: Cause) -> Error {
         let table = &self.options.client.partition_of(self.resources[0].name()).table;
         let failures = (0..table.nodes.len()).map(|node| (node, cause.clone())).collect();
         self.options.error(table.no_quorum(Tally { failures, ..Tally::default() }))

@@ -58,12 +58,12 @@ pub(crate) fn is_under_lease() -> bool {
 /// ```
 /// # use std::time::Duration;
 /// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), redlock_fifo::Error> {
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
 /// let guard = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
-/// guard.while_held(send_invoice(guard.fencing_token())).await?;
+/// guard.while_held(send_invoice(guard.fencing_token())).await??;
 /// guard.release().await?;
-/// # async fn send_invoice(_: u64) {}
+/// # async fn send_invoice(_: u64) -> std::io::Result<()> { Ok(()) }
 /// # Ok(())
 /// # }
 /// ```
@@ -139,7 +139,7 @@ impl LockGuard {
     ///
     /// The future panics if it has to wait outside a Tokio runtime with time enabled, as
     /// `tokio::time::sleep` does.
-    pub fn lost(&self) -> Lost {
+    pub fn lost(&self) -> WaitForLoss {
         self.lease.lost()
     }
 
@@ -164,12 +164,12 @@ impl LockGuard {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
     /// if let Some(guard) = redlock.try_lock("cache", Duration::from_secs(10)).await? {
-    ///     guard.run(|lease| refresh(lease.fencing_token())).await?;
+    ///     guard.run(|lease| refresh(lease.fencing_token())).await??;
     /// }
-    /// # async fn refresh(_: u64) {}
+    /// # async fn refresh(_: u64) -> std::io::Result<()> { Ok(()) }
     /// # Ok(())
     /// # }
     /// ```
@@ -338,17 +338,18 @@ impl fmt::Debug for LockGuard {
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-/// # fn export(_page: u32, _token: u64) {}
+/// # fn export(_page: u32, _token: u64) -> std::io::Result<()> { Ok(()) }
 /// let request = redlock.lock("export", Duration::from_secs(10));
-/// request
-///     .run(|lease| {
-///         tokio::task::spawn_blocking(move || {
-///             for page in (0..100).take_while(|_| lease.is_held()) {
-///                 export(page, lease.fencing_token());
-///             }
-///         })
+/// let pages = request.run(|lease| {
+///     tokio::task::spawn_blocking(move || {
+///         for page in (0..100).take_while(|_| lease.is_held()) {
+///             export(page, lease.fencing_token())?;
+///         }
+///         std::io::Result::Ok(())
 ///     })
-///     .await??;
+/// });
+/// // The lease, the task and the work can each fail.
+/// pages.await???;
 /// # Ok(())
 /// # }
 /// ```
@@ -375,8 +376,8 @@ impl Lease {
     }
 
     /// Completes with the reason when the lease is lost or released; see [`LockGuard::lost`].
-    pub fn lost(&self) -> Lost {
-        Lost::new(self.watches.clone())
+    pub fn lost(&self) -> WaitForLoss {
+        WaitForLoss::new(self.watches.clone())
     }
 }
 
@@ -391,7 +392,7 @@ impl fmt::Debug for Lease {
 
 /// Completes when a lease is lost; see [`LockGuard::lost`].
 #[must_use = "futures do nothing unless polled"]
-pub struct Lost {
+pub struct WaitForLoss {
     watches: Arc<[Watch]>,
     /// These wake the caller. A timer fires late if the runtime stalls, so each poll also reads the
     /// clock (S3).
@@ -400,7 +401,7 @@ pub struct Lost {
     valid_until: Result<Time, LeaseLost>,
 }
 
-impl Lost {
+impl WaitForLoss {
     fn new(watches: Arc<[Watch]>) -> Self {
         let mut all: FuturesUnordered<_> = watches.iter().cloned().map(Watch::lost).collect();
         let first = async move {
@@ -413,7 +414,7 @@ impl Lost {
     }
 }
 
-impl Future for Lost {
+impl Future for WaitForLoss {
     type Output = LeaseLost;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LeaseLost> {
@@ -433,8 +434,8 @@ impl Future for Lost {
     }
 }
 
-impl fmt::Debug for Lost {
+impl fmt::Debug for WaitForLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Lost")
+        f.write_str("WaitForLoss")
     }
 }

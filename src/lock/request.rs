@@ -216,7 +216,8 @@ impl LockRequest {
     /// finds that the nodes had lost the lease, that is only logged. To learn of it, use
     /// [`LockGuard::while_held`] and [`LockGuard::release`].
     ///
-    /// If the work can fail, the value is a `Result` of its own: the first `?` is for the lock, and
+    /// If the work can fail, the value is a `Result` of its own, as with `tokio::time::timeout`:
+    /// the first `?` is for the lock, and
     /// the second for the work. As in any async block that uses `?`, name the work's error type,
     /// for example with `Ok::<_, MyError>(value)`.
     ///
@@ -345,8 +346,8 @@ impl LockRequest {
     /// `max_hold(None)` to lift the builder's. The fencing token numbers the term. A
     /// [`label`](Self::label) tells the followers who leads.
     ///
-    /// To resign between two steps, let the work return; see the
-    /// [recipe](crate::docs::recipes#one-leader).
+    /// To resign between two steps, let the work return, as the
+    /// [example service](crate::docs::recipes#a-complete-service) does.
     ///
     /// # Cancel safety
     ///
@@ -366,11 +367,11 @@ impl LockRequest {
     /// ```
     /// # use std::time::Duration;
     /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), redlock_fifo::Error> {
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_fifo::FifoRedlock::in_memory(3);
-    /// # async fn schedule_jobs(_: u64) {}
+    /// # async fn schedule_jobs(_: u64) -> std::io::Result<()> { Ok(()) }
     /// let election = redlock.lock("scheduler", Duration::from_secs(10)).label("10.0.3.7:8080");
-    /// election.lead(|lease| schedule_jobs(lease.fencing_token())).await?;
+    /// election.lead(|lease| schedule_jobs(lease.fencing_token())).await??;
     /// # Ok(())
     /// # }
     /// ```

@@ -11,7 +11,7 @@ use redis::{Arg, Cmd, ToRedisArgs, Value, cmd};
 
 use super::error;
 use crate::{
-    error::NodeError,
+    error::Cause,
     proto::{
         id::{Kind, digest, uuid_of},
         message::{Command, List, Listed, Op, Push, Reply},
@@ -254,13 +254,13 @@ impl Invocation {
         &self,
         reply: Value,
         learn: impl FnOnce(u64),
-    ) -> Result<Vec<Value>, NodeError> {
-        let (millis, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
+    ) -> Result<Vec<Value>, Cause> {
+        let (millis, answers) = envelope(reply).ok_or(Cause::Garbled)?;
         if !answers.is_empty() && answers.len() != self.answers {
-            return Err(NodeError::Garbled);
+            return Err(Cause::Garbled);
         }
         learn(millis);
-        if answers.is_empty() { Err(NodeError::Late) } else { Ok(answers) }
+        if answers.is_empty() { Err(Cause::Late) } else { Ok(answers) }
     }
 }
 
@@ -324,7 +324,7 @@ pub(crate) fn envelope(reply: Value) -> Option<(u64, Vec<Value>)> {
 }
 
 /// Why a command has failed, if its reply says so.
-pub(super) fn failure(answer: &Value) -> Option<NodeError> {
+pub(super) fn failure(answer: &Value) -> Option<Cause> {
     match split(answer)? {
         ("error", [message]) => Some(error::in_script(&shown(message)?)),
         ("forbidden", []) => Some(error::lacking("scan")),
@@ -336,21 +336,21 @@ pub(super) fn failure(answer: &Value) -> Option<NodeError> {
 pub(super) fn read<T>(
     answer: &Value,
     parse: impl FnOnce(&str, &[Value]) -> Option<T>,
-) -> Result<T, NodeError> {
+) -> Result<T, Cause> {
     let parsed = split(answer).and_then(|(word, values)| parse(word, values));
-    parsed.ok_or_else(|| failure(answer).unwrap_or(NodeError::Garbled))
+    parsed.ok_or_else(|| failure(answer).unwrap_or(Cause::Garbled))
 }
 
 /// Parses the reply of an operator's script.
-pub(crate) type Parse<T> = fn(&[Value]) -> Result<T, NodeError>;
+pub(crate) type Parse<T> = fn(&[Value]) -> Result<T, Cause>;
 
 /// Parses the only reply of a call.
-fn only<T>(answers: &[Value], parse: fn(&str, &[Value]) -> Option<T>) -> Result<T, NodeError> {
-    read(answers.first().ok_or(NodeError::Garbled)?, parse)
+fn only<T>(answers: &[Value], parse: fn(&str, &[Value]) -> Option<T>) -> Result<T, Cause> {
+    read(answers.first().ok_or(Cause::Garbled)?, parse)
 }
 
 /// The replies of `batch.lua`. A command can fail without failing the others.
-pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, NodeError>> {
+pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, Cause>> {
     let mut replies = Vec::with_capacity(answers.len());
     for answer in answers {
         replies.push(reply(answer, &replies));
@@ -358,7 +358,7 @@ pub(crate) fn replies(answers: &[Value]) -> Vec<Result<Reply, NodeError>> {
     replies
 }
 
-fn reply(answer: &Value, earlier: &[Result<Reply, NodeError>]) -> Result<Reply, NodeError> {
+fn reply(answer: &Value, earlier: &[Result<Reply, Cause>]) -> Result<Reply, Cause> {
     match (number(answer), split(answer)) {
         (Some(found @ (0 | 1)), _) => Ok(Reply::Released { found: found == 1 }),
         (Some(counter), _) => Ok(Reply::Voted { counter, outranked: false, owners: None }),
@@ -367,7 +367,7 @@ fn reply(answer: &Value, earlier: &[Result<Reply, NodeError>]) -> Result<Reply, 
     }
 }
 
-fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, NodeError>]) -> Option<Reply> {
+fn long_reply(word: &str, values: &[Value], earlier: &[Result<Reply, Cause>]) -> Option<Reply> {
     // A list of owners is absent, given in full, or shared with an earlier reply.
     let owners = |value: &Value| match value {
         Value::Int(0) => Some(None),
@@ -434,7 +434,7 @@ pub(crate) struct NodeReport {
 }
 
 /// The reply of `inspect.lua`.
-pub(crate) fn report(answers: &[Value]) -> Result<NodeReport, NodeError> {
+pub(crate) fn report(answers: &[Value]) -> Result<NodeReport, Cause> {
     only(answers, |word, values| {
         let ("report", [owner, left, waiting, shared, queue]) = (word, values) else {
             return None;
@@ -459,7 +459,7 @@ pub(crate) fn report(answers: &[Value]) -> Result<NodeReport, NodeError> {
 
 /// The reply of `list.lua`: the first keys of the locks in use, and the cursor of the next page if
 /// there is one.
-pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), NodeError> {
+pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), Cause> {
     only(answers, |word, values| {
         let ("page", [next, keys]) = (word, values) else {
             return None;
@@ -471,8 +471,8 @@ pub(crate) fn page(answers: &[Value]) -> Result<(Vec<String>, Option<u64>), Node
 }
 
 /// The reply of `revoke.lua`: whether the holder had the vote.
-pub(crate) fn revoked(answers: &[Value]) -> Result<bool, NodeError> {
-    answers.first().and_then(flag).ok_or(NodeError::Garbled)
+pub(crate) fn revoked(answers: &[Value]) -> Result<bool, Cause> {
+    answers.first().and_then(flag).ok_or(Cause::Garbled)
 }
 
 /// A sentinel's reply that names a primary.
@@ -630,7 +630,7 @@ mod tests {
     }
 
     /// The commands' replies in the script's reply to a call with one command.
-    fn answers(reply: Value) -> Result<Vec<Value>, NodeError> {
+    fn answers(reply: Value) -> Result<Vec<Value>, Cause> {
         Invocation::list("", 0).replies(reply, drop)
     }
 
@@ -694,25 +694,25 @@ mod tests {
             [Value::Nil, Value::Int(-1), Value::Array(vec![]), Value::Set(vec![bulk("gone")])];
         for value in garbled.map(answer).into_iter().chain(others).chain([bulk("gone")]) {
             let replies = replies(&[answer("voted 5 0 0"), value.clone()]);
-            assert_eq!(replies[1], Err(NodeError::Garbled), "{value:?}");
+            assert_eq!(replies[1], Err(Cause::Garbled), "{value:?}");
         }
     }
 
     #[test]
     fn a_call_returns_the_clock_and_one_reply_per_command_unless_it_was_late() {
         assert_eq!(answers(answer("8 gone")), Ok(vec![bulk("gone")]));
-        assert_eq!(answers(answer("8")), Err(NodeError::Late));
+        assert_eq!(answers(answer("8")), Err(Cause::Late));
         let garbled = ["8 gone gone", "gone", "9007199254740992 gone"].map(answer);
         for reply in garbled.into_iter().chain([Value::Array(vec![]), Value::Nil]) {
-            assert_eq!(answers(reply), Err(NodeError::Garbled));
+            assert_eq!(answers(reply), Err(Cause::Garbled));
         }
     }
 
     #[test]
     fn a_failed_command_is_classified_by_its_code_in_any_wording() {
-        let refused = |code: &str| NodeError::Refused(code.to_owned());
+        let refused = |code: &str| Cause::Refused(code.to_owned());
         for (message, expected) in [
-            ("WRONGTYPE Operation against a key holding the wrong kind", NodeError::NotALock),
+            ("WRONGTYPE Operation against a key holding the wrong kind", Cause::NotALock),
             ("OOM command not allowed when used memory > 'maxmemory'.", refused("OOM")),
             ("@user_script: 12: -OOM command not allowed when used memory", refused("OOM")),
             ("@user_script: 12: -READONLY You can't write", refused("READONLY")),
@@ -738,7 +738,7 @@ mod tests {
         assert_eq!(listed.waiting, 1);
         assert_eq!(listed.queue, [("w".to_owned(), 3, millis(4))]);
         assert_eq!(report_of(b"", "w 3 4").expect("a report").owner, None);
-        assert_eq!(report_of(b"h", "w 3"), Err(NodeError::Garbled));
+        assert_eq!(report_of(b"h", "w 3"), Err(Cause::Garbled));
     }
 
     #[test]

@@ -24,6 +24,8 @@ use {
 pub(crate) struct Context {
     /// The node's index in the client's list.
     pub(crate) index: NodeIndex,
+    /// The node's address, without credentials.
+    pub(crate) node: Arc<str>,
     /// The client's partition that the node serves.
     pub(crate) partition: usize,
     pub(crate) clock: Clock,

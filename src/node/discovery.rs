@@ -30,7 +30,7 @@ use super::{
     url::{Address, Target},
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, Down, Role, WrongServer},
     proto::{
         quorum::{NodeIndex, Quorum},
         resource::{self, has_tag},
@@ -73,7 +73,7 @@ pub(super) type VoterConnections = Arc<Mutex<BTreeMap<Line, PendingConnection>>>
 type Line = (NodeIndex, String, usize);
 
 /// A connection that is open, or being opened.
-type PendingConnection = Shared<BoxFuture<'static, Result<Connection, NodeError>>>;
+type PendingConnection = Shared<BoxFuture<'static, Result<Connection, Cause>>>;
 
 /// A member of a cluster that a look-up can ask.
 #[derive(Clone)]
@@ -107,7 +107,7 @@ struct Poll {
     views: BTreeMap<String, View>,
     /// The connections that have led to a voter for the second time.
     repeats: Vec<Line>,
-    failures: Vec<NodeError>,
+    failures: Vec<Cause>,
 }
 
 /// What all sentinels of a node say, for `doctor`.
@@ -124,8 +124,12 @@ pub struct Sentinels {
     pub monitor_a_name: bool,
     /// The longest `down-after-milliseconds` among them.
     pub down_after: Duration,
+    /// How many of them could not lead a failover, because they reach too few others.
+    pub without_quorum: usize,
+    /// Whether the user may ask them that.
+    pub is_quorum_checked: bool,
     /// Why some addresses name no primary.
-    pub failures: Vec<NodeError>,
+    pub failures: Vec<Cause>,
 }
 
 impl View {
@@ -182,10 +186,10 @@ impl Discovery {
     }
 
     /// Adds the address of `endpoint` to its `error`, if the node's name does not show it.
-    pub(super) fn locate(&self, endpoint: &Endpoint, error: NodeError) -> NodeError {
+    pub(super) fn locate(&self, endpoint: &Endpoint, error: Cause) -> Cause {
         match endpoint.address() {
             Some(address) if self.is_group() && !error.is_lasting() => {
-                error::at("the announced primary", address.server(), error)
+                error::at(Role::Primary, address.server(), error)
             }
             _ => error,
         }
@@ -202,7 +206,7 @@ impl Discovery {
     }
 
     /// Where the node's server is now.
-    pub(super) async fn find(&self) -> Result<Endpoint, NodeError> {
+    pub(super) async fn find(&self) -> Result<Endpoint, Cause> {
         let view = match (&self.target, self.slot.get()) {
             (Target::Supplied(manager), _) => return Ok(Endpoint::Supplied(manager.clone())),
             (Target::Sentinel { sentinels, least, service, login }, _) => {
@@ -223,7 +227,7 @@ impl Discovery {
         least: usize,
         service: &str,
         login: &Address,
-    ) -> Result<View, NodeError> {
+    ) -> Result<View, Cause> {
         let mut poll = Poll::default();
         for _ in 0..ROUNDS {
             let lines = self.lines.load(Ordering::Relaxed);
@@ -240,19 +244,11 @@ impl Discovery {
             }
         }
         let (reached, known) = (poll.views.len(), poll.voters);
-        Err(if reached >= Quorum::of(known).size() {
-            poll.failure("no majority of the sentinels names the same primary")
-        } else {
-            let advice = if known > least {
-                "list them all; if some have stopped for good, run SENTINEL RESET on the others"
-            } else {
-                "if fewer sentinels exist, give their number in the URL as ?sentinel_count=…"
-            };
-            poll.failure(&format!(
-                "only {reached} of {known} known sentinels reply, and a look-up needs a majority \
-                 ({advice})"
-            ))
-        })
+        if reached >= Quorum::of(known).size() {
+            return Err(poll.failure(|first| Down::NoMajority { role: Role::Sentinel, first }));
+        }
+        let is_assumed = known <= least;
+        Err(poll.failure(|first| Down::TooFewSentinels { reached, known, is_assumed, first }))
     }
 
     /// Queries all sentinels that can be reached. A look-up stops at a majority.
@@ -269,7 +265,11 @@ impl Discovery {
             replies(MOST_LINES).await.into_iter().flatten().for_each(|view| poll.add(Ok(view)));
         }
         let down_after = poll.views.values().filter_map(|it| it.down_after).max().unwrap_or(0);
+        let checks = poll.views.values().map(|view| self.has_quorum(&view.line, service));
+        let checks = futures::future::join_all(checks).await;
         Some(Sentinels {
+            without_quorum: checks.iter().filter(|check| **check == Some(false)).count(),
+            is_quorum_checked: checks.iter().all(Option::is_some),
             reached: poll.views.len(),
             known: poll.voters,
             assumed: *least,
@@ -279,6 +279,21 @@ impl Discovery {
         })
     }
 
+    /// Whether the sentinel on `line` reaches enough others to fail `service` over; `None` if it
+    /// does not say.
+    #[cfg(feature = "cli")]
+    async fn has_quorum(&self, line: &Line, service: &str) -> Option<bool> {
+        let pending = lock(&self.connections).get(line)?.clone();
+        let connection = pending.await.ok()?;
+        let check = cmd("SENTINEL").arg("CKQUORUM").arg(service).clone();
+        let limit = self.context.settings.timing.node_timeout;
+        match timeout(limit, connection.request(&check)).await.ok()? {
+            Ok(_) => Some(true),
+            Err(error) if error.code() == Some("NOQUORUM") => Some(false),
+            Err(_) => None,
+        }
+    }
+
     /// A query for each of the first `lines` connections to each address.
     fn queries(
         &self,
@@ -286,17 +301,17 @@ impl Discovery {
         lines: usize,
         service: &str,
         login: &Address,
-    ) -> impl Iterator<Item = impl Future<Output = Result<View, NodeError>>> {
+    ) -> impl Iterator<Item = impl Future<Output = Result<View, Cause>>> {
         let lines = (0..lines).flat_map(|number| sentinels.iter().map(move |it| (it, number)));
         lines.map(move |(sentinel, number)| async move {
             let view = self.primary(sentinel, self.line(sentinel, number), service, login).await;
             let explain = |error| match error {
-                NodeError::WrongServer(WrongServer::NeedsAuthentication) => error::unsupported(
-                    "the password is missing or wrong (add ?sentinel_password=… to the URL)",
-                ),
+                Cause::WrongServer(WrongServer::NeedsAuthentication) => {
+                    WrongServer::NeedsSentinelPassword.into()
+                }
                 error => error,
             };
-            view.map_err(|error| error::at("sentinel", sentinel.server(), explain(error)))
+            view.map_err(|error| error::at(Role::Sentinel, sentinel.server(), explain(error)))
         })
     }
 
@@ -307,7 +322,7 @@ impl Discovery {
         line: Line,
         service: &str,
         login: &Address,
-    ) -> Result<View, NodeError> {
+    ) -> Result<View, Cause> {
         let command =
             |name: &str, service: Option<&str>| cmd("SENTINEL").arg(name).arg(service).clone();
         let address =
@@ -323,31 +338,31 @@ impl Discovery {
             .map(|(host, port)| (host.to_owned(), port))
             .ok_or_else(unknown)?;
         let details = details?;
-        let number = |field| codec::sentinel_field(&details, field).ok_or(NodeError::Garbled);
+        let number = |field| codec::sentinel_field(&details, field).ok_or(Cause::Garbled);
         let process = codec::sentinel_run_id(&details, (&host, port)).map(str::to_owned);
         // Sentinels announce IP addresses by default, although certificates have only host names.
-        let primary = login.at(&host, port).ok_or(NodeError::Garbled)?;
+        let primary = login.at(&host, port).ok_or(Cause::Garbled)?;
         Ok(View {
             primary: primary.certified_as(sentinel.host_name()),
             known_as: KnownAs { epoch: Some(number("config-epoch")?), process },
             voters: usize::try_from(number("num-other-sentinels")? + 1).unwrap_or(usize::MAX),
             down_after: number("down-after-milliseconds").ok(),
-            voter: codec::text(&id?).ok_or(NodeError::Garbled)?.to_owned(),
+            voter: codec::text(&id?).ok_or(Cause::Garbled)?.to_owned(),
             line,
         })
     }
 
     /// The primary that serves `slot`.
-    async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, NodeError> {
+    async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, Cause> {
         let vote = async |shards: Vec<Peer>| {
             let mut poll = Poll { voters: shards.len(), ..Poll::default() };
             let owner = poll
                 .majority(shards.iter().map(|shard| {
                     self.view(shard, slot)
-                        .map_err(|it| error::at("shard", shard.address.server(), it))
+                        .map_err(|it| error::at(Role::Shard, shard.address.server(), it))
                 }))
                 .await;
-            owner.ok_or_else(|| poll.failure("no majority of the shards names the same primary"))
+            owner.ok_or_else(|| poll.failure(|first| Down::NoMajority { role: Role::Shard, first }))
         };
         let known = self.shards();
         if known.len() >= LEAST_SHARDS
@@ -362,7 +377,7 @@ impl Discovery {
         let mut owner = self.first_view(&seeds, slot).await;
         // A seed that is only cut off may still be the primary for other clients. A seed that has
         // stopped cannot be.
-        if owner.as_ref().is_err_and(|error| *error == NodeError::ConnectionRefused) {
+        if owner.as_ref().is_err_and(|error| *error == Cause::ConnectionRefused) {
             let members = [self.shards(), lock(&self.replicas).clone()].concat();
             owner = self.first_view(&members, slot).await;
         }
@@ -373,14 +388,14 @@ impl Discovery {
     }
 
     /// The primary that serves `slot`, according to the first of `members` that replies. Fails with
-    /// [`NodeError::ConnectionRefused`] only if all members refuse the connection.
-    async fn first_view(&self, members: &[Peer], slot: &HashSlot) -> Result<View, NodeError> {
+    /// [`Cause::ConnectionRefused`] only if all members refuse the connection.
+    async fn first_view(&self, members: &[Peer], slot: &HashSlot) -> Result<View, Cause> {
         let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
-        let mut failure = NodeError::ConnectionRefused;
+        let mut failure = Cause::ConnectionRefused;
         while let Some(view) = views.next().await {
             match view {
                 Ok(view) => return Ok(view),
-                Err(error) if error != NodeError::ConnectionRefused => failure = error,
+                Err(error) if error != Cause::ConnectionRefused => failure = error,
                 Err(_) => {}
             }
         }
@@ -389,7 +404,7 @@ impl Discovery {
 
     /// The primary that serves `slot`, according to one member of the cluster. Remembers the
     /// members that it names.
-    async fn view(&self, peer: &Peer, slot: &HashSlot) -> Result<View, NodeError> {
+    async fn view(&self, peer: &Peer, slot: &HashSlot) -> Result<View, Cause> {
         let member = &peer.address;
         let line = self.line(member, 0);
         let [reply] = self
@@ -397,9 +412,8 @@ impl Discovery {
             .await?;
         let reply = reply?;
         let Shards { primaries, replicas, owner } =
-            codec::shards(&reply, slot.number).ok_or(NodeError::Garbled)?;
-        let owner = owner
-            .ok_or_else(|| NodeError::Down("no shard serves the locks' hash slot".to_owned()))?;
+            codec::shards(&reply, slot.number).ok_or(Cause::Garbled)?;
+        let owner = owner.ok_or(Down::SlotNotServed)?;
         // A cluster may announce IP addresses, although its certificate has only host names.
         let own_name = self.target.seeds().iter().find_map(Address::host_name);
         let listed = |ClusterMember { host, port, id, name }: ClusterMember<'_>| {
@@ -412,7 +426,7 @@ impl Discovery {
         };
         *lock(&self.shards) = primaries.into_iter().filter_map(listed).collect();
         *lock(&self.replicas) = replicas.into_iter().filter_map(listed).collect();
-        let primary = listed(owner).ok_or(NodeError::Garbled)?.address;
+        let primary = listed(owner).ok_or(Cause::Garbled)?.address;
         let known_as = KnownAs { epoch: None, process: owner.id.map(str::to_owned) };
         Ok(View {
             primary,
@@ -431,7 +445,7 @@ impl Discovery {
         address: &Address,
         line: &Line,
         commands: [(Cmd, &str); N],
-    ) -> Result<[Result<Value, NodeError>; N], NodeError> {
+    ) -> Result<[Result<Value, Cause>; N], Cause> {
         let pending = self.connection(address, line);
         let (is_kept, connection) = (pending.peek().is_some(), pending.await?);
         let (commands, rights): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
@@ -440,11 +454,11 @@ impl Discovery {
             Ok(Ok(replies)) => {
                 let replies =
                     replies.into_iter().zip(rights).map(|(it, right)| error::required(it, right));
-                Vec::from_iter(replies).try_into().map_err(|_| NodeError::Garbled)
+                Vec::from_iter(replies).try_into().map_err(|_| Cause::Garbled)
             }
             Ok(Err(error)) if is_kept => Err(error::failure(&error)),
             Ok(Err(error)) => Err(error::in_handshake(&error)),
-            Err(_) => Err(NodeError::TimedOut),
+            Err(_) => Err(Cause::TimedOut),
         };
         if !replies.as_ref().is_ok_and(|it: &[Result<_, _>; N]| it.iter().all(Result::is_ok)) {
             self.hang_up([line.clone()]);
@@ -513,7 +527,7 @@ impl Poll {
     /// The primary that a majority names, as soon as there is one.
     async fn majority<F>(&mut self, queries: impl Iterator<Item = F>) -> Option<View>
     where
-        F: Future<Output = Result<View, NodeError>>,
+        F: Future<Output = Result<View, Cause>>,
     {
         let mut queries: FuturesUnordered<F> = queries.collect();
         while let Some(reply) = queries.next().await {
@@ -527,7 +541,7 @@ impl Poll {
         None
     }
 
-    fn add(&mut self, reply: Result<View, NodeError>) {
+    fn add(&mut self, reply: Result<View, Cause>) {
         match reply {
             Ok(view) => {
                 self.voters = self.voters.max(view.voters);
@@ -539,12 +553,12 @@ impl Poll {
     }
 
     /// The error for a poll without a majority. It lasts if too many voters fail for a lasting
-    /// cause.
-    fn failure(&self, problem: &str) -> NodeError {
+    /// cause. Otherwise `outage` makes it from a voter's failure.
+    fn failure(&self, outage: impl FnOnce(Option<Box<Cause>>) -> Down) -> Cause {
         let lasting = self.failures.iter().filter(|error| error.is_lasting()).count();
         match self.failures.iter().min_by_key(|error| !error.is_lasting()) {
             Some(error) if !Quorum::of(self.voters).possible_without(lasting) => error.clone(),
-            cause => error::down(problem, cause),
+            first => outage(first.cloned().map(Box::new)).into(),
         }
     }
 }

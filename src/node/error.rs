@@ -2,20 +2,23 @@
 //!
 //! Only the code of a server's error is kept. Old servers and proxies echo the arguments of a
 //! refused command, which may include passwords.
+//!
+//! Redis gives some failures no code of their own, and redis-rs flattens some I/O errors to text.
+//! This is the only module that reads such texts, and it turns each into a typed [`Cause`].
 
 use std::error::Error;
 
 use redis::{ErrorKind, RedisError, RedisResult, Value};
 
-use crate::error::{NodeError, WrongServer};
+use crate::error::{Cause, Down, Role, WrongServer};
 
 /// The longest error code that is passed on.
 const MAX_CODE: usize = 32;
 
 /// Classifies a failed call.
-pub(super) fn failure(error: &RedisError) -> NodeError {
+pub(super) fn failure(error: &RedisError) -> Cause {
     if is_full(error) {
-        return NodeError::Down("the server has too many clients (raise maxclients)".to_owned());
+        return Down::TooManyClients.into();
     }
     if let Some(code) = error.code() {
         return refusal(code, error.detail().unwrap_or_default());
@@ -24,37 +27,37 @@ pub(super) fn failure(error: &RedisError) -> NodeError {
         ErrorKind::AuthenticationFailed => WrongServer::NeedsAuthentication.into(),
         // The connection closed in the middle of a reply. redis-rs reports that as a malformed
         // reply.
-        ErrorKind::Parse if error.to_string().contains("end of input") => NodeError::Broken,
-        ErrorKind::Parse | ErrorKind::UnexpectedReturnType => NodeError::Garbled,
-        _ if error.is_timeout() => NodeError::TimedOut,
-        ErrorKind::Io => NodeError::Broken,
-        _ => NodeError::Down(error.category().to_owned()),
+        ErrorKind::Parse if error.to_string().contains("end of input") => Cause::Broken,
+        ErrorKind::Parse | ErrorKind::UnexpectedReturnType => Cause::Garbled,
+        _ if error.is_timeout() => Cause::TimedOut,
+        ErrorKind::Io => Cause::Broken,
+        _ => Down::Io(error.category().to_owned()).into(),
     }
 }
 
 /// Classifies a command that failed inside a script. Redis 6 puts the source location in front of
 /// some messages: `@user_script: 12: -OOM command not allowed …`.
-pub(super) fn in_script(message: &str) -> NodeError {
+pub(super) fn in_script(message: &str) -> Cause {
     let placed = message.strip_prefix("@user_script: ").and_then(|rest| rest.split_once(": "));
     let message = placed.map_or(message, |(_, message)| message.trim_start_matches('-'));
     refusal(message.split(' ').next().unwrap_or_default(), "")
 }
 
 /// Why a connection could not be opened.
-pub(super) fn no_connection(error: &RedisError) -> NodeError {
+pub(super) fn no_connection(error: &RedisError) -> Cause {
     if error.is_connection_refusal() {
-        return NodeError::ConnectionRefused;
+        return Cause::ConnectionRefused;
     }
     // This is the operating system's text about an address. It does not contain the login.
     if error.is_io_error() && !is_closed(error) {
-        return NodeError::Down(error.to_string());
+        return Down::Io(error.to_string()).into();
     }
     in_handshake(error)
 }
 
 /// Classifies a failure of `command` in a handshake. Servers and proxies word "unknown command" in
 /// many ways, but always use the code `ERR`. Transient failures have their own codes.
-pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
+pub(super) fn missing(error: &RedisError, command: &str) -> Cause {
     match error.code() {
         Some("NOPERM") => lacking(command),
         Some("ERR") if !is_full(error) => unknown(command),
@@ -63,24 +66,21 @@ pub(super) fn missing(error: &RedisError, command: &str) -> NodeError {
 }
 
 /// The reply to a `command` that a node must support.
-pub(super) fn required(reply: RedisResult<Value>, command: &str) -> Result<Value, NodeError> {
+pub(super) fn required(reply: RedisResult<Value>, command: &str) -> Result<Value, Cause> {
     reply.map_err(|error| missing(&error, command))
 }
 
 /// Like [`failure`], but a garbled reply in a handshake means that the server is not Redis.
-pub(super) fn in_handshake(error: &RedisError) -> NodeError {
+pub(super) fn in_handshake(error: &RedisError) -> Cause {
     match failure(error) {
-        NodeError::Garbled => not_redis(),
-        NodeError::Broken => NodeError::Down(
-            "the server closed the new connection: it may be at maxclients, expect TLS, or be a proxy \
-             whose server is down or that lacks INFO (twemproxy)".to_owned(),
-        ),
+        Cause::Garbled => not_redis(),
+        Cause::Broken => Down::Closed.into(),
         other => other,
     }
 }
 
 /// The error for a server that lacks `command`.
-pub(super) fn unknown(command: &str) -> NodeError {
+pub(super) fn unknown(command: &str) -> Cause {
     match command {
         "cluster|slots" => no_cluster(),
         _ if command.starts_with("sentinel|") => {
@@ -98,6 +98,12 @@ pub(super) fn is_forbidden(error: &RedisError) -> bool {
     error.code() == Some("NOPERM") && error.detail().is_some_and(forbids_command)
 }
 
+/// Whether the server refuses a script because its keys are on several shards. Proxies put this
+/// code after `ERR`.
+pub(super) fn spans_shards(error: &RedisError) -> bool {
+    error.to_string().to_ascii_uppercase().contains("CROSSSLOT")
+}
+
 /// Whether the server refuses `HELLO` or `SUBSCRIBE` for good. A timeout, a broken connection and
 /// an error such as `BUSY` may be transient, so they must not leave the client polling.
 pub(super) fn refuses_pushes(error: &RedisError) -> bool {
@@ -109,42 +115,35 @@ pub(super) fn refuses_pushes(error: &RedisError) -> bool {
 }
 
 /// The error for a user without permission to run the command `right`.
-pub(super) fn lacking(right: &str) -> NodeError {
+pub(super) fn lacking(right: &str) -> Cause {
     WrongServer::MissingRights(right.to_owned()).into()
 }
 
 /// The error for a server that cannot be a node.
-pub(super) fn unsupported(reason: impl Into<String>) -> NodeError {
+pub(super) fn unsupported(reason: impl Into<String>) -> Cause {
     WrongServer::Unsupported(reason.into()).into()
 }
 
-pub(super) fn not_redis() -> NodeError {
+pub(super) fn not_redis() -> Cause {
     unsupported("this is not a Redis server")
 }
 
-/// The error for a node that is down because of `problem`, with the failure behind that.
-pub(super) fn down(problem: &str, cause: Option<&NodeError>) -> NodeError {
-    NodeError::Down(match cause {
-        Some(NodeError::Down(cause)) => format!("{problem}; {cause}"),
-        Some(cause) => format!("{problem}; {cause}"),
-        None => problem.to_owned(),
-    })
-}
-
-pub(super) fn no_cluster() -> NodeError {
+pub(super) fn no_cluster() -> Cause {
     unsupported("the server is not part of a cluster (use a redis:// URL)")
 }
 
-/// Adds the `kind` and the address of the server that failed to `error`.
-pub(super) fn at(kind: &str, server: &str, error: NodeError) -> NodeError {
-    match error {
-        NodeError::WrongServer(problem) => unsupported(format!("{kind} {server}: {problem}")),
-        NodeError::Down(cause) => NodeError::Down(format!("{kind} {server}: {cause}")),
-        error => NodeError::Down(format!("{kind} {server}: {error}")),
+/// Adds the role and the address of the server that failed to `cause`.
+pub(super) fn at(role: Role, server: &str, cause: Cause) -> Cause {
+    let server = server.to_owned();
+    match cause {
+        Cause::WrongServer(problem) => {
+            WrongServer::At { role, server, problem: Box::new(problem) }.into()
+        }
+        cause => Down::At { role, server, cause: Box::new(cause) }.into(),
     }
 }
 
-fn refusal(code: &str, detail: &str) -> NodeError {
+fn refusal(code: &str, detail: &str) -> Cause {
     match code {
         "NOAUTH" | "WRONGPASS" => WrongServer::NeedsAuthentication.into(),
         // The script was just loaded, so a different server must have replied.
@@ -153,8 +152,8 @@ fn refusal(code: &str, detail: &str) -> NodeError {
             unsupported("the server has no such database")
         }
         "NOPERM" if forbids_command(detail) => lacking("evalsha"),
-        "WRONGTYPE" => NodeError::NotALock,
-        _ => NodeError::Refused(clean(code).to_owned()),
+        "WRONGTYPE" => Cause::NotALock,
+        _ => Cause::Refused(clean(code).to_owned()),
     }
 }
 
@@ -193,12 +192,12 @@ mod tests {
 
     #[test]
     fn a_refusal_is_known_by_its_code() {
-        let wrong = NodeError::WrongServer;
-        let code = |code: &str| NodeError::Refused(code.to_owned());
+        let wrong = Cause::WrongServer;
+        let code = |code: &str| Cause::Refused(code.to_owned());
         let cases = [
             ("OOM command not allowed", code("OOM")),
             ("BUSY a script runs", code("BUSY")),
-            ("WRONGTYPE Operation against", NodeError::NotALock),
+            ("WRONGTYPE Operation against", Cause::NotALock),
             ("NOAUTH Authentication required.", wrong(WrongServer::NeedsAuthentication)),
             ("WRONGPASS invalid pair", wrong(WrongServer::NeedsAuthentication)),
             ("READONLY You can't write", code("READONLY")),
@@ -232,14 +231,14 @@ mod tests {
         for line in ["hunter2", "hunter2 x", "ERR unknown command 'AUTH' 'hunter2'", "é x", &long]
         {
             let error = failure(&refused(line));
-            assert_eq!(error, NodeError::Refused("ERR".to_owned()), "{line}");
+            assert_eq!(error, Cause::Refused("ERR".to_owned()), "{line}");
         }
     }
 
     #[test]
     fn an_unreachable_address_reports_the_os_error() {
         let error = RedisError::from(io::Error::from(io::ErrorKind::ConnectionRefused));
-        assert_eq!(failure(&error), NodeError::Broken);
-        assert_eq!(no_connection(&error), NodeError::ConnectionRefused);
+        assert_eq!(failure(&error), Cause::Broken);
+        assert_eq!(no_connection(&error), Cause::ConnectionRefused);
     }
 }

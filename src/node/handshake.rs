@@ -13,7 +13,7 @@ use super::{
     transport::Connection,
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, WrongServer},
     proto::{
         id::digest,
         nodes::{Incarnation, NodeClock},
@@ -48,7 +48,7 @@ pub(super) struct ServerInfo {
     /// Whether sentinels watch the server.
     pub(super) is_watched: bool,
     /// Why the server refuses writes at present, if it does.
-    pub(super) refusal: Option<NodeError>,
+    pub(super) refusal: Option<Cause>,
 }
 
 /// Performs the handshake, and subscribes to the client's channel if `listen` is set. This takes
@@ -57,8 +57,7 @@ pub(super) async fn handshake(
     connection: &Connection,
     context: &Context,
     listen: bool,
-    is_reconnect: bool,
-) -> Result<ServerInfo, NodeError> {
+) -> Result<ServerInfo, Cause> {
     let first = [
         info::command("server"),
         info::command("replication"),
@@ -69,8 +68,7 @@ pub(super) async fn handshake(
     ];
     let mut cmds: Vec<_> = first.into_iter().chain(Script::PRELOADED.map(Script::load)).collect();
     if !connection.is_supplied() {
-        let name = format!("{}{}", context.label, if is_reconnect { ":again" } else { "" });
-        cmds.push(cmd("CLIENT").arg("SETNAME").arg(name).clone());
+        cmds.push(cmd("CLIENT").arg("SETNAME").arg(&*context.label).clone());
     }
     cmds.extend(connection.tag().map(|_| cmd("CLUSTER").arg("MYID").clone()));
     let sent = context.clock.now();
@@ -92,7 +90,7 @@ pub(super) async fn handshake(
         return Err(WrongServer::InCluster.into());
     }
     if identity.is_replica {
-        return Err(NodeError::Replica);
+        return Err(Cause::Replica);
     }
     let millis = codec::time(&error::required(time, "time")?).ok_or_else(error::not_redis)?;
     let into = Duration::from_millis(millis % 1000);
@@ -161,24 +159,24 @@ pub(super) fn empty_write(connection: &Connection, context: &Context) -> Cmd {
 
 /// Why the server refused an [`empty_write`]. A user who may not access its key may still access
 /// the real lock keys.
-pub(super) fn refusal(reply: RedisResult<Value>) -> Option<NodeError> {
+pub(super) fn refusal(reply: RedisResult<Value>) -> Option<Cause> {
     reply.err().filter(|error| error.code() != Some("NOPERM")).as_ref().map(error::failure)
 }
 
 /// Fetches a primary's run id over a connection that the crate opened. This is far cheaper than a
 /// handshake.
-pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, NodeError> {
+pub(super) async fn run_id(connection: &Connection) -> Result<Option<String>, Cause> {
     let replies =
         connection.requests(vec![info::command("server"), info::command("replication")]).await;
     let replies = replies.map_err(|error| error::in_handshake(&error))?;
     let [server, replication] = replies.try_into().map_err(|_| error::not_redis())?;
     let identity = Identity::of(server, replication)?;
-    if identity.is_replica { Err(NodeError::Replica) } else { Ok(identity.run_id) }
+    if identity.is_replica { Err(Cause::Replica) } else { Ok(identity.run_id) }
 }
 
 /// Runs `handshake.lua`, which tries every command that the scripts use. Returns false if scripts
 /// cannot publish to the client.
-async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeError> {
+async fn probe(connection: &Connection, context: &Context) -> Result<bool, Cause> {
     // One call may carry any names, so these keys have different hash tags.
     let (prefix, uuid) = (&context.settings.key_prefix, Rng.uuid());
     let keys = ["a", "b"].map(|tag| format!("{prefix}{{redlock-fifo:probe:{tag}}}:{uuid}"));
@@ -190,7 +188,7 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeE
         Err(error) if error.code() == Some("NOPERM") && !error::is_forbidden(&error) => {
             return Ok(true);
         }
-        Err(error) if error.to_string().to_ascii_uppercase().contains("CROSSSLOT") => {
+        Err(error) if error::spans_shards(&error) => {
             return Err(error::unsupported(
                 "the service spreads keys over shards, and a script cannot span them (give all clients a \
                  key_prefix with a hash tag, such as \"{locks}\")",
@@ -217,7 +215,7 @@ async fn probe(connection: &Connection, context: &Context) -> Result<bool, NodeE
 
 /// Fails if the user may access a lock's key, but not its queue, whose key begins with a brace. A
 /// user who may access neither may still have access to the real names.
-async fn check_key_patterns(connection: &Connection, context: &Context) -> Result<(), NodeError> {
+async fn check_key_patterns(connection: &Connection, context: &Context) -> Result<(), Cause> {
     let prefix = &context.settings.key_prefix;
     let Ok(resource) = Resource::lock(prefix, "redlock-fifo-probe") else { return Ok(()) };
     let exists = |key: &&str| cmd("EXISTS").arg(connection.key(key)).clone();
@@ -237,7 +235,7 @@ async fn subscribe(
     connection: &Connection,
     context: &Context,
     listen: bool,
-) -> Result<bool, NodeError> {
+) -> Result<bool, Cause> {
     let (Connection::Own { own, .. }, true) = (connection, listen) else {
         return Ok(false);
     };
@@ -257,15 +255,15 @@ fn is_word(text: &str) -> bool {
 ///
 /// Clients of one lock must use the same nodes, graces and partitions (S1, S5), and `CLIENT LIST`
 /// shows whether they do. The name is
-/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<cold_start_grace as 0 or 1>:<address_lag
-/// in ms>:<partitions>`. A reconnect adds `:again`. The key prefix and the nodes appear as digests,
+/// `redlock-fifo:<prefix>:<nodes>:<restart_grace in ms>:<wait_after_cold_start as 0 or 1>:<address_lag
+/// in ms>:<partitions>`. The key prefix and the nodes appear as digests,
 /// because a connection's name may contain only printable ASCII without spaces.
 pub(crate) fn label(settings: &Settings, mut nodes: Vec<String>) -> String {
     nodes.sort_unstable();
     let [prefix, nodes] = [&settings.key_prefix, &nodes.join("\n")].map(|text| digest(text) >> 32);
     let (grace, cold) = (
         settings.timing.restart_grace.as_millis(),
-        u8::from(settings.timing.cold_start_grace != Some(false)),
+        u8::from(settings.timing.wait_after_cold_start != Some(false)),
     );
     let (lag, partitions) = (settings.address_lag.as_millis(), settings.partitions);
     format!("redlock-fifo:{prefix:08x}:{nodes:08x}:{grace}:{cold}:{lag}:{partitions}")

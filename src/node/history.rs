@@ -6,10 +6,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{
-    discovery::VoterConnections, liveness::SessionEnd, session::Session, timing::UPTIME_ERROR,
-};
+use super::{discovery::VoterConnections, session::Session, timing::UPTIME_ERROR};
 use crate::{
+    error::SessionEnd,
     proto::{quorum::NodeIndex, time::Time},
     runtime::lock,
 };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::{Cmd, RedisResult, Value, cmd};
 
 use super::{error, timing::SILENT_REPLICA};
-use crate::{error::NodeError, proto::time::Time};
+use crate::{error::Cause, proto::time::Time};
 
 /// The command that requests one section of `INFO`.
 pub(super) fn command(section: &str) -> Cmd {
@@ -87,7 +87,7 @@ impl Identity {
     pub(super) fn of(
         server: RedisResult<Value>,
         replication: RedisResult<Value>,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, Cause> {
         let server = info_text(&error::required(server, "info")?)?;
         let replication = error::required(replication, "info")?;
         let server = |key| field(&server, key);
@@ -203,7 +203,7 @@ pub(super) fn has_run_id(reply: &Value, run_id: &str) -> bool {
     info_text(reply).is_ok_and(|server| field(&server, "run_id") == Some(run_id))
 }
 
-fn info_text(reply: &Value) -> Result<String, NodeError> {
+fn info_text(reply: &Value) -> Result<String, Cause> {
     match reply {
         // The reply includes the path of the server's binary, which need not be UTF-8.
         Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
@@ -217,7 +217,7 @@ fn field<'a>(info: &'a str, key: &str) -> Option<&'a str> {
     fields.find(|(name, _)| *name == key).map(|(_, value)| value.trim())
 }
 
-fn too_old(version: &str) -> NodeError {
+fn too_old(version: &str) -> Cause {
     error::unsupported(format!("the server is too old: {version} (6.2 or later is required)"))
 }
 
@@ -274,7 +274,7 @@ mod tests {
         Ok(Value::BulkString(text.as_bytes().to_vec()))
     }
 
-    fn identity(server: &str, replication: &str) -> Result<Identity, NodeError> {
+    fn identity(server: &str, replication: &str) -> Result<Identity, Cause> {
         Identity::of(bulk(server), bulk(replication))
     }
 

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use super::timing::CALL_SETUP;
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, SessionEnd, WrongServer},
     proto::time::Time,
     runtime::lock,
 };
@@ -21,62 +21,17 @@ use crate::{
 /// but waiting longer piles up commands that a hung server would run later.
 const MAX_TIMEOUTS: u32 = 3;
 
-/// Why a session has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SessionEnd {
-    Broken,
-    Silent,
-    Garbled,
-    /// The next handshake reports the details.
-    Unusable,
-    SeveralServers,
-    /// The server is no longer the primary.
-    Deposed,
-    /// The client's entry in the term record has expired.
-    Expelled,
-    /// The client has left the term for good.
-    Left,
-    /// A lone server has got a replica, so the next session must join a term.
-    Replicated,
-    /// New connections reach another server, although this one is still running.
-    Moved,
-    /// A proxy has kept the connection open, and switched to another server.
-    Switched,
-}
-
 impl SessionEnd {
     /// Returns the reason to end the session, if `failure` shows that the connection is unusable.
-    pub(super) fn after(failure: &NodeError) -> Option<Self> {
+    pub(super) fn after(failure: &Cause) -> Option<Self> {
         Some(match failure {
-            NodeError::Broken => Self::Broken,
-            NodeError::Garbled => Self::Garbled,
+            Cause::Broken => Self::Broken,
+            Cause::Garbled => Self::Garbled,
             // Name this cause now, because the next handshake may miss it by chance.
-            NodeError::WrongServer(WrongServer::SeveralServers) => Self::SeveralServers,
-            NodeError::WrongServer(_) => Self::Unusable,
+            Cause::WrongServer(WrongServer::SeveralServers) => Self::SeveralServers,
+            Cause::WrongServer(_) => Self::Unusable,
             _ => return failure.is_deposed().then_some(Self::Deposed),
         })
-    }
-
-    pub(super) fn text(self) -> &'static str {
-        match self {
-            Self::Broken => "the connection broke",
-            Self::Silent => "no reply in time",
-            Self::Garbled => "a reply was not understood",
-            Self::Unusable => "the server can no longer be used",
-            Self::SeveralServers => "the address leads to several servers",
-            Self::Deposed => "another server is the primary",
-            Self::Expelled => "this client was silent for too long",
-            Self::Left => "the client is shut down",
-            Self::Replicated => "the server has got a replica",
-            Self::Moved => "its address leads to another server",
-            Self::Switched => "another server replies on the connection",
-        }
-    }
-}
-
-impl From<SessionEnd> for NodeError {
-    fn from(end: SessionEnd) -> Self {
-        Self::Down(end.text().to_owned())
     }
 }
 

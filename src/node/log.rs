@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use super::{
     failover::{TermState, member::Objection},
-    liveness::SessionEnd,
     session::Session,
     timing::CONNECT,
 };
 use crate::{
-    error::NodeError,
+    error::{Cause, SessionEnd},
     proto::time::Time,
     telemetry::{self, Connected},
 };
@@ -22,7 +21,7 @@ pub(super) struct NodeLog {
     name: Arc<str>,
     /// When the current outage began, and the causes that were logged for it.
     down_since: Option<Time>,
-    causes: Vec<NodeError>,
+    causes: Vec<Cause>,
     /// Whether the client has warned that this node must be polled, and that it hides its
     /// replication.
     is_polled: bool,
@@ -94,18 +93,18 @@ impl NodeLog {
         }
         (self.down_since, self.causes) = (Some(now), vec![end.into()]);
         let is_news = is_news(short_lived) && end != SessionEnd::Replicated;
-        telemetry::node_lost(&self.name, end.text(), short_lived, is_news);
+        telemetry::node_lost(&self.name, end, short_lived, is_news);
     }
 
     /// Warns once per cause in an outage. Further transient causes are logged only if they outlast
     /// a quick restart.
-    pub(super) fn failed(&mut self, error: &NodeError, now: Time) {
+    pub(super) fn failed(&mut self, error: &Cause, now: Time) {
         let lasts = now.since(*self.down_since.get_or_insert(now)) >= CONNECT;
-        let wrong = matches!(error, NodeError::WrongServer(_));
+        let wrong = matches!(error, Cause::WrongServer(_));
         let news = self.causes.is_empty() || wrong || lasts;
         let news = news && self.causes.len() < MOST_CAUSES && !self.causes.contains(error);
         match error {
-            NodeError::WrongServer(problem) if news => telemetry::not_a_node(&self.name, problem),
+            Cause::WrongServer(problem) if news => telemetry::not_a_node(&self.name, problem),
             error => telemetry::not_reachable(&self.name, error, news),
         }
         if news {

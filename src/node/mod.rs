@@ -29,7 +29,7 @@ pub(crate) mod info;
 mod liveness;
 mod log;
 #[cfg(feature = "cli")]
-pub mod probe;
+pub(crate) mod probe;
 mod session;
 pub(crate) mod supervisor;
 mod timing;

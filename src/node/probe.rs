@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 pub use super::discovery::Sentinels;
 use super::{
+    codec,
     context::Context,
     discovery::Discovery,
     error,
@@ -23,7 +24,7 @@ use super::{
     url::Target,
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, WrongServer},
     health::Recovery,
     proto::{
         nodes::{Nodes, Status},
@@ -35,13 +36,15 @@ use crate::{
 /// servers.
 const TRIALS: usize = 8;
 
+const EMPTY_SCRIPT: &str = "return 0";
+
 /// One node, in one of the client's partitions.
 #[derive(Debug)]
 pub struct Probe {
     /// The node's name.
     pub node: String,
     /// The node's primary, or why a client could not use it.
-    pub server: Result<ProbedServer, NodeError>,
+    pub server: Result<ProbedServer, Cause>,
     /// The node's sentinels, if it has any.
     pub sentinels: Option<Sentinels>,
 }
@@ -64,18 +67,18 @@ pub struct ProbedServer {
     /// Whether sentinels watch the server.
     pub is_watched: bool,
     /// Why the server refuses writes, if it does.
-    pub refusal: Option<NodeError>,
+    pub refusal: Option<Cause>,
     /// Whether the server hides its run id or its replication ids from the client.
     pub hides_replication: bool,
-    /// The address of each replica, and a connection if it can be reached.
-    pub replicas: Vec<(String, Option<MultiplexedConnection>)>,
+    /// The replicas that the server lists.
+    pub replicas: Vec<ProbedReplica>,
     /// If the server serves in terms: the keys of the term record, and how long the primary
     /// lease lasts.
     pub terms: Option<([String; 5], Duration)>,
     /// The key of the counter that all names share if there are fewer than three nodes.
     pub shared_counter: String,
     /// Why the server's votes do not count yet for a new client.
-    pub pause: Option<NodeError>,
+    pub pause: Option<Cause>,
     /// Whether a client has begun the server's term, and so its pause.
     pub is_term_begun: bool,
     /// How many replicas are still syncing, or have stopped acknowledging.
@@ -92,6 +95,24 @@ pub struct ProbedServer {
     pub has_lag: bool,
 }
 
+/// A replica, which would serve the clients after a failover.
+#[derive(Debug)]
+pub struct ProbedReplica {
+    /// The replica's host and port.
+    pub address: String,
+    /// A connection on which the clients' user has logged in and run a script.
+    pub connection: Result<MultiplexedConnection, Cause>,
+}
+
+/// The connections of a server.
+#[derive(Debug)]
+pub struct ClientList {
+    /// The reply to `CLIENT LIST`.
+    pub text: String,
+    /// The number of the database that the URL names.
+    pub db: i64,
+}
+
 /// The key, queue, waiters and counter of the lock `name`, and those of the semaphore. Empty if the
 /// name is not valid.
 pub fn keys(prefix: &str, name: &str) -> Vec<String> {
@@ -103,7 +124,7 @@ pub(crate) async fn probe(target: Target, context: Context) -> Probe {
     let (node, discovery) =
         (target.name(context.index), Discovery::new(target, context.clone(), Default::default()));
     let server = match server(&discovery, &context).await {
-        Err(NodeError::WrongServer(WrongServer::InCluster)) if discovery.enter_cluster() => {
+        Err(Cause::WrongServer(WrongServer::InCluster)) if discovery.enter_cluster() => {
             server(&discovery, &context).await
         }
         server => server,
@@ -111,14 +132,16 @@ pub(crate) async fn probe(target: Target, context: Context) -> Probe {
     Probe { node, server, sentinels: discovery.survey().await }
 }
 
-/// The reply of the node's server to `CLIENT LIST`, if it gives one.
-pub(crate) async fn client_list(target: Target, context: Context) -> Option<String> {
+/// The connections of the node's server, if it lists them.
+pub(crate) async fn client_list(target: Target, context: Context) -> Option<ClientList> {
     let endpoint = Discovery::new(target, context.clone(), Default::default()).find().await.ok()?;
+    let db = endpoint.address()?.db();
     let mut connection = endpoint.open(&context).await.ok()?.detach()?;
-    redis::cmd("CLIENT").arg("LIST").query_async(&mut connection).await.ok()
+    let text = redis::cmd("CLIENT").arg("LIST").query_async(&mut connection).await.ok()?;
+    Some(ClientList { text, db })
 }
 
-async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, NodeError> {
+async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer, Cause> {
     let asked = context.clock.now();
     let mut endpoint = discovery.find().await?;
     endpoint.resolve(context).await.map_err(|error| discovery.locate(&endpoint, error))?;
@@ -189,15 +212,28 @@ async fn server(discovery: &Discovery, context: &Context) -> Result<ProbedServer
     })
 }
 
-async fn reach(
+async fn reach(primary: &Endpoint, replica: &Replica, context: &Context) -> ProbedReplica {
+    let log_in = timeout(primary.connect_timeout(context), log_in(primary, replica, context));
+    ProbedReplica {
+        address: format!("{}:{}", replica.host, replica.port),
+        connection: log_in.await.unwrap_or(Err(Cause::TimedOut)),
+    }
+}
+
+/// Logs in to a replica and runs a script there. Users and their rights are not replicated.
+async fn log_in(
     primary: &Endpoint,
     replica: &Replica,
     context: &Context,
-) -> (String, Option<MultiplexedConnection>) {
-    let open = async {
-        let primary = primary.address()?;
-        let address = primary.at(&replica.host, replica.port)?.certified_as(primary.host_name());
-        Endpoint::at(address).open(context).await.ok()?.detach()
-    };
-    (format!("{}:{}", replica.host, replica.port), open.await)
+) -> Result<MultiplexedConnection, Cause> {
+    let primary = primary.address().ok_or(Cause::Garbled)?;
+    let address = primary.at(&replica.host, replica.port).ok_or(Cause::Garbled)?;
+    let connection = Endpoint::at(address.certified_as(primary.host_name())).open(context).await?;
+
+    let load = redis::cmd("SCRIPT").arg("LOAD").arg(EMPTY_SCRIPT).clone();
+    error::required(connection.request(&load).await, "script|load")?;
+    let run = redis::cmd("EVALSHA").arg(codec::sha1(EMPTY_SCRIPT)).arg(0).clone();
+    error::required(connection.request(&run).await, "evalsha")?;
+
+    connection.detach().ok_or(Cause::Garbled)
 }

@@ -18,12 +18,12 @@ use super::{
     error,
     handshake::{self, ServerInfo},
     info,
-    liveness::{Liveness, SessionEnd},
+    liveness::Liveness,
     timing::TIMER_SLACK,
     transport::{Connection, Endpoint, OnPush},
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, SessionEnd, WrongServer},
     proto::{
         nodes::{NodeClock, SessionInfo, Takeover},
         time::Time,
@@ -43,7 +43,7 @@ pub(super) struct Session {
     node_clock: Mutex<NodeClock>,
     /// The write that a heartbeat sends, and why the server refused the last one.
     write: Cmd,
-    refusal: Mutex<Option<NodeError>>,
+    refusal: Mutex<Option<Cause>>,
     clock: Clock,
     node_timeout: Duration,
     drift: f64,
@@ -57,15 +57,15 @@ impl Session {
         id: u64,
         context: &Context,
         counts_push: impl Fn() -> bool + Clone + Send + Sync + 'static,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, Cause> {
         for listens in [true, false].into_iter().filter(|listens| !listens || endpoint.can_push()) {
             let open = Self::try_open(endpoint, id, context, listens, counts_push.clone());
             let opened = timeout(endpoint.connect_timeout(context), open).await;
-            if let Some(session) = opened.unwrap_or(Err(NodeError::TimedOut))? {
+            if let Some(session) = opened.unwrap_or(Err(Cause::TimedOut))? {
                 return Ok(session);
             }
         }
-        Err(NodeError::Broken)
+        Err(Cause::Broken)
     }
 
     /// Returns `None` if `listens` is set, but the client may not subscribe.
@@ -75,13 +75,13 @@ impl Session {
         context: &Context,
         listens: bool,
         counts_push: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<Option<Self>, NodeError> {
+    ) -> Result<Option<Self>, Cause> {
         let liveness = Arc::<Liveness>::default();
         let on_push = listens.then(|| on_push(context.clone(), id, liveness.clone(), counts_push));
         let Some(mut connection) = endpoint.connect(context, on_push).await? else {
             return Ok(None);
         };
-        let found = handshake::handshake(&connection, context, listens, id > 1).await?;
+        let found = handshake::handshake(&connection, context, listens).await?;
         connection.tie_to(found.run_id.as_deref())?;
         Ok((found.listens == listens).then(|| Self {
             write: handshake::empty_write(&connection, context),
@@ -108,12 +108,12 @@ impl Session {
     pub(super) fn replies(
         &self,
         invocation: &Invocation,
-        outcome: Result<Value, NodeError>,
+        outcome: Result<Value, Cause>,
         sent: Time,
         received: Time,
-    ) -> Result<Vec<Value>, NodeError> {
+    ) -> Result<Vec<Value>, Cause> {
         let reply = outcome.inspect_err(|error| {
-            if *error == NodeError::TimedOut {
+            if *error == Cause::TimedOut {
                 self.unanswered(sent);
             }
         })?;
@@ -128,7 +128,7 @@ impl Session {
     /// Runs a script. Requests and the term record use a [copy](codec::PinnedScript) of their
     /// script that only this server has, so `NOSCRIPT` means that either the scripts were flushed,
     /// or another server has replied (S9).
-    pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, NodeError> {
+    pub(super) async fn invoke(&self, invocation: &Invocation) -> Result<Value, Cause> {
         let failed = |error| self.failed(&error);
         let pinned = match invocation.script {
             Script::Batch => &self.found.batch,
@@ -154,7 +154,7 @@ impl Session {
 
     /// Ends the session unless this reply to `INFO server` proves that the server is still the
     /// same.
-    pub(super) fn expect_same_incarnation(&self, reply: &Value) -> Result<(), NodeError> {
+    pub(super) fn expect_same_incarnation(&self, reply: &Value) -> Result<(), Cause> {
         if self.found.run_id.as_ref().is_some_and(|run_id| info::has_run_id(reply, run_id)) {
             return Ok(());
         }
@@ -170,7 +170,7 @@ impl Session {
         let mut replies = match timeout(self.node_timeout, self.connection.requests(cmds)).await {
             Ok(Ok(replies)) => replies.into_iter(),
             // A user-supplied connection may time out sooner, and then no call can wait for longer.
-            Ok(Err(error)) if self.failed(&error) == NodeError::TimedOut => {
+            Ok(Err(error)) if self.failed(&error) == Cause::TimedOut => {
                 self.liveness.wants_heartbeat.notify_one();
                 self.liveness.unanswered(sent, self.node_timeout, self.node_timeout);
                 return None;
@@ -193,11 +193,11 @@ impl Session {
     }
 
     /// Why the server refused the last heartbeat's write.
-    pub(super) fn refusal(&self) -> Option<NodeError> {
+    pub(super) fn refusal(&self) -> Option<Cause> {
         lock(&self.refusal).clone()
     }
 
-    fn failed(&self, error: &RedisError) -> NodeError {
+    fn failed(&self, error: &RedisError) -> Cause {
         if error.code().is_some() {
             self.liveness.heard(self.clock.now());
         }
@@ -205,14 +205,12 @@ impl Session {
         self.judge(&failure);
         match failure {
             // The login has worked before. The next handshake shows whether it has gone for good.
-            NodeError::WrongServer(WrongServer::NeedsAuthentication) => {
-                NodeError::Down(failure.to_string())
-            }
+            Cause::WrongServer(WrongServer::NeedsAuthentication) => failure.into_outage(),
             failure => failure,
         }
     }
 
-    fn judge(&self, failure: &NodeError) {
+    fn judge(&self, failure: &Cause) {
         self.liveness.wants_heartbeat.notify_one();
         SessionEnd::after(failure).inspect(|end| self.liveness.lose(*end));
     }

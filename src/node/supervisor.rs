@@ -17,7 +17,6 @@ use super::{
     error,
     failover::{Leaving, Primary, Task, TermState, member::Member},
     history::KnownServers,
-    liveness::SessionEnd,
     log::NodeLog,
     timing::{
         FAST_HEARTBEAT, HEARTBEAT, IDLE_HEARTBEAT, LATE_PASSWORD, LONGEST_BACKOFF, OUTAGE_BACKOFF,
@@ -27,7 +26,7 @@ use super::{
     url::Target,
 };
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, Down, NodeError, SessionEnd, WrongServer},
     health::Recovery,
     proto::{
         nodes::{Status, TermInfo},
@@ -39,7 +38,7 @@ use crate::{
 
 /// A call in flight, which yields one reply for each command. A dropped call sends nothing more,
 /// but commands that were sent may still run.
-pub(crate) type PendingCall = BoxFuture<'static, Result<Vec<Value>, NodeError>>;
+pub(crate) type PendingCall = BoxFuture<'static, Result<Vec<Value>, Cause>>;
 
 /// One server, or the primary of a replicated group. Dropping it ends its supervisor.
 pub(crate) struct Node {
@@ -53,7 +52,7 @@ pub(crate) struct Node {
 
 struct NodeState {
     /// The session, or why there is none.
-    primary: Result<Arc<Primary>, NodeError>,
+    primary: Result<Arc<Primary>, Cause>,
     /// See [`Status`].
     attempt: Option<Time>,
     term: TermState,
@@ -74,8 +73,7 @@ impl Node {
             String::new()
         };
         let name: Arc<str> = (target.name(context.index) + &partition).into();
-        let (sender, state) =
-            watch::channel(NodeState::connecting(NodeError::Down("connecting".to_owned())));
+        let (sender, state) = watch::channel(NodeState::connecting(Down::Connecting.into()));
         let ((leaves, leaving), (membership, is_member)) =
             (watch::channel(None), watch::channel(false));
         let discovery = Discovery::new(target, context.clone(), known.voters.clone());
@@ -98,6 +96,11 @@ impl Node {
         &self.name
     }
 
+    /// The public form of one of this node's failures.
+    pub(crate) fn error(&self, cause: Cause) -> NodeError {
+        NodeError::new(&self.name, cause)
+    }
+
     /// The state of the connection. The supervisor also reports each change to the driver.
     pub(crate) fn status(&self) -> Status {
         self.state.borrow().status()
@@ -105,7 +108,7 @@ impl Node {
 
     /// Why a connected node does not accept writes, as its last heartbeat found. Also asks for
     /// another heartbeat, so that the next answer is fresh.
-    pub(crate) fn refusal(&self) -> Option<NodeError> {
+    pub(crate) fn refusal(&self) -> Option<Cause> {
         let primary = self.state.borrow().live().ok()?.clone();
         primary.session.liveness.wants_heartbeat.notify_one();
         primary.refusal()
@@ -181,7 +184,7 @@ impl Node {
     }
 
     /// Runs a script over the session `session_id`, and over no other (R6). The call is sent when
-    /// it is first polled, and fails with [`NodeError::TimedOut`] at `deadline`.
+    /// it is first polled, and fails with [`Cause::TimedOut`] at `deadline`.
     pub(crate) fn call(
         &self,
         session_id: u64,
@@ -194,19 +197,19 @@ impl Node {
                 primary if primary.session.id == session_id => {
                     primary.call(&invocation, deadline).await
                 }
-                _ => Err(NodeError::Broken),
+                _ => Err(Cause::Broken),
             }
         })
     }
 }
 
 impl NodeState {
-    fn connecting(cause: NodeError) -> Self {
+    fn connecting(cause: Cause) -> Self {
         Self { primary: Err(cause), attempt: None, term: TermState::default() }
     }
 
     /// The session, unless it has just ended.
-    fn live(&self) -> Result<&Arc<Primary>, NodeError> {
+    fn live(&self) -> Result<&Arc<Primary>, Cause> {
         let primary = self.primary.as_ref().map_err(Clone::clone)?;
         primary.session.liveness.cause().map_or(Ok(primary), |end| Err(end.into()))
     }
@@ -263,20 +266,20 @@ impl Supervisor {
                         backoff(short_lived, LONGEST_BACKOFF).await;
                     }
                 }
-                Err(NodeError::WrongServer(WrongServer::InCluster))
+                Err(Cause::WrongServer(WrongServer::InCluster))
                     if self.discovery.enter_cluster() => {}
                 Err(error) => {
                     let error = match error {
-                        NodeError::WrongServer(WrongServer::NeedsAuthentication)
+                        Cause::WrongServer(WrongServer::NeedsAuthentication)
                             if self.may_get_password(down_since) =>
                         {
-                            NodeError::Down(error.to_string())
+                            error.into_outage()
                         }
-                        NodeError::WrongServer(_)
-                        | NodeError::Down(_)
-                        | NodeError::ConnectionRefused
-                        | NodeError::Replica => error,
-                        other => NodeError::Down(other.to_string()),
+                        Cause::WrongServer(_)
+                        | Cause::Down(_)
+                        | Cause::ConnectionRefused
+                        | Cause::Replica => error,
+                        other => other.into_outage(),
                     };
                     log.failed(&error, clock.now());
                     if clock.now().since(down_since) > self.context.settings.timing.restart_grace {
@@ -305,7 +308,7 @@ impl Supervisor {
     }
 
     /// Finds the server, opens a session, and joins the server's term if it has one.
-    async fn connect(&self, member: &mut Option<Member>) -> Result<Primary, NodeError> {
+    async fn connect(&self, member: &mut Option<Member>) -> Result<Primary, Cause> {
         let (Self { discovery, known, context, .. }, asked) = (self, self.context.clock.now());
         let mut endpoint = discovery.find().await?;
         self.resolve(&mut endpoint).await?;
@@ -325,12 +328,12 @@ impl Supervisor {
     }
 
     /// Looks the host name up. If that is slow, reports DNS as the reason why the node is down.
-    async fn resolve(&self, endpoint: &mut Endpoint) -> Result<(), NodeError> {
+    async fn resolve(&self, endpoint: &mut Endpoint) -> Result<(), Cause> {
         let mut lookup = pin!(endpoint.resolve(&self.context));
         if let Ok(found) = timeout(self.context.settings.timing.node_timeout, &mut lookup).await {
             return found;
         }
-        let cause = NodeError::Down("DNS: the lookup is slow".to_owned());
+        let cause = Down::SlowDns.into();
         self.state.send_modify(|state| state.primary = Err(cause));
         self.report();
         lookup.await
@@ -408,7 +411,7 @@ impl Supervisor {
         }
     }
 
-    fn publish(&self, primary: Result<Arc<Primary>, NodeError>, term: TermState) {
+    fn publish(&self, primary: Result<Arc<Primary>, Cause>, term: TermState) {
         self.state.send_replace(NodeState { primary, attempt: Some(self.attempt), term });
         self.report();
     }
@@ -425,9 +428,6 @@ impl Drop for Supervisor {
         if *self.is_member.borrow() && self.context.partition == 0 {
             telemetry::still_a_member(&self.name);
         }
-        self.publish(
-            Err(NodeError::Down("its background task has ended".to_owned())),
-            TermState::default(),
-        );
+        self.publish(Err(Down::Stopped.into()), TermState::default());
     }
 }

@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    error::NodeError,
+    error::Cause,
     proto::time::Time,
     runtime::{Clock, Rng},
 };
@@ -79,7 +79,7 @@ pub(super) async fn backoff(failures: u32, longest: Duration) {
     sleep(half + Rng.up_to(half)).await;
 }
 
-/// Awaits `call`, and fails with [`NodeError::TimedOut`] at `deadline`.
+/// Awaits `call`, and fails with [`Cause::TimedOut`] at `deadline`.
 ///
 /// If this process stalls past the deadline, the reply may have arrived but still be unread. The
 /// call then gets a little more time, so that a stall does not fail requests that the nodes have
@@ -87,8 +87,8 @@ pub(super) async fn backoff(failures: u32, longest: Duration) {
 pub(super) async fn timeout_at<T>(
     clock: Clock,
     mut deadline: Time,
-    call: impl Future<Output = Result<T, NodeError>>,
-) -> Result<T, NodeError> {
+    call: impl Future<Output = Result<T, Cause>>,
+) -> Result<T, Cause> {
     let mut call = pin!(call);
     let mut spare = MAX_CATCH_UP;
     loop {
@@ -98,7 +98,7 @@ pub(super) async fn timeout_at<T>(
         let now = clock.now();
         let late = now.since(deadline);
         if late <= STALL || spare.is_zero() {
-            return Err(NodeError::TimedOut);
+            return Err(Cause::TimedOut);
         }
         let extra = late.max(CATCH_UP).min(spare);
         spare -= extra;

@@ -14,14 +14,18 @@ use rustls::{
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::{context::Context, transport::Stream, url::Address};
+use super::{context::Context, timing::CONNECT, transport::Stream, url::Address};
 use crate::{
-    error::{BuildError, NodeError, WrongServer},
+    error::{BuildError, Cause, Down, WrongServer},
     runtime::lock,
     settings::{TlsIdentity, TlsSettings},
 };
+
+/// How many `node_timeout`s a handshake may take. The whole attempt may take six.
+const HANDSHAKE_TIMEOUTS: u32 = 4;
 
 const CA: &str = "tls_ca_pem";
 const CLIENT: &str = "tls_client_pem";
@@ -36,7 +40,7 @@ pub(crate) fn validate(settings: &TlsSettings, is_used: bool) -> Result<(), Buil
     let unused = "has no effect because no node has a rediss:// URL";
     match settings {
         _ if is_used => {
-            let identity = settings.client.as_ref().map(|client| client.get());
+            let identity = settings.client.as_ref().map(|client| client.get(&()));
             build(settings.ca.as_deref(), identity.as_ref()).map(drop)
         }
         TlsSettings { ca: Some(_), .. } => Err(BuildError::invalid(CA, unused)),
@@ -51,12 +55,18 @@ pub(super) async fn connect<F: Future<Output = io::Result<Box<dyn Stream>>>>(
     address: &Address,
     dial: impl Fn() -> F,
     context: &Context,
-) -> Result<io::Result<Box<dyn Stream>>, NodeError> {
+) -> Result<io::Result<Box<dyn Stream>>, Cause> {
     let connector = TlsConnector::from(current(context).map_err(|it| failed(&it.to_string()))?);
     let name = address.host().and_then(|(host, _)| ServerName::try_from(host.to_owned()).ok());
     let name = name.ok_or_else(|| failed("no certificate can be for this host name"))?;
     let mut stream = match dial().await {
-        Ok(socket) => connector.connect(name, socket).await,
+        Ok(socket) => {
+            // A server without TLS waits for the rest of a command. This timeout comes before that
+            // of the whole attempt, which could not name the step.
+            let limit = context.settings.timing.node_timeout.saturating_mul(HANDSHAKE_TIMEOUTS);
+            let handshake = timeout(limit.max(CONNECT * 4 / 5), connector.connect(name, socket));
+            handshake.await.map_err(|_| Down::NoTlsReply)?
+        }
         Err(error) => Err(error),
     };
     // A server that is announced by its IP address may also have a certificate for that.
@@ -73,6 +83,9 @@ pub(super) async fn connect<F: Future<Output = io::Result<Box<dyn Stream>>>>(
     match refusal(&stream) {
         // An alert from the server may be transient, as while its certificates are replaced.
         None | Some(rustls::Error::AlertReceived(_)) => Ok(stream.map(|it| Box::new(it) as _)),
+        Some(rustls::Error::InvalidMessage(_)) => {
+            Err(failed("the reply is not TLS (if this port has no TLS, use redis://)"))
+        }
         Some(cause) => Err(failed(&cause.to_string())),
     }
 }
@@ -85,7 +98,7 @@ fn refusal<T>(outcome: &io::Result<T>) -> Option<&rustls::Error> {
 /// has changed.
 fn current(context: &Context) -> Result<Arc<ClientConfig>, BuildError> {
     let settings = &context.settings.tls;
-    let identity = settings.client.as_ref().map(|client| client.get());
+    let identity = settings.client.as_ref().map(|client| client.get(&()));
     if let Some((_, config)) = lock(&context.tls).as_ref().filter(|it| it.0 == identity) {
         return Ok(config.clone());
     }
@@ -142,7 +155,7 @@ fn unfit(error: &rustls::Error) -> &'static str {
     }
 }
 
-fn failed(reason: &str) -> NodeError {
+fn failed(reason: &str) -> Cause {
     WrongServer::Tls(reason.to_owned()).into()
 }
 

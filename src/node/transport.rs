@@ -22,8 +22,9 @@ use super::timing::USER_TIMEOUT;
 use super::tls;
 use super::{codec::Invocation, context::Context, error, info, timing::CONNECT, url::Address};
 use crate::{
-    error::NodeError,
+    error::{Cause, Down},
     runtime::{Owned, Rng, spawn},
+    settings::Credentials,
 };
 
 /// More than redis-rs's 50: concurrent calls that wait for room in its buffer lose their order.
@@ -103,14 +104,14 @@ impl Endpoint {
     }
 
     /// Opens a connection for a few commands, without pushes or a handshake.
-    pub(super) async fn open(mut self, context: &Context) -> Result<Connection, NodeError> {
+    pub(super) async fn open(mut self, context: &Context) -> Result<Connection, Cause> {
         self.resolve(context).await?;
         self.open_resolved(context).await
     }
 
     /// Like [`open`](Self::open), but dials a random one of the host's IP addresses, not the one
     /// that answers first.
-    pub(super) async fn open_any(mut self, context: &Context) -> Result<Connection, NodeError> {
+    pub(super) async fn open_any(mut self, context: &Context) -> Result<Connection, Cause> {
         self.resolve(context).await?;
         if let Self::Own { resolved, .. } = &mut self {
             *resolved = Vec::from_iter(resolved.iter().copied().min_by_key(|_| Rng.uuid()));
@@ -118,14 +119,14 @@ impl Endpoint {
         self.open_resolved(context).await
     }
 
-    pub(super) async fn open_resolved(&self, context: &Context) -> Result<Connection, NodeError> {
+    pub(super) async fn open_resolved(&self, context: &Context) -> Result<Connection, Cause> {
         let opened = timeout(self.connect_timeout(context), self.connect(context, None)).await;
-        opened.unwrap_or(Err(NodeError::TimedOut))?.ok_or(NodeError::Broken)
+        opened.unwrap_or(Err(Cause::TimedOut))?.ok_or(Cause::Broken)
     }
 
     /// Looks the host name up, if there is one. This is not part of connecting, whose timeout is
     /// made for round trips: a resolver may take seconds, and has timeouts of its own.
-    pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), NodeError> {
+    pub(super) async fn resolve(&mut self, context: &Context) -> Result<(), Cause> {
         if let Self::Own { address, resolved, .. } = self
             && let Some(host) = address.host()
         {
@@ -133,7 +134,7 @@ impl Endpoint {
                 Some(ip) => Ok(vec![(ip, host.1).into()]),
                 None => resolve(host, context).await,
             };
-            *resolved = found.map_err(|error| NodeError::Down(format!("DNS: {error}")))?;
+            *resolved = found.map_err(|error| Down::Dns(error.to_string()))?;
         }
         Ok(())
     }
@@ -157,7 +158,7 @@ impl Endpoint {
         &self,
         context: &Context,
         on_push: Option<OnPush>,
-    ) -> Result<Option<Connection>, NodeError> {
+    ) -> Result<Option<Connection>, Cause> {
         let (address, tag, resolved) = match self {
             Self::Own { address, tag, resolved, .. } => (address, tag.clone(), resolved),
             Self::Supplied(manager) => {
@@ -226,7 +227,7 @@ impl Connection {
 
     /// Ties the connection to the incarnation that the handshake found. The crate's own connection
     /// ends with that incarnation anyway.
-    pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), NodeError> {
+    pub(super) fn tie_to(&mut self, found: Option<&str>) -> Result<(), Cause> {
         if let Self::Supplied { run_id, .. } = self {
             let missing = "the server reports no run id, which a supplied connection needs (pass its URL instead)";
             *run_id = Some(found.ok_or_else(|| error::unsupported(missing))?.into());
@@ -322,7 +323,7 @@ async fn open(
     resolved: &[SocketAddr],
     on_push: Option<OnPush>,
     context: &Context,
-) -> Result<RedisResult<(MultiplexedConnection, Owned)>, NodeError> {
+) -> Result<RedisResult<(MultiplexedConnection, Owned)>, Cause> {
     // No timeout of redis-rs is needed: every call has its own deadline, and so does the connection
     // attempt.
     let config = AsyncConnectionConfig::new()
@@ -353,10 +354,10 @@ fn login(address: &Address, context: &Context) -> RedisConnectionInfo {
     if let Some(credentials) =
         context.settings.credentials.as_ref().filter(|_| !address.is_sentinel())
     {
-        let (user, password) = credentials.get();
+        let Credentials { username, password } = credentials.get(&context.node);
         login = login.set_password(password);
-        if !user.is_empty() {
-            login = login.set_username(user);
+        if let Some(username) = username {
+            login = login.set_username(username);
         }
     }
     // `CLIENT SETINFO` would double the commands of a look-up. The handshake names the connection.

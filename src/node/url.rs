@@ -115,7 +115,9 @@ fn least_sentinels(url: &str, sentinels: &[Address]) -> Result<usize, &'static s
 
     match count.parse::<u8>().map(usize::from) {
         Ok(count) if count >= sentinels.len() => Ok(count),
-        _ => Err("its sentinel_count must be a number from that of the listed sentinels to 255"),
+        _ => {
+            Err("its sentinel_count must be at least the number of listed sentinels, and below 256")
+        }
     }
 }
 
@@ -130,9 +132,11 @@ fn check_parameters(keys: &[String], known: &[&str]) -> Result<(), &'static str>
         }
 
         return Err(match key.as_str() {
-            "ssl" | "tls" => "it has an unknown parameter; for TLS, begin the URL with rediss",
+            "ssl" | "tls" => {
+                "it has an unknown parameter; rediss:// turns TLS on, and redis:// off"
+            }
             "db" => "it has an unknown parameter; the database belongs in the path, as in /3",
-            _ => "it has an unknown parameter; see Builder::nodes for those that exist",
+            _ => "it has an unknown parameter; timeouts and the like are settings of the builder",
         });
     }
     Ok(())
@@ -229,7 +233,7 @@ impl Address {
         let url = parse_redis_url(url).ok_or_else(|| {
             let scheme = url.split_once("://").map(|(scheme, _)| scheme);
             if scheme.is_some_and(|scheme| parse_redis_url(&format!("{scheme}://a")).is_some()) {
-                "its host or port could not be parsed; percent-encode special characters in the password (`/` is %2F)"
+                "its host or port could not be parsed; give each server a URL of its own, and percent-encode special characters in a password (`/` is %2F)"
             } else {
                 "it does not start with redis://, rediss://, redis+sentinel://, redis+cluster:// or redis+unix://"
             }

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{id::Kind, resource::Resource};
-use crate::error::{LeaseLost, NodeError};
+use crate::error::{Cause, LeaseLost};
 
 /// The request that an event is about.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub(crate) enum EventKind {
         held: Duration,
         why: LeaseLost,
         overdue: Duration,
-        faults: Vec<(usize, NodeError)>,
+        faults: Vec<(usize, Cause)>,
     },
     /// A release found that a quorum no longer had the lease.
     LostUnnoticed { token: u64 },

@@ -1,7 +1,7 @@
 //! What a client knows of its nodes: their connections, their clocks, and their graces (R5).
 //!
 //! A restarted server may have forgotten leases that are still valid, so its grace runs from the
-//! start of its process. Without `cold_start_grace`, servers that seem to be a new deployment are
+//! start of its process. Without `wait_after_cold_start`, servers that seem to be a new deployment are
 //! exempt.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{
     time::Time,
     timing::{HINT_LEAD, TOGETHER, Timing, scaled},
 };
-use crate::error::NodeError;
+use crate::error::Cause;
 
 /// One incarnation of a server: the life of its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,7 +29,7 @@ impl Incarnation {
     /// Whether a client that has seen no earlier incarnation must allow for one. A service that
     /// hides its uptime would make every new client wait, so that takes an explicit setting.
     pub(crate) fn may_have_restarted(self, timing: &Timing) -> bool {
-        timing.cold_start_grace.unwrap_or(self.has_uptime)
+        timing.wait_after_cold_start.unwrap_or(self.has_uptime)
     }
 }
 
@@ -106,7 +106,7 @@ impl SessionInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Status {
     /// The connection, or why there is none.
-    pub(crate) session: Result<SessionInfo, NodeError>,
+    pub(crate) session: Result<SessionInfo, Cause>,
     /// The start of the connection attempt that produced `session`. `None` if no attempt has ended
     /// since the client started, or since the last connection broke.
     pub(crate) attempt: Option<Time>,
@@ -223,8 +223,8 @@ impl Nodes {
 
     /// The error for a connected node whose clock is too far ahead to request a ticket or a first
     /// vote from it.
-    pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&NodeError> {
-        self.clocks_ahead.contains(&index).then_some(&NodeError::ClockAhead)
+    pub(crate) fn clock_error(&self, index: NodeIndex) -> Option<&Cause> {
+        self.clocks_ahead.contains(&index).then_some(&Cause::ClockAhead)
     }
 
     pub(crate) fn status(&self, index: NodeIndex) -> &Status {
@@ -232,7 +232,7 @@ impl Nodes {
     }
 
     /// The connection to a node, or why there is none.
-    pub(crate) fn session(&self, index: NodeIndex) -> Result<&SessionInfo, &NodeError> {
+    pub(crate) fn session(&self, index: NodeIndex) -> Result<&SessionInfo, &Cause> {
         self.status[index].session.as_ref()
     }
 
@@ -295,11 +295,11 @@ impl Nodes {
     }
 
     /// The error for a connected node that is in its grace.
-    pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<NodeError> {
+    pub(crate) fn grace(&self, index: NodeIndex, now: Time) -> Option<Cause> {
         let left = Some(self.grace_end(index).since(now)).filter(|left| !left.is_zero())?;
         self.session(index).is_ok().then(|| match self.has_failed_over(index) {
-            true => NodeError::Failover { left },
-            false => NodeError::RestartGrace { left },
+            true => Cause::Failover { left },
+            false => Cause::RestartGrace { left },
         })
     }
 
@@ -390,12 +390,12 @@ mod tests {
     }
 
     fn down(attempt: Option<u64>) -> Status {
-        Status { session: Err(NodeError::TimedOut), attempt: attempt.map(at), resumes: None }
+        Status { session: Err(Cause::TimedOut), attempt: attempt.map(at), resumes: None }
     }
 
     /// Which of the nodes are exempt from the grace after a client has seen these states.
     fn exempt(states: &[[Status; 3]]) -> Vec<NodeIndex> {
-        let timing = Timing { cold_start_grace: Some(false), ..Timing::default() };
+        let timing = Timing { wait_after_cold_start: Some(false), ..Timing::default() };
         let mut nodes = Nodes::new(vec![down(None); 3], &timing);
         states.iter().for_each(|state| nodes.update(state.to_vec(), at(100), &timing));
         let is_exempt =

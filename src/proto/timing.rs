@@ -91,7 +91,7 @@ pub(crate) struct Timing {
     pub(crate) clock_drift_factor: f64,
     pub(crate) restart_grace: Duration,
     /// `None`: for servers that report their uptime. The builder turns that off for local servers.
-    pub(crate) cold_start_grace: Option<bool>,
+    pub(crate) wait_after_cold_start: Option<bool>,
 }
 
 impl Default for Timing {
@@ -103,7 +103,7 @@ impl Default for Timing {
             node_timeout: millis(500),
             clock_drift_factor: 0.01,
             restart_grace: millis(30_000),
-            cold_start_grace: None,
+            wait_after_cold_start: None,
         }
     }
 }

@@ -12,7 +12,7 @@ use super::{
     time::Time,
     timing::{BURST, PAUSE, Timing},
 };
-use crate::error::NodeError;
+use crate::error::Cause;
 
 /// What a node stores for a request, according to its last reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -114,7 +114,7 @@ pub(crate) struct Vote {
     /// The highest expiry that a push may repeat.
     last_near_expiry: u64,
     /// Why the last call failed.
-    pub(crate) failure: Option<NodeError>,
+    pub(crate) failure: Option<Cause>,
     /// Whether the last call arrived after its deadline.
     was_late: bool,
     /// Whether to send the next command as soon as possible.
@@ -308,7 +308,7 @@ impl Vote {
     }
 
     /// Records that the open call has failed.
-    pub(crate) fn on_error(&mut self, error: NodeError) {
+    pub(crate) fn on_error(&mut self, error: Cause) {
         // A command that was refused has left nothing to release.
         let has_not_run = error.has_not_run();
         if let (true, Some(last)) = (has_not_run, self.last) {
@@ -317,15 +317,15 @@ impl Vote {
         // If the key has never been a lock, there is nothing to release, and the node would refuse
         // every retry for a whole lease period.
         let is_release = self.last.is_some_and(|last| last.op == Op::Release);
-        if is_release && error == NodeError::NotALock && self.replied_at == Time::ORIGIN {
+        if is_release && error == Cause::NotALock && self.replied_at == Time::ORIGIN {
             self.expires = Time::ORIGIN;
         }
-        let is_reply = has_not_run || error == NodeError::NotALock;
+        let is_reply = has_not_run || error == Cause::NotALock;
         self.call = if is_reply { Call::Replied } else { Call::Lost };
         // The reading of the node's clock may have been stale, so retry with the one from this
         // reply.
-        let is_first_late = error == NodeError::Late && !self.was_late;
-        self.was_late = error == NodeError::Late;
+        let is_first_late = error == Cause::Late && !self.was_late;
+        self.was_late = error == Cause::Late;
         if is_first_late {
             self.is_prompted = true;
         } else {
@@ -409,7 +409,7 @@ mod tests {
         let mut vote = Vote::default();
         vote.send(sent, at.plus(2 * second));
         assert_eq!(vote.free_from(), None);
-        vote.on_error(NodeError::Broken);
+        vote.on_error(Cause::Broken);
         assert_eq!(vote.free_from(), Some(sent.ends));
     }
 }

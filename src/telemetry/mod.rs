@@ -19,7 +19,7 @@ use tracing::{Instrument, Span, debug, debug_span, error, field::Empty, info, wa
 
 use self::meter::{MODES, Meter};
 use crate::{
-    error::{Error, ErrorKind, LeaseLost, NodeError, WrongServer},
+    error::{Cause, Error, ErrorKind, LeaseLost, SessionEnd, WrongServer},
     health::Recovery,
     proto::{
         event::{EventKind, Subject},
@@ -260,8 +260,8 @@ pub(crate) fn emit<'a>(
                 return;
             }
             let help = "a new server looks like one that has restarted and forgotten locks, so new locks wait until those \
-                        have expired (see cold_start_grace). In development, add .restart_grace(Duration::ZERO) to the \
-                        builder. With several nodes, restart one at a time";
+                        have expired (see wait_after_cold_start). In development and CI, add .restart_grace(Duration::ZERO) to the \
+                        builder, or set LOCK_RESTART_GRACE=0s if you use Config. With several nodes, restart one at a time";
             for (node, left) in nodes {
                 let (node, left_ms) = (name(node), millis(left));
                 warn!(target: TARGET, node, left_ms, help, "server started recently, locks are paused");
@@ -279,7 +279,7 @@ pub(crate) fn emit<'a>(
     }
 }
 
-fn described<'a>(faults: &[(usize, NodeError)], name: impl Fn(usize) -> &'a str) -> String {
+fn described<'a>(faults: &[(usize, Cause)], name: impl Fn(usize) -> &'a str) -> String {
     let described = faults.iter().map(|(node, error)| format!("{}: {error}", name(*node)));
     described.collect::<Vec<_>>().join("; ")
 }
@@ -348,26 +348,26 @@ fn loss(mode: Meter<'_>, why: LeaseLost) {
 // ---- Nodes
 
 /// A call to a node failed.
-pub(crate) fn call_failed(node: &str, error: &NodeError, limits: &Limits, now: Time) {
+pub(crate) fn call_failed(node: &str, error: &Cause, limits: &Limits, now: Time) {
     let kind = match error {
-        NodeError::Down(_) | NodeError::ConnectionRefused | NodeError::Replica => "down",
-        NodeError::TimedOut | NodeError::HoldNotStored => "timed_out",
-        NodeError::Broken => "broken",
-        NodeError::Refused(_) => "refused",
-        NodeError::NotALock => "not_a_lock",
-        NodeError::NoLease => "no_lease",
-        NodeError::Garbled => "garbled",
-        NodeError::Late => "late",
-        NodeError::RestartGrace { .. } => "restart_grace",
-        NodeError::Failover { .. } => "failover",
-        NodeError::ClockAhead | NodeError::WrongServer(_) => "wrong_server",
+        Cause::Down(_) | Cause::ConnectionRefused | Cause::Replica => "down",
+        Cause::TimedOut | Cause::HoldNotStored => "timed_out",
+        Cause::Broken => "broken",
+        Cause::Refused(_) => "refused",
+        Cause::NotALock => "not_a_lock",
+        Cause::NoLease => "no_lease",
+        Cause::Garbled => "garbled",
+        Cause::Late => "late",
+        Cause::RestartGrace { .. } => "restart_grace",
+        Cause::Failover { .. } => "failover",
+        Cause::ClockAhead | Cause::WrongServer(_) => "wrong_server",
     };
     Meter::Node(node).count(meter::NODE_ERRORS, 1, Some(("error", kind)));
     // This was already reported when the node went down.
-    if !matches!(error, NodeError::Down(_) | NodeError::WrongServer(_)) {
+    if !matches!(error, Cause::Down(_) | Cause::WrongServer(_)) {
         debug!(target: TARGET, node, %error, "call failed");
     }
-    if let NodeError::Refused(code) = error {
+    if let Cause::Refused(code) = error {
         refuses(node, code, limits, now);
     }
 }
@@ -422,11 +422,11 @@ impl Drop for Connected {
 }
 
 /// A connection ended. `in_a_row` counts consecutive short-lived connections.
-pub(crate) fn node_lost(node: &str, cause: &str, in_a_row: u32, news: bool) {
+pub(crate) fn node_lost(node: &str, cause: SessionEnd, in_a_row: u32, news: bool) {
     if news {
-        warn!(target: TARGET, node, cause, in_a_row, help = AWAY, "node lost");
+        warn!(target: TARGET, node, %cause, in_a_row, help = AWAY, "node lost");
     } else {
-        debug!(target: TARGET, node, cause, in_a_row, "connection ended");
+        debug!(target: TARGET, node, %cause, in_a_row, "connection ended");
     }
 }
 
@@ -520,7 +520,7 @@ pub(crate) fn moved(node: &str) {
 }
 
 /// There is no connection to a node: the first failure of an outage, or a later one.
-pub(crate) fn not_reachable(node: &str, cause: &NodeError, news: bool) {
+pub(crate) fn not_reachable(node: &str, cause: &Cause, news: bool) {
     if news {
         warn!(target: TARGET, node, %cause, help = AWAY, "node not reachable");
     } else {

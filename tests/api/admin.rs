@@ -18,7 +18,10 @@ fn labels(requests: &[RequestInfo]) -> Vec<&str> {
 async fn a_label_shows_whatever_it_looks_like() {
     let cluster = nodes(&[1; 3]);
     let redlock = patient(&cluster).client_name("web:1").connect().await.unwrap();
-    let permits = Mode::Permits { count: 2, total: 3 };
+    let permit = redlock.semaphore("sample", 3).acquire_many(2, TTL).await.unwrap();
+    let permits = redlock.admin().inspect("sample").await.unwrap().holders()[0].mode();
+    assert!(matches!(permits, Mode::Permits { count: 2, total: 3, .. }));
+    permit.release().await.unwrap();
     for label in ["10.0.3.7:8080", "x:shared", "x:1/2", "1 2 3", "é %s {a}", &"x".repeat(256)] {
         for mode in [Mode::Exclusive, Mode::Shared, permits] {
             let request = |mode| match mode {

@@ -27,7 +27,7 @@ fn every_key_reaches_its_setting() {
         restart_grace = "15s"
         address_lag = "2s"
         partitions = 6
-        cold_start_grace = true
+        wait_after_cold_start = true
         clock_drift_factor = 0.02
         retry_count = 3
         retry_delay = "100ms"
@@ -48,7 +48,7 @@ fn every_key_reaches_its_setting() {
         .restart_grace(secs(15))
         .address_lag(secs(2))
         .partitions(6)
-        .cold_start_grace(true)
+        .wait_after_cold_start(true)
         .clock_drift_factor(0.02)
         .retry_count(3)
         .retry_delay(millis(100))

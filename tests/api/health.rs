@@ -57,7 +57,10 @@ async fn requests_of_a_lazy_client_wait_for_the_nodes_within_their_limit() {
     let cluster = MemoryDeployment::new(3);
     cluster.servers().for_each(|node| node.stop());
     let redlock = FifoRedlock::builder().memory(&cluster).connect_lazy().unwrap();
-    assert!(matches!(redlock.health().nodes()[0].problem(), Some(NodeError::Down(_))));
+    assert_eq!(
+        redlock.health().nodes()[0].problem().map(NodeError::kind),
+        Some(redlock_fifo::NodeErrorKind::Unreachable)
+    );
 
     let began = Instant::now();
     let error = redlock.lock("r", TTL).wait_timeout(secs(2)).enqueue().await.unwrap_err();

@@ -262,8 +262,8 @@ async fn l6_a_no_quorum_error_never_reports_a_quorum_of_replies() {
         let asked = [guard.verify().await, guard.extend(TTL).await];
         for outcome in asked {
             match outcome.kind() {
-                Err(ErrorKind::NoQuorum { answered, needed, .. }) => {
-                    assert!(answered < needed, "{nodes} nodes: {outcome:?}");
+                Err(ErrorKind::NoQuorum { agreed, needed, .. }) => {
+                    assert!(agreed < needed, "{nodes} nodes: {outcome:?}");
                 }
                 Err(ErrorKind::Lost(why)) => assert_eq!(why, LeaseLost::QuorumLost),
                 other => panic!("{nodes} nodes: {other:?}"),

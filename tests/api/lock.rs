@@ -146,7 +146,7 @@ async fn a_node_that_was_not_waited_for_is_no_failure() {
     let Err(ErrorKind::NoQuorum { failures, .. }) = client.try_lock("r", TTL).await.kind() else {
         panic!("a quorum is down");
     };
-    let failed: Vec<_> = failures.iter().map(|(node, _)| node).collect();
+    let failed: Vec<_> = failures.iter().map(|failure| failure.node()).collect();
     assert_eq!(failed, ["redis://memory-0:6379/0", "redis://memory-1:6379/0"]);
 }
 
@@ -197,8 +197,8 @@ async fn l1_a_timeout_with_overdue_replies_reports_that_no_node_replied() {
         for _ in 0..3 {
             let lock = redlock.lock("r", TTL).wait_timeout(millis(patience));
             match lock.await.kind() {
-                Err(ErrorKind::NoQuorum { answered, .. }) => {
-                    assert_eq!(answered, 0, "{patience} ms")
+                Err(ErrorKind::NoQuorum { agreed, .. }) => {
+                    assert_eq!(agreed, 0, "{patience} ms")
                 }
                 other => panic!("after {patience} ms: {other:?}"),
             }
@@ -222,8 +222,8 @@ async fn no_quorum_says_how_many_nodes_replied() {
         drop(guard);
     });
     match one.lock("r", millis(10_000)).wait_timeout(millis(600)).await.kind() {
-        Err(ErrorKind::NoQuorum { answered, needed, .. }) => {
-            assert!(answered < needed, "{answered}")
+        Err(ErrorKind::NoQuorum { agreed, needed, .. }) => {
+            assert!(agreed < needed, "{agreed}")
         }
         other => panic!("{other:?}"),
     }

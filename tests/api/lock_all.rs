@@ -2,7 +2,9 @@
 
 use futures::FutureExt;
 use redlock_fifo::LeaseLost;
-use redlock_fifo::{ErrorKind, admin::Handoff, testing::MemoryDeployment};
+use redlock_fifo::{
+    ErrorKind, NodeError, NodeErrorKind, admin::Handoff, testing::MemoryDeployment,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::rig::{
@@ -77,7 +79,8 @@ async fn l1_a_call_that_keeps_starting_over_ends_at_its_timeout() {
         held = next.acquire().await.unwrap();
     }
     let outcome = all.now_or_never().expect("it has ended").unwrap();
-    assert_eq!(test_support::causes(&outcome), [const { redlock_fifo::NodeError::NoLease }; 3]);
+    let kinds = Vec::from_iter(test_support::causes(&outcome).iter().map(NodeError::kind));
+    assert_eq!(kinds, [NodeErrorKind::NoLease; 3]);
 }
 
 #[tokio::test(start_paused = true)]

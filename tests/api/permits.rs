@@ -99,7 +99,11 @@ async fn inspect_lists_the_holders_and_waiters_of_a_semaphore() {
     assert!(tickets.iter_mut().all(|ticket| ticket.acquire().now_or_never().is_none()));
     let seen = redlock.admin().inspect("vendor").await.unwrap();
     let modes: Vec<_> = seen.holders().iter().map(RequestInfo::mode).collect();
-    let is_listed = |count| modes.contains(&Mode::Permits { count, total: 4 });
+    let is_listed = |wanted| {
+        modes
+            .iter()
+            .any(|mode| matches!(*mode, Mode::Permits { count, total: 4, .. } if count == wanted))
+    };
     assert!(is_listed(1) && is_listed(3), "{modes:?}");
     assert_eq!((seen.holders().len(), seen.waiters().len()), (2, 3));
     assert_eq!(vendor.available().await, Ok(0));

@@ -84,7 +84,7 @@ async fn l4_try_lock_does_not_wait_for_a_grace() {
             }
             let one = FifoRedlock::builder()
                 .memory(&cluster)
-                .cold_start_grace(true)
+                .wait_after_cold_start(true)
                 .fifo_retry_delay(millis(poll))
                 .connect()
                 .await

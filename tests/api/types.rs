@@ -3,8 +3,8 @@
 use std::{error::Error, time::Duration};
 
 use redlock_fifo::{
-    BuildError, Builder, FifoRedlock, Health, Lease, LeaseLost, LockGuard, LockRequest, Lost,
-    NodeError, Positions, Semaphore, StillHeld, Ticket, WrongServer,
+    BuildError, Builder, FifoRedlock, Health, Lease, LeaseLost, LockGuard, LockRequest, NodeError,
+    Positions, Semaphore, StillHeld, Ticket, WaitForLoss,
     admin::{Admin, Holders, Inspection},
     testing::{MemoryDeployment, MemoryServer},
 };
@@ -38,8 +38,8 @@ const _: () = {
 
     sent::<LockRequest>();
     unpinned::<LockRequest>();
-    sent::<Lost>();
-    unpinned::<Lost>();
+    sent::<WaitForLoss>();
+    unpinned::<WaitForLoss>();
     sent::<Positions>();
     unpinned::<Positions>();
     sent::<Holders>();
@@ -50,12 +50,11 @@ const _: () = {
     error::<StillHeld>();
     error::<LeaseLost>();
     error::<NodeError>();
-    error::<WrongServer>();
 
     shown::<FifoRedlock>();
     shown::<Builder>();
     shown::<LockRequest>();
-    shown::<Lost>();
+    shown::<WaitForLoss>();
     shown::<LockGuard>();
     shown::<Ticket>();
     shown::<Positions>();

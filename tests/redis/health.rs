@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use redlock_fifo::{FifoRedlock, NodeError, WrongServer};
+use redlock_fifo::{FifoRedlock, NodeError, NodeErrorKind};
 use test_support::{
     Server, TIMEOUT, all_vote, calls, causes, client, connect, events::Listener, patient, servers,
     told, unhurried, until, urls,
@@ -80,9 +80,9 @@ async fn a_wrong_password_is_reported_once_and_heals_when_the_server_accepts_it(
     accept(">old");
     let url = format!("{}?user=ann&pass=new", server.url());
     let redlock = unhurried().nodes([url]).connect_lazy().expect("valid");
-    let wrong = NodeError::WrongServer(WrongServer::NeedsAuthentication);
     let failed = timeout(TIMEOUT, redlock.lock("r", TTL).wait_forever()).await.expect("fails");
-    assert_eq!(causes(&failed), std::slice::from_ref(&wrong));
+    let [wrong] = causes(&failed).try_into().unwrap();
+    assert_eq!(wrong.kind(), NodeErrorKind::PermissionDenied);
     assert!(!failed.unwrap_err().is_retryable());
     assert_eq!((problem(&redlock), redlock.health().is_ready()), (Some(wrong), false));
     until("it has tried again", || told(&listener, "attempt failed").len() >= 2).await;
@@ -100,7 +100,7 @@ async fn an_idle_client_notices_a_server_that_refuses_writes() {
     for (setting, code) in [("maxmemory", "OOM"), ("min-replicas-to-write", "NOREPLICAS")] {
         set(&servers[0], setting, "1");
         until_unready(&redlock, code).await;
-        assert_eq!(problem(&redlock), Some(NodeError::Refused(code.to_owned())));
+        assert_eq!(problem(&redlock).unwrap().code(), Some(code));
         set(&servers[0], setting, "0");
         until_ready(&redlock).await;
     }
@@ -129,7 +129,8 @@ async fn a_supplied_connection_is_reported_as_polled_and_its_first_waiter_polls_
     // The regular polls and keep-alives do not come within this test.
     let slow = patient().fifo_retry_delay(HOUR).fifo_ephemeral_ttl(HOUR).restart_grace(HOUR);
     let polling =
-        connect(slow.clone().cold_start_grace(false).connection(manager.expect("connected"))).await;
+        connect(slow.clone().wait_after_cold_start(false).connection(manager.expect("connected")))
+            .await;
     let pushed = connect(slow.nodes(urls(&servers))).await;
     let is_polled = |redlock: &FifoRedlock| redlock.health().nodes()[0].is_polled();
     assert!(all_vote(&polling) && is_polled(&polling) && !is_polled(&pushed));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use redlock_fifo::NodeError;
+use redlock_fifo::NodeErrorKind;
 use test_support::{TIMEOUT, builder, causes, client, servers};
 use tokio::time::timeout;
 
@@ -71,10 +72,10 @@ async fn a_name_that_somebody_else_uses_is_reported_at_once() {
     for name in ["theirs", "map"] {
         let lock = timeout(TIMEOUT, redlock.lock(name, ttl).wait_forever()).await;
         let lock = lock.unwrap();
-        let not_a_lock = causes(&lock).into_iter().filter(|it| *it == NodeError::NotALock);
+        let not_a_lock = causes(&lock).into_iter().filter(is_not_a_lock);
         assert!(not_a_lock.count() >= 2, "{lock:?}");
         assert_eq!(lock.unwrap_err().name(), Some(name));
-        assert!(causes(&redlock.try_lock(name, ttl).await).contains(&NodeError::NotALock));
+        assert!(causes(&redlock.try_lock(name, ttl).await).iter().any(is_not_a_lock));
         let seen = redlock.admin().inspect(name).await;
         assert!(!format!("{seen:?}").contains("4111"), "{seen:?}");
     }
@@ -139,4 +140,8 @@ async fn a_search_for_names_ends_when_it_is_dropped() {
     // If the dropped search had continued, it would keep pace with this one.
     redlock.admin().list().await.unwrap();
     assert!(scans() < whole * 5 / 2, "{} steps, {whole} for one search", scans());
+}
+
+fn is_not_a_lock(error: &NodeError) -> bool {
+    error.kind() == NodeErrorKind::Misconfigured && error.to_string().contains("set key_prefix")
 }

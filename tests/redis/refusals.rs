@@ -3,7 +3,7 @@
 use std::{fmt::Debug, time::Duration};
 
 use futures::future::join_all;
-use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, NodeError, Ticket};
+use redlock_fifo::{Error, ErrorKind, FifoRedlock, LeaseLost, Ticket};
 use test_support::{
     Server, TIMEOUT, builder, calls, causes, events::Listener, left, now, servers, until, waiting,
 };
@@ -64,9 +64,8 @@ impl Cause {
 
     /// Whether this cause alone explains why the three nodes gave no quorum.
     fn is_why<T: Debug>(self, outcome: &Result<T, Error>) -> bool {
-        let refused = NodeError::Refused(self.code().to_owned());
         let failures = causes(outcome);
-        failures.len() >= 2 && failures.iter().all(|failure| *failure == refused)
+        failures.len() >= 2 && failures.iter().all(|failure| failure.code() == Some(self.code()))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process, time::Duration};
 
-use redlock_fifo::{BuildError, Builder, FifoRedlock, NodeError};
+use redlock_fifo::{BuildError, Builder, Credentials, FifoRedlock, NodeError};
 use test_support::{
     Server, TIMEOUT, connect,
     events::Listener,
@@ -109,7 +109,7 @@ async fn sentinels_and_data_have_logins_of_their_own() {
     group.primary.run("CONFIG SET requirepass hunter4");
     works(url(&login, "")).await;
     works(url(":hunter4@", "")).await;
-    let callback = || ("lock".to_owned(), DATA_PASSWORD.0.to_owned());
+    let callback = |_: &str| Credentials::new("lock", DATA_PASSWORD.0);
     works(url("", "").credentials(callback)).await;
     for sentinel in &group.sentinels {
         sentinel.run(&format!("ACL SETUSER default >{}", SENTINEL_PASSWORD.0));
@@ -153,10 +153,10 @@ async fn a_url_that_does_not_fit_the_servers_is_explained() {
 /// Why `connect` fails. A lazy client must report the same as an error that is not worth a retry.
 async fn lasting_problem(builder: Builder) -> String {
     let refusal = builder.clone().connect().await.unwrap_err();
-    let BuildError::WrongServer { problem, .. } = &refusal else { panic!("{refusal}") };
+    let BuildError::WrongServer(problem) = &refusal else { panic!("{refusal}") };
     let client = builder.connect_lazy().unwrap();
     let is_wrong =
-        || matches!(client.health().nodes()[0].problem(), Some(NodeError::WrongServer(_)));
+        || client.health().nodes()[0].problem().map(NodeError::kind) == Some(problem.kind());
     until("the health shows the problem", is_wrong).await;
     let (error, health) = (client.try_lock("a", TTL).await.unwrap_err(), client.health());
     assert!(!error.is_retryable(), "{error}");

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redlock_fifo::{BuildError, Builder, FifoRedlock, WrongServer};
+use redlock_fifo::{BuildError, Builder, Credentials, FifoRedlock};
 use test_support::{
     Server, TIMEOUT, builder, listening, now, patient, residue, servers, until, until_in_queue,
 };
@@ -21,9 +21,9 @@ async fn client_at(url: &str) -> FifoRedlock {
     connected.unwrap_or_else(|error| panic!("{error}"))
 }
 
-async fn refusal(url: &str) -> WrongServer {
+async fn refusal(url: &str) -> String {
     match patient().nodes([url]).connect().await {
-        Err(BuildError::WrongServer { problem, .. }) => problem,
+        Err(BuildError::WrongServer(problem)) => problem.to_string(),
         other => panic!("{other:?}"),
     }
 }
@@ -59,7 +59,7 @@ async fn a_server_with_a_password() {
     all_works(&format!("redis://default:hunter2%20%26%2F%40@{at}")).await;
     for wrong in ["", ":hunter3@"] {
         let refused = refusal(&format!("redis://{wrong}{at}")).await;
-        assert_eq!(refused, WrongServer::NeedsAuthentication);
+        assert_eq!(refused, "the password is missing or wrong");
     }
 }
 
@@ -95,7 +95,7 @@ async fn l6_f2_a_password_is_changed_under_a_lease_and_a_queue() {
     let password = Arc::new(Mutex::new("old"));
     let client = || {
         let password = password.clone();
-        let now = move || ("lock".to_owned(), password.lock().expect("no panic").to_string());
+        let now = move |_: &str| Credentials::new("lock", *password.lock().expect("no panic"));
         builder(&servers).credentials(now).connect()
     };
     let (one, other) = (client().await.expect("let in"), client().await.expect("let in"));
@@ -122,7 +122,7 @@ async fn a_unix_socket_with_a_password_and_a_database() {
     let url = server.socket_url();
     all_works(&format!("{url}?pass=hunter2")).await;
     all_works(&format!("{url}?pass=hunter2&db=5")).await;
-    assert_eq!(refusal(&url).await, WrongServer::NeedsAuthentication);
+    assert_eq!(refusal(&url).await, "the password is missing or wrong");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,7 +141,7 @@ async fn databases_of_a_server_have_locks_of_their_own() {
     assert!(other.is_some());
     assert!(third.try_lock("r", TTL).await.expect("answered").is_none());
     let missing = refusal(&format!("{}/99", server.url())).await;
-    assert_eq!(missing, WrongServer::Unsupported("the server has no such database".into()));
+    assert_eq!(missing, "the server has no such database");
     let spaces = server.text(&["INFO", "keyspace"]);
     assert!(spaces.contains("db3:keys=2"), "{spaces}");
     drop((guard, other));
@@ -198,7 +198,7 @@ async fn every_documented_right_is_needed() {
     for right in rights.filter(|right| !spared.contains(right)) {
         let rule = format!("+{right}");
         let others: Vec<&str> = rules.iter().copied().filter(|other| *other != rule).collect();
-        let missing = WrongServer::MissingRights(right.to_owned());
+        let missing = format!("the user lacks permission for `{right}`");
         assert_eq!(refusal(&login(&server, &others)).await, missing);
     }
 }
@@ -209,7 +209,7 @@ async fn a_command_that_was_renamed_away_is_named() {
         let server = Server::start_with(&["--rename-command", command, ""]);
         let servers = [server];
         let outcome = builder(&servers).connect().await;
-        let Err(BuildError::WrongServer { problem, .. }) = outcome else {
+        let Err(BuildError::WrongServer(problem)) = outcome else {
             panic!("{command}: {outcome:?}");
         };
         let named = format!("does not let scripts call `{}`", command.to_lowercase());
@@ -268,7 +268,7 @@ fn driver(server: &Server) -> redis::Client {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_over_connection_managers_polls_for_its_turn() {
     let servers = servers(3);
-    let mut waiting = patient().cold_start_grace(false);
+    let mut waiting = patient().wait_after_cold_start(false);
     for server in &servers {
         let manager = driver(server).get_connection_manager().await;
         waiting = waiting.connection(manager.expect("connected"));
@@ -293,7 +293,7 @@ async fn clients_have_the_same_name_only_if_their_nodes_and_settings_agree() {
         (on(&[0, 2]), 2),
         (on(&[0, 1]).key_prefix("with spaces é"), 3),
         (on(&[0, 1]).restart_grace(Duration::from_secs(77)), 4),
-        (on(&[0, 1]).cold_start_grace(true), 5),
+        (on(&[0, 1]).wait_after_cold_start(true), 5),
     ];
     let mut clients = Vec::new();
     for (builder, distinct) in builders {

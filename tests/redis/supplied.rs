@@ -23,7 +23,7 @@ async fn manager(server: &Server) -> ConnectionManager {
 async fn s2_s5_a_server_that_restarts_behind_a_manager_has_no_vote_during_its_grace() {
     let server = Server::start();
     let mut manager = manager(&server).await;
-    let builder = patient().restart_grace(GRACE).cold_start_grace(true);
+    let builder = patient().restart_grace(GRACE).wait_after_cold_start(true);
     let redlock = builder.connection(manager.clone()).connect().await.expect("connected");
     let first = redlock.lock("r", GRACE).auto_extend(false).await.expect("free");
 
@@ -100,7 +100,7 @@ async fn l6_a_backup_does_not_disturb_a_supplied_connection() {
     let server = Server::start_tcp(&[]);
     let client = async || {
         let manager = redis::Client::open(server.url()).unwrap().get_connection_manager().await;
-        connect(unhurried().cold_start_grace(false).connection(manager.unwrap())).await
+        connect(unhurried().wait_after_cold_start(false).connection(manager.unwrap())).await
     };
     let guard = client().await.lock("r", TIMEOUT).await.unwrap();
     // This is what `redis-cli --rdb` sends.

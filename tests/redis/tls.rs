@@ -9,7 +9,7 @@ use std::{
 };
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-use redlock_fifo::{BuildError, Builder, WrongServer};
+use redlock_fifo::{BuildError, Builder};
 use rustls::crypto::{CryptoProvider, ring};
 use test_support::{Server, TIMEOUT, connect, listening, now, patient, servers, until};
 use tokio::{runtime::Runtime, time::timeout};
@@ -116,9 +116,9 @@ fn fixed(
 /// Returns the TLS problem of the only node of `builder`.
 async fn problem(builder: Builder) -> String {
     match builder.connect().await {
-        Err(BuildError::WrongServer { problem: WrongServer::Tls(reason), node, .. }) => {
-            assert!(node.starts_with("rediss://"), "{node}");
-            reason
+        Err(BuildError::WrongServer(problem)) => {
+            assert!(problem.node().starts_with("rediss://"), "{problem:?}");
+            problem.to_string().strip_prefix("the TLS handshake failed: ").unwrap().to_owned()
         }
         other => panic!("{other:?}"),
     }
@@ -377,4 +377,15 @@ async fn a_cluster_that_announces_ip_addresses_is_verified_by_the_name_in_the_ur
     let builder = patient().nodes(format!("rediss://localhost:{}", member.port()));
     let client = connect(builder.tls_ca_pem(authority.pem).restart_grace(Duration::ZERO)).await;
     drop(client.lock("r", TTL).await.expect("free"));
+}
+
+#[tokio::test]
+async fn a_port_without_tls_is_named_as_the_likely_cause() {
+    let server = Server::start_tcp(&[]);
+    let builder =
+        redlock_fifo::FifoRedlock::builder().nodes(format!("rediss://{}", server.address()));
+    let redlock = builder.connect_lazy().unwrap();
+
+    let names_the_cause = || redlock.health().to_string().contains("if this port has no TLS");
+    test_support::until("the health names the cause", names_the_cause).await;
 }

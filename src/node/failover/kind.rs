@@ -5,7 +5,7 @@
 
 use super::timing::YOUNG;
 use crate::{
-    error::NodeError,
+    error::Cause,
     node::{error, info::Replication},
     proto::{nodes::Incarnation, time::Time},
     settings::Settings,
@@ -45,7 +45,7 @@ impl Kind {
         evidence: Evidence<'_>,
         settings: &Settings,
         now: Time,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, Cause> {
         let Evidence { is_supplied, is_in_group, replication, has_record, incarnation } = evidence;
         // A replica leaves a backlog, and a term record outlasts a restart. But a backup leaves
         // both as well, so they are no reason to refuse a supplied connection.
@@ -120,16 +120,16 @@ mod tests {
         let cases: [(Evidence<'_>, Set, Option<Kind>); 15] = [
             (old, usual, Some(Kind::Lone)),
             (young, usual, watched),
-            (young, |it| it.timing.cold_start_grace = Some(false), Some(Kind::Lone)),
+            (young, |it| it.timing.wait_after_cold_start = Some(false), Some(Kind::Lone)),
             (young, |it| it.timing.restart_grace = Duration::ZERO, Some(Kind::Lone)),
             (ageless, usual, Some(Kind::Lone)),
-            (ageless, |it| it.timing.cold_start_grace = Some(true), watched),
+            (ageless, |it| it.timing.wait_after_cold_start = Some(true), watched),
             (Evidence { replication: Some(&promoted), ..old }, usual, Some(Kind::Member)),
             (Evidence { replication: Some(&backed_up), ..old }, usual, Some(Kind::Member)),
             (Evidence { is_in_group: true, ..old }, usual, Some(Kind::Member)),
             (
                 Evidence { has_record: true, ..young },
-                |it| it.timing.cold_start_grace = Some(false),
+                |it| it.timing.wait_after_cold_start = Some(false),
                 Some(Kind::Member),
             ),
             (

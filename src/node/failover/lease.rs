@@ -13,7 +13,11 @@ use super::{
     kind::Kind,
     timing::{IDLE, IDLE_SHARED_AGE},
 };
-use crate::{error::NodeError, node::error, proto::time::Time, runtime::Clock};
+use crate::{
+    error::{Cause, Down},
+    proto::time::Time,
+    runtime::Clock,
+};
 
 /// What a primary lease rests on.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +33,9 @@ pub(super) struct Confirmation {
     /// When the last call was made.
     pub(super) used: Time,
     /// Why the last look-up failed.
-    failure: Option<NodeError>,
+    failure: Option<Cause>,
+    /// Why the last refresh failed.
+    refresh_failure: Option<Cause>,
 }
 
 impl Confirmation {
@@ -38,9 +44,17 @@ impl Confirmation {
         received < self.as_of().plus(self.duration)
     }
 
-    /// Whether the look-ups alone would cover a message that arrived `now`.
-    pub(super) fn is_confirmed(&self, now: Time) -> bool {
-        now < self.confirmed.plus(self.duration)
+    /// What keeps the primary lease from being renewed, if anything is known to.
+    pub(super) fn obstacle(&self, now: Time) -> Option<Cause> {
+        // Members share their look-ups through refreshes, so a failed refresh is the first cause.
+        if let Some(failure) = &self.refresh_failure {
+            return Some(failure.clone().into_outage());
+        }
+        if now < self.confirmed.plus(self.duration) {
+            return None;
+        }
+        let failure = self.failure.clone().map(Box::new);
+        Some(failure.map_or(Down::SlowLookUps, Down::Unconfirmed).into())
     }
 
     pub(super) fn is_idle(&self, now: Time) -> bool {
@@ -107,8 +121,16 @@ impl PrimaryLease {
         self.state.send_modify(|state| state.refreshed = sent);
     }
 
+    /// Notes whether a refresh has failed, and why. This wakes nobody, since it covers no reply.
+    pub(super) fn set_refresh_failure(&self, failure: Option<Cause>) {
+        self.state.send_if_modified(|state| {
+            state.refresh_failure = failure;
+            false
+        });
+    }
+
     /// Notes why a look-up has failed.
-    pub(super) fn fail(&self, error: NodeError) {
+    pub(super) fn fail(&self, error: Cause) {
         self.state.send_modify(|state| state.failure = Some(error));
     }
 
@@ -142,10 +164,8 @@ impl PrimaryLease {
     }
 
     /// The error for a reply that no confirmation covers.
-    pub(super) fn error(&self) -> NodeError {
-        let doubt = "no look-up confirms that the server is still the primary";
-        let slow = NodeError::Down("DNS or new connections are too slow".to_owned());
-        error::down(doubt, self.get().failure.as_ref().or(Some(&slow)))
+    pub(super) fn error(&self) -> Cause {
+        self.get().obstacle(self.clock.now()).unwrap_or(Down::SlowLookUps.into())
     }
 }
 

@@ -11,7 +11,7 @@ use super::{
     timing::{IDLE_LOOK_UP_AGE, LONE_LOOK_UP, LOOK_UP_AGE},
 };
 use crate::{
-    error::NodeError,
+    error::Cause,
     node::{context::Context, discovery::Discovery, handshake, session::Session},
     proto::time::Time,
 };
@@ -38,7 +38,7 @@ pub(super) async fn finds(
     session: &Session,
     discovery: &Discovery,
     context: &Context,
-) -> Result<bool, NodeError> {
+) -> Result<bool, Cause> {
     let endpoint = discovery.find().await?;
     if endpoint.identity() != session.endpoint.identity() {
         return Ok(false);
@@ -54,11 +54,11 @@ pub(super) async fn finds(
             found.zip(session.found.run_id.as_ref()).is_some_and(|(found, own)| found != *own);
         // Only a server that can be a node takes the place of this one.
         if is_another {
-            handshake::handshake(&connection, context, false, false).await?;
+            handshake::handshake(&connection, context, false).await?;
         }
         Ok(!is_another)
     };
-    timeout(limit, is_same).await.unwrap_or(Err(NodeError::TimedOut))
+    timeout(limit, is_same).await.unwrap_or(Err(Cause::TimedOut))
 }
 
 #[cfg(test)]

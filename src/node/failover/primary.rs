@@ -19,14 +19,13 @@ use super::{
     timing::{LONE_CHECK_AGE, LOOK_UP_AGE, LOOK_UP_GAP, TermTiming},
 };
 use crate::{
-    error::NodeError,
+    error::{Cause, Down, SessionEnd},
     node::{
         codec::Invocation,
         context::Context,
         discovery::Discovery,
         history::KnownServers,
         info,
-        liveness::SessionEnd,
         session::Session,
         timing::{SILENT_REPLICA, timeout_at},
         transport::Endpoint,
@@ -65,7 +64,7 @@ impl Primary {
         discovery: &Discovery,
         known: &KnownServers,
         context: &Context,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, Cause> {
         let Context { index, clock, settings, .. } = context;
         let (primary_lease, began) = (Arc::new(PrimaryLease::new(*clock)), clock.now());
         // A push from a primary that may have been replaced is dropped. The next poll finds its
@@ -77,8 +76,7 @@ impl Primary {
             // The process that they know may go on serving other clients.
             session.liveness.lose(SessionEnd::Moved);
             known.remember_server(*index, &session, clock.now());
-            let cause = "its address leads to another process than the sentinels or shards know";
-            return Err(NodeError::Down(cause.to_owned()));
+            return Err(Down::AnotherProcess.into());
         }
         let server = Server {
             timing: TermTiming::new(settings, discovery.lag(), discovery.is_group()),
@@ -154,7 +152,7 @@ impl Primary {
         &self,
         invocation: &Invocation,
         deadline: Time,
-    ) -> Result<Vec<Value>, NodeError> {
+    ) -> Result<Vec<Value>, Cause> {
         let sent = self.clock.now();
         // This spares the calls to a lone server two locks.
         let primary_lease = Some(&self.primary_lease).filter(|_| self.kind != Kind::Lone);
@@ -228,16 +226,13 @@ impl Primary {
     }
 
     /// Why a member is not admitted yet.
-    pub(in crate::node) fn not_admitted(&self) -> NodeError {
-        if !self.primary_lease.get().is_confirmed(self.clock.now()) {
-            return self.primary_lease.error();
-        }
-        let cause = "neither the replicas nor another client has acknowledged this client yet";
-        NodeError::Down(cause.to_owned())
+    pub(in crate::node) fn not_admitted(&self) -> Cause {
+        let confirmation = self.primary_lease.get();
+        confirmation.obstacle(self.clock.now()).unwrap_or(Down::NotAdmitted.into())
     }
 
     /// Why the server refused the last heartbeat's write, or why its replies do not count.
-    pub(in crate::node) fn refusal(&self) -> Option<NodeError> {
+    pub(in crate::node) fn refusal(&self) -> Option<Cause> {
         self.session
             .refusal()
             .or_else(|| self.primary_lease.is_stale().then(|| self.primary_lease.error()))
@@ -252,18 +247,14 @@ impl Primary {
     }
 
     /// Runs a script, and checks the server in the same round trip.
-    async fn invoke_and_check(
-        &self,
-        invocation: &Invocation,
-        sent: Time,
-    ) -> Result<Value, NodeError> {
+    async fn invoke_and_check(&self, invocation: &Invocation, sent: Time) -> Result<Value, Cause> {
         let (reply, ()) = join(self.session.invoke(invocation), self.heartbeat()).await;
         if self.needs_check(sent) {
             return reply.and(Err(self
                 .session
                 .liveness
                 .cause()
-                .map_or(NodeError::TimedOut, Into::into)));
+                .map_or(Cause::TimedOut, Into::into)));
         }
         reply
     }

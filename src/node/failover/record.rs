@@ -3,7 +3,7 @@
 use redis::Value;
 
 use crate::{
-    error::NodeError,
+    error::Cause,
     health::Recovery,
     node::{
         codec::{Invocation, array, envelope, number, read, shown, text},
@@ -70,8 +70,8 @@ pub(crate) enum MemberEntry {
 }
 
 /// The reply of `term.lua`; `None` if the term is over.
-pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
-    let (now, answers) = envelope(reply).ok_or(NodeError::Garbled)?;
+pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, Cause> {
+    let (now, answers) = envelope(reply).ok_or(Cause::Garbled)?;
     let client_name = |member: &Value| Some(shown(member)?.split_once(':')?.1.to_owned());
     let fields = |word: &str, values: &[Value]| match (word, values) {
         ("over", []) => Some(None),
@@ -128,7 +128,7 @@ pub(crate) fn parse(reply: Value) -> Result<Option<TermRecord>, NodeError> {
         })),
         _ => None,
     };
-    let answer = answers.first().ok_or(NodeError::Garbled)?;
+    let answer = answers.first().ok_or(Cause::Garbled)?;
     if text(answer) == Some("version") {
         return Err(error::unsupported(
             "the term record is in the format of another version of redlock-fifo (upgrade this client; if the record is the older one, stop all clients and delete PREFIX:redlock-fifo:term*)",
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!((awaiting.begins, awaiting.entry), (12, MemberEntry::Admitted));
         assert_eq!(awaiting.recovery, Recovery::Awaiting(vec!["web-1".to_owned()]));
         assert_eq!(read(answer("over")), Ok(None));
-        assert_eq!(read(answer("error READONLY")), Err(NodeError::deposed()));
+        assert_eq!(read(answer("error READONLY")), Err(Cause::deposed()));
         for words in [
             "over",
             "term t failover 12 8 0 2 1 admitted 7 early",
@@ -165,10 +165,10 @@ mod tests {
             "term t failover 12 8 0 2 1 welcome 7 l 0 early",
             "term t failover 12 8 0 2 1 admitted 7 l 0 soon",
         ] {
-            assert_eq!(term(words), Err(NodeError::Garbled), "{words}");
+            assert_eq!(term(words), Err(Cause::Garbled), "{words}");
         }
         for reply in [Value::Array(answer("9")), Value::Nil] {
-            assert_eq!(parse(reply), Err(NodeError::Garbled));
+            assert_eq!(parse(reply), Err(Cause::Garbled));
         }
     }
 }

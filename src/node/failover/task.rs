@@ -21,7 +21,7 @@ use super::{
     timing::{ACKNOWLEDGEMENT, IDLE_SHARED_AGE, LONE_LOOK_UP, LOOK_UP_GAP, SLOW_ADMISSION},
 };
 use crate::{
-    error::NodeError,
+    error::{Cause, SessionEnd},
     health::Recovery,
     node::{
         codec::Invocation,
@@ -29,7 +29,6 @@ use crate::{
         discovery::Discovery,
         error,
         info::{self, Replication},
-        liveness::SessionEnd,
         timing::{SILENT_REPLICA, timeout_at},
     },
     proto::{
@@ -74,7 +73,7 @@ pub(in crate::node) struct Task<'a> {
 impl Task<'_> {
     /// Joins the primary's term, or begins a term if the primary is new. `member` is the client's
     /// last membership, which ends unless it belongs to this term.
-    pub(in crate::node) async fn join(&self, member: &mut Option<Member>) -> Result<(), NodeError> {
+    pub(in crate::node) async fn join(&self, member: &mut Option<Member>) -> Result<(), Cause> {
         if self.primary.kind != Kind::Member {
             *member = None;
             return Ok(());
@@ -91,7 +90,7 @@ impl Task<'_> {
     }
 
     /// Reads the term as a client would find it, and changes nothing.
-    pub(in crate::node) async fn inspect(&self) -> Result<TermState, NodeError> {
+    pub(in crate::node) async fn inspect(&self) -> Result<TermState, Cause> {
         let reading = self.introduce(self.invocation("inspect").with("term", "")).await?;
         let (takeover, recovery) = (reading.takeover(&self.primary.server), reading.recovery());
         Ok(TermState {
@@ -207,7 +206,9 @@ impl Task<'_> {
             // A client that is not admitted cannot send its releases, and must not wait to do so.
             let has_released =
                 self.primary.has_released() || !member.is_admitted() && member.check_in.is_none();
-            match self.refresh(member, leaves.or(reclaimed.get().copied())).await {
+            let outcome = self.refresh(member, leaves.or(reclaimed.get().copied())).await;
+            primary_lease.set_refresh_failure(outcome.as_ref().err().cloned());
+            match outcome {
                 Ok(MemberEntry::Missing) => return SessionEnd::Expelled,
                 Ok(MemberEntry::Registered | MemberEntry::Admitted)
                     if leaves.is_some() && member.may_leave() && has_released =>
@@ -230,8 +231,8 @@ impl Task<'_> {
                 }),
                 Err(error) if error.is_deposed() => return SessionEnd::Deposed,
                 // Later replies may belong to other calls, and no caller would notice.
-                Err(NodeError::Garbled) => return SessionEnd::Garbled,
-                Err(NodeError::TimedOut) if !member.is_admitted() => return SessionEnd::Silent,
+                Err(Cause::Garbled) => return SessionEnd::Garbled,
+                Err(Cause::TimedOut) if !member.is_admitted() => return SessionEnd::Silent,
                 // A failover may be under way, and must not wait for an idle client.
                 Err(_) => {
                     primary_lease.need();
@@ -259,7 +260,7 @@ impl Task<'_> {
         &self,
         member: &mut Member,
         max_counter: Option<u64>,
-    ) -> Result<MemberEntry, NodeError> {
+    ) -> Result<MemberEntry, Cause> {
         let Context { clock, settings, .. } = self.context;
         let Primary { primary_lease, server, .. } = self.primary;
         // A replica that left during a silence must be in the record before a write can count as
@@ -316,7 +317,7 @@ impl Task<'_> {
     }
 
     /// Runs an action that decides whether a term must begin, and tells it about the server.
-    async fn introduce(&self, call: Invocation) -> Result<Reading, NodeError> {
+    async fn introduce(&self, call: Invocation) -> Result<Reading, Cause> {
         let (Primary { session, server, .. }, replication) =
             (self.primary, self.replication().await?);
         let call = record::with_replicas(call, &replication)
@@ -335,28 +336,28 @@ impl Task<'_> {
     }
 
     /// Runs the term record's script. Fails unless the server is still the primary of that term.
-    async fn update(&self, call: &Invocation) -> Result<Reading, NodeError> {
+    async fn update(&self, call: &Invocation) -> Result<Reading, Cause> {
         let reply = self.in_time(self.primary.session.invoke(call)).await?;
         let (heard, replication) = (self.context.clock.now(), self.replication().await?);
-        let record = record::parse(reply)?.ok_or_else(NodeError::deposed)?;
+        let record = record::parse(reply)?.ok_or_else(Cause::deposed)?;
         Ok(Reading { heard, record, replication })
     }
 
     /// Reads the server's replicas, and then their attachments. Fails unless the server is still
     /// the primary of the stream of writes that the handshake found.
-    async fn replication(&self) -> Result<Replication, NodeError> {
+    async fn replication(&self) -> Result<Replication, Cause> {
         let session = &self.primary.session;
         let replies =
             session.connection.requests(["replication", "stats"].map(info::command).into());
         let replies =
             self.in_time(async { replies.await.map_err(|it| error::failure(&it)) }).await?;
-        let [replication, stats] = replies.try_into().map_err(|_| NodeError::Garbled)?;
+        let [replication, stats] = replies.try_into().map_err(|_| Cause::Garbled)?;
         let replication = replication.map_err(|error| error::failure(&error))?;
-        let replication = info::replication(&replication).ok_or(NodeError::Garbled)?;
+        let replication = info::replication(&replication).ok_or(Cause::Garbled)?;
         if !replication.is_primary
             || session.found.replication.as_ref().is_none_or(|it| it.id != replication.id)
         {
-            return Err(NodeError::deposed());
+            return Err(Cause::deposed());
         }
         let attachments = stats.ok().and_then(|stats| info::attachments(&replication, &stats));
         Ok(Replication { attachments, ..replication })
@@ -370,10 +371,7 @@ impl Task<'_> {
             self.in_time(async { Ok(self.primary.session.connection.request(&wait).await) }).await;
     }
 
-    async fn in_time<T>(
-        &self,
-        call: impl Future<Output = Result<T, NodeError>>,
-    ) -> Result<T, NodeError> {
+    async fn in_time<T>(&self, call: impl Future<Output = Result<T, Cause>>) -> Result<T, Cause> {
         let Context { clock, settings, .. } = self.context;
         timeout_at(*clock, clock.now().plus(settings.timing.node_timeout * 2), call).await
     }

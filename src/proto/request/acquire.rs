@@ -7,7 +7,7 @@ use super::{
     WAITING,
 };
 use crate::{
-    error::{ErrorKind, NodeError},
+    error::{Cause, ErrorKind},
     proto::{
         event::EventKind,
         quorum::NodeIndex,
@@ -74,7 +74,7 @@ impl Request {
         }
         let (end, obstacles) = (self.gives_up_at(limit, cx), self.obstacles(cx));
         let is_over = end <= cx.now;
-        let is_fatal = |(node, error): &&(_, NodeError)| {
+        let is_fatal = |(node, error): &&(_, Cause)| {
             self.is_try && !self.may_reconnect(*node, cx) || is_over || error.is_lasting()
         };
         let fatal = obstacles.failures.iter().filter(is_fatal).count();
@@ -231,7 +231,7 @@ impl Request {
     pub(super) fn may_reconnect(&self, node: NodeIndex, cx: Cx<'_>) -> bool {
         match cx.nodes.session(node) {
             Ok(_) => {
-                matches!(self.votes[node].failure, Some(NodeError::Broken | NodeError::Down(_)))
+                matches!(self.votes[node].failure, Some(Cause::Broken | Cause::Down(_)))
             }
             Err(_) => cx.nodes.is_connecting(node),
         }

@@ -2,7 +2,7 @@
 
 use super::{Aside, Cx, End, Phase, Request, WAITING};
 use crate::{
-    error::{LeaseLost, NodeError},
+    error::{Cause, LeaseLost},
     proto::{
         event::EventKind,
         message::{Push, Reply},
@@ -19,7 +19,7 @@ impl Request {
     pub(crate) fn handle_reply(
         &mut self,
         node: NodeIndex,
-        reply: Result<Reply, NodeError>,
+        reply: Result<Reply, Cause>,
         cx: Cx<'_>,
     ) {
         self.handle_timeout(cx);
@@ -187,7 +187,7 @@ impl Request {
         self.moved = self.quorum().earliest(sent).unwrap_or(cx.now);
         if cx.nodes.quorum_grace_end() > Some(cx.now) && !cx.nodes.is_starting(cx.now, cx.timing) {
             let left = |node| match cx.nodes.grace(node, cx.now)? {
-                NodeError::RestartGrace { left } => Some((node, left)),
+                Cause::RestartGrace { left } => Some((node, left)),
                 _ => None,
             };
             let nodes = Vec::from_iter(cx.nodes.indices().filter_map(left));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{CallFailure, Cx, Hold, LeaseState, Phase, Polled, Request, Step, Tally, Verdict};
 use crate::{
-    error::{ErrorKind, LeaseLost, NodeError},
+    error::{Cause, ErrorKind, LeaseLost},
     proto::{
         quorum::NodeIndex,
         time::Time,
@@ -120,7 +120,7 @@ impl Request {
             }
             None => {
                 let grace = cx.nodes.grace(node, cx.now).filter(|_| !vote.is_denied());
-                Verdict::Fails(grace.unwrap_or(NodeError::NoLease))
+                Verdict::Fails(grace.unwrap_or(Cause::NoLease))
             }
         });
         if tally.agreed >= self.quorum().size() {

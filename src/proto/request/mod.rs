@@ -47,7 +47,7 @@ pub(crate) use self::{
     transmit::Purpose,
 };
 use crate::{
-    error::{ErrorKind, LeaseLost, NodeError},
+    error::{Cause, ErrorKind, LeaseLost},
     proto::{
         event::{EventKind, Subject},
         id::{HolderId, Kind},
@@ -206,7 +206,7 @@ impl From<ErrorKind> for CallFailure {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) agreed: usize,
-    pub(crate) failures: Vec<(NodeIndex, NodeError)>,
+    pub(crate) failures: Vec<(NodeIndex, Cause)>,
     /// The nodes that may still reply.
     pub(crate) open: Vec<NodeIndex>,
 }
@@ -214,7 +214,7 @@ pub(crate) struct Tally {
 /// One node's part in a [`Tally`].
 enum Verdict {
     Agrees,
-    Fails(NodeError),
+    Fails(Cause),
     Open,
 }
 
@@ -428,7 +428,7 @@ impl Request {
 
     /// Why a node is currently unusable: it has no connection, a waiter avoids its clock, or the
     /// last call failed.
-    fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a NodeError> {
+    fn failure<'a>(&'a self, node: NodeIndex, cx: Cx<'a>) -> Option<&'a Cause> {
         let clock = cx.nodes.clock_error(node).filter(|_| self.waits());
         cx.nodes.session(node).err().or(clock).or(self.votes[node].failure.as_ref())
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{CallFailure, Cx, End, Phase, Polled, Request, Step, Tally, Verdict};
 use crate::{
-    error::{ErrorKind, LeaseLost, NodeError},
+    error::{Cause, ErrorKind, LeaseLost},
     proto::{
         event::EventKind,
         id::HolderId,
@@ -77,7 +77,7 @@ impl Request {
             (Phase::Ended(_), _) => return,
             (Phase::Held(lease), End::Lost(why)) => {
                 let fault = |node: NodeIndex| {
-                    let denial = self.votes[node].is_denied().then_some(NodeError::NoLease);
+                    let denial = self.votes[node].is_denied().then_some(Cause::NoLease);
                     let pause = cx.nodes.session(node).ok().and_then(|_| cx.nodes.grace(node, now));
                     Some((node, self.failure(node, cx).cloned().or(denial).or(pause)?))
                 };

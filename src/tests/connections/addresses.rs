@@ -144,7 +144,7 @@ async fn s5_a_new_client_waits_for_a_new_server_by_default_and_says_how_to_avoid
     assert!(warning.get("help").contains(".restart_grace(Duration::ZERO)"), "{warning:?}");
 
     let local = FifoRedlock::builder().memory(&cluster);
-    for builder in [local, remote().restart_grace(secs(0)), remote().cold_start_grace(false)] {
+    for builder in [local, remote().restart_grace(secs(0)), remote().wait_after_cold_start(false)] {
         let guard = builder.connect().await.unwrap().try_lock("r", TTL).await.unwrap();
         guard.unwrap().release().await.unwrap();
     }

@@ -137,8 +137,9 @@ async fn a_hung_node_does_not_pile_up_requests() {
 async fn refusal(reply: fn(&[String]) -> crate::testing::resp::Response) -> String {
     let cluster = servers(1).await;
     tap(&cluster, move |_, exchange, sent| *sent = reply(&exchange.words));
-    let builder =
-        FifoRedlock::builder().memory(&cluster).credentials(|| (String::new(), "hunter2".into()));
+    let builder = FifoRedlock::builder()
+        .memory(&cluster)
+        .credentials(|_| crate::Credentials::from_password("hunter2"));
     let refused = builder.connect().await.unwrap_err();
     format!("{refused} {refused:?}")
 }

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{GRACE, TTL, builder, millis, secs, servers, tap};
 use crate::{
-    Builder, FifoRedlock,
+    Builder, Credentials, FifoRedlock,
     node::hash_slot,
-    testing::{MemoryDeployment, network::Socket, resp::bulk},
+    testing::{MemoryDeployment, Topology, network::Socket, resp::bulk},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +101,7 @@ async fn a_service_that_hides_its_uptime_makes_a_new_client_wait_only_on_request
     let (cluster, _) = imitate(Service::Hides("uptime")).await;
     let remote = || builder(&cluster, 0, &["memory-0"]);
     let (usual, cautious) =
-        tokio::join!(remote().connect(), remote().cold_start_grace(true).connect());
+        tokio::join!(remote().connect(), remote().wait_after_cold_start(true).connect());
     let guard = usual.unwrap().try_lock("r", TTL).await.unwrap().unwrap();
     assert!(!cautious.unwrap().health().is_ready());
     cluster.network.state().link(0, 0).blocks_connecting = true;
@@ -143,7 +143,10 @@ async fn a_request_waits_for_a_password_that_is_refreshed_late() {
             *reply = Err("WRONGPASS invalid username-password pair".to_owned());
         }
     });
-    let login = move || ("user".to_owned(), current.lock().unwrap().to_string());
+    let login = move |node: &str| {
+        assert_eq!(node, "redis://memory-0:6379/0");
+        Credentials::new("user", *current.lock().unwrap())
+    };
     let redlock =
         FifoRedlock::builder().memory(&cluster).credentials(login).connect().await.unwrap();
     *expected.lock().unwrap() = "second";
@@ -167,5 +170,26 @@ async fn a_try_reconnects_first_if_its_connection_has_just_closed() {
         close_connections(&cluster);
         sleep(millis(delay)).await;
         redlock.try_lock("r", TTL).await.unwrap().unwrap().release().await.unwrap();
+    }
+}
+
+/// The refusal keeps the client from refreshing its membership, which is only the consequence.
+#[tokio::test(start_paused = true)]
+async fn a_primary_that_refuses_writes_is_named_as_the_cause() {
+    for topology in [Topology::Address, Topology::Sentinel, Topology::Cluster] {
+        let cluster = MemoryDeployment::replicated(topology);
+        let redlock = super::connect(&cluster).await;
+        tap(&cluster, |_, exchange, reply| {
+            if exchange.words.iter().any(|word| word == "refresh") {
+                *reply = Err("NOREPLICAS Not enough good replicas to write.".to_owned());
+            }
+        });
+        sleep(secs(20)).await;
+
+        let error = redlock.try_lock("r", TTL).await.unwrap_err();
+
+        let cause = "lock `r`: the server refuses commands with NOREPLICAS (too few replicas)";
+        assert!(error.to_string().starts_with(cause), "{error}");
+        assert_eq!(redlock.health().nodes()[0].problem().unwrap().code(), Some("NOREPLICAS"));
     }
 }

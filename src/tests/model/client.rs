@@ -12,7 +12,7 @@ use super::{
 use std::time::Duration;
 
 use crate::{
-    error::NodeError,
+    error::Cause,
     proto::{
         id::{ClientId, HolderId, Kind},
         message::{Op, Push, Reply},
@@ -63,12 +63,12 @@ pub(super) enum Fault {
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(super) enum Open {
     Sent(Call),
-    Answered(Result<Reply, NodeError>),
+    Answered(Result<Reply, Cause>),
 }
 
 impl Client {
     pub(super) fn new(servers: usize) -> Self {
-        let status = Status { session: Err(NodeError::TimedOut), attempt: None, resumes: None };
+        let status = Status { session: Err(Cause::TimedOut), attempt: None, resumes: None };
         let nodes = Nodes::new(vec![status.clone(); servers], &TIMING);
         let channel = Channel {
             status,
@@ -120,7 +120,7 @@ impl Client {
     ) {
         let channel = &mut self.channels[node];
         channel.status =
-            Status { session: session.ok_or(NodeError::Broken), attempt: Some(now), resumes: None };
+            Status { session: session.ok_or(Cause::Broken), attempt: Some(now), resumes: None };
         channel.session_id = session.map_or(channel.session_id, |session| session.id);
         self.update_nodes(cold);
         if session.is_some() {
@@ -128,17 +128,17 @@ impl Client {
         }
     }
 
-    pub(super) fn update_nodes(&mut self, cold_start_grace: bool) {
+    pub(super) fn update_nodes(&mut self, wait_after_cold_start: bool) {
         let status = self.channels.iter().map(|channel| channel.status.clone()).collect();
         self.nodes.update(
             status,
             Time::ORIGIN,
-            &Timing { cold_start_grace: Some(cold_start_grace), ..TIMING },
+            &Timing { wait_after_cold_start: Some(wait_after_cold_start), ..TIMING },
         );
     }
 
     /// Ends the open call without a reply. Returns its command if that has yet to arrive.
-    pub(super) fn fail(&mut self, node: usize, error: NodeError, now: Time) -> Option<Call> {
+    pub(super) fn fail(&mut self, node: usize, error: Cause, now: Time) -> Option<Call> {
         let (open, _) = self.channels[node].open.take()?;
         self.mishaps = self.mishaps.saturating_add(1);
         self.with(now, |request, cx| request.handle_reply(node, Err(error), cx));

@@ -102,11 +102,11 @@ fn l1_waiters_give_their_votes_back_to_an_overfull_node() {
 
 /// This is the cost of R5's exception for a new deployment.
 #[test]
-fn s5_only_cold_start_grace_covers_a_majority_that_restarts_while_the_rest_is_unreachable() {
-    for cold_start_grace in [false, true] {
-        let mut world = World::new(&Scenario { newcomer: Some(1), cold_start_grace, ..PLAIN });
+fn s5_only_wait_after_cold_start_covers_a_majority_that_restarts_while_the_rest_is_unreachable() {
+    for wait_after_cold_start in [false, true] {
+        let mut world = World::new(&Scenario { newcomer: Some(1), wait_after_cold_start, ..PLAIN });
         world.apply_all(&[Start(0), Pass(0), Pause(0), Restart(A), Restart(B)]);
         world.apply_all(&[Cut(1, C), Start(1), Pass(100)]);
-        assert_eq!(world.record.has_broken(Promise::Exclusion), !cold_start_grace);
+        assert_eq!(world.record.has_broken(Promise::Exclusion), !wait_after_cold_start);
     }
 }

@@ -23,7 +23,7 @@ pub(super) const TIMING: Timing = Timing {
     node_timeout: Duration::from_millis(250),
     clock_drift_factor: 0.01,
     restart_grace: TTL,
-    cold_start_grace: Some(false),
+    wait_after_cold_start: Some(false),
 };
 
 /// What a client requests.
@@ -103,7 +103,7 @@ pub(super) struct Scenario {
     pub(super) lazy: Option<usize>,
     /// Whether the servers have just started.
     pub(super) is_new: bool,
-    pub(super) cold_start_grace: bool,
+    pub(super) wait_after_cold_start: bool,
     /// Whether the servers' clocks differ and drift.
     pub(super) is_skewed: bool,
     /// Whether a restart loses only the last change, instead of all data.
@@ -136,7 +136,7 @@ pub(super) const PLAIN: Scenario = Scenario {
     newcomer: None,
     lazy: None,
     is_new: false,
-    cold_start_grace: false,
+    wait_after_cold_start: false,
     is_skewed: false,
     has_backups: false,
     needs_winner: false,
@@ -208,8 +208,8 @@ pub(super) fn outages() -> Vec<Scenario> {
             opening: BARE, newcomer: Some(1), shows: &[UncountedVote, AllServed];
         "R5: witnessed restarts of a new deployment" { restarts: 2 }
             opening: BARE, is_new: true, shows: &[ExemptIncarnation, UncountedVote];
-        "R5: cold_start_grace" { restarts: 2, cuts: 1 }
-            opening: BARE, newcomer: Some(1), cold_start_grace: true, shows: &[LostLease];
+        "R5: wait_after_cold_start" { restarts: 2, cuts: 1 }
+            opening: BARE, newcomer: Some(1), wait_after_cold_start: true, shows: &[LostLease];
         "R6: a bare quorum and two restarts" { restarts: 2, cuts: 1 }
             opening: BARE, is_skewed: true, shows: &[InheritedVote, LostLease];
         "R6: old data" { restarts: 1, jams: 1 } opening: QUEUED, has_backups: true, shows: &[InheritedVote];

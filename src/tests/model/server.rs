@@ -8,7 +8,7 @@ use super::{
     shared::{Shared, digest},
 };
 use crate::{
-    error::NodeError,
+    error::Cause,
     node::codec::{self, Invocation},
     proto::{
         id::Kind,
@@ -74,7 +74,7 @@ pub(super) struct Server {
     clock: (u64, u64),
 }
 
-type Outcome = (Result<Reply, NodeError>, Vec<Push>);
+type Outcome = (Result<Reply, Cause>, Vec<Push>);
 
 thread_local! {
     /// The results of earlier calls, keyed by all their inputs. Most calls recur in thousands of
@@ -180,7 +180,7 @@ fn run(store: &mut Store, call: Call, micros: u64, listeners: u8, lie: Lie) -> O
 
     let (_, answers) = codec::envelope(reply).expect("a clock and answers");
     let reply = codec::replies(&answers).pop().map(|reply| reply.expect("no command fails"));
-    let mut reply = reply.ok_or(NodeError::Late);
+    let mut reply = reply.ok_or(Cause::Late);
     let pushes = messages.iter().map(|message| codec::push(&message.payload).expect("a push"));
     let mut pushes: Vec<Push> = pushes.filter(|_| lie != Lie::TellsNobody).collect();
     if lie == Lie::RepeatsItsCounter {

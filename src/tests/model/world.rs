@@ -10,7 +10,7 @@ use super::{
     shared::Shared,
 };
 use crate::{
-    error::NodeError,
+    error::Cause,
     proto::{
         request::{End, Request},
         time::Time,
@@ -196,12 +196,12 @@ impl World {
         if !client.is_running {
             return;
         }
-        self.strays.extend(client.fail(node, NodeError::Broken, now).map(|call| (node, call)));
+        self.strays.extend(client.fail(node, Cause::Broken, now).map(|call| (node, call)));
         let channel = &mut client.channels[node];
         channel.pushes.clear();
         let session = self.servers[node].session(channel.session_id + 1, now, self.scenario.lie);
         let session = Some(session).filter(|_| channel.fault != Some(Fault::Cut));
-        client.connect(node, session, self.scenario.cold_start_grace, now);
+        client.connect(node, session, self.scenario.wait_after_cold_start, now);
         self.go_on(me);
     }
 
@@ -270,13 +270,13 @@ impl World {
                     .iter_mut()
                     .for_each(|session| session.clock = server.clock(now));
             }
-            client.update_nodes(self.scenario.cold_start_grace);
+            client.update_nodes(self.scenario.wait_after_cold_start);
             for node in 0..self.servers.len() {
                 let channel = &client.channels[node];
                 if !client.is_paused
                     && channel.open.as_ref().is_some_and(|(_, until)| *until <= now)
                 {
-                    let stray = client.fail(node, NodeError::TimedOut, now);
+                    let stray = client.fail(node, Cause::TimedOut, now);
                     self.strays.extend(stray.map(|call| (node, call)));
                 }
             }

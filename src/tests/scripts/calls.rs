@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::subject::{Subject, id, resource_of};
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, WrongServer},
     node::codec::{self, Invocation},
     proto::{
         message::{Command, Reply},
@@ -31,7 +31,7 @@ fn a_batch_mixes_commands_and_one_that_fails_spares_the_rest() {
     let commands = steps.map(|step| subject.command(step));
     let replies = codec::replies(&subject.batch(&commands));
     assert!(matches!(replies[0], Ok(Reply::Voted { .. })));
-    let error = || Err(NodeError::NotALock);
+    let error = || Err(Cause::NotALock);
     assert_eq!(
         replies[1..],
         [error(), error(), Ok(Reply::Released { found: true }), Ok(Reply::Gone)]
@@ -101,10 +101,7 @@ fn a_foreign_value_is_cut_short() {
     let (value, left) = subject.inspect(&lock).owner.expect("held");
     assert!(value == "x".repeat(1024) && left > Duration::from_secs(500));
     subject.server.command(&["PERSIST", "r"]);
-    assert_eq!(
-        codec::report(&subject.call(&Invocation::inspect(&lock)).1),
-        Err(NodeError::NotALock)
-    );
+    assert_eq!(codec::report(&subject.call(&Invocation::inspect(&lock)).1), Err(Cause::NotALock));
 }
 
 /// The first keys that `list.lua` finds, and in how many pages.

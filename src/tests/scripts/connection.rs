@@ -8,7 +8,7 @@ use test_support::Server;
 
 use super::rig::{Rig, TIMEOUT, until};
 use crate::{
-    error::NodeError,
+    error::Cause,
     node::{codec::Invocation, url::Target},
     proto::message::{Op, Reply},
     settings::Settings,
@@ -40,7 +40,7 @@ async fn s4_calls_that_time_out_do_nothing_later_and_short_ones_do_not_end_the_c
     server.pause();
     for (op, name) in [(Op::Enqueue, "late"), (Op::Release, "held")].repeat(3) {
         let late = rig.call(op, "a", name, Duration::from_millis(3)).await;
-        assert_eq!(late, Err(NodeError::TimedOut));
+        assert_eq!(late, Err(Cause::TimedOut));
     }
     tokio::time::sleep(Duration::from_millis(5)).await;
     server.resume();
@@ -65,8 +65,8 @@ async fn s5_a_restart_breaks_the_open_call_and_is_a_new_incarnation() {
     let before = rig.session().expect("up");
     server.pause();
     let (call, ()) = future::join(rig.lock("r"), async { server.kill() }).await;
-    assert_eq!(call, Err(NodeError::Broken));
-    until(|| rig.session() == Err(NodeError::ConnectionRefused)).await;
+    assert_eq!(call, Err(Cause::Broken));
+    until(|| rig.session() == Err(Cause::ConnectionRefused)).await;
     server.restart();
     rig.back_after(before.id).await;
     let after = rig.session().expect("up").incarnation;
@@ -78,7 +78,7 @@ async fn s5_a_restart_breaks_the_open_call_and_is_a_new_incarnation() {
     let page = Invocation::list("", 0);
     let deadline = rig.context.clock.now().plus(TIMEOUT);
     let stale = rig.node.call(before.id, page, deadline).await;
-    assert_eq!(stale, Err(NodeError::Broken));
+    assert_eq!(stale, Err(Cause::Broken));
 }
 
 #[tokio::test]
@@ -86,9 +86,9 @@ async fn somebody_elses_key_fails_the_command_and_not_the_connection() {
     let (server, rig) = connected().await;
     let session_id = rig.session().expect("up").id;
     server.command(&["RPUSH", "r", "x"]);
-    assert_eq!(rig.lock("r").await, Err(NodeError::NotALock));
+    assert_eq!(rig.lock("r").await, Err(Cause::NotALock));
     server.command(&["SET", "{s}:redlock-fifo:seq", "99999999999999999"]);
-    assert_eq!(rig.lock("s").await, Err(NodeError::NotALock));
+    assert_eq!(rig.lock("s").await, Err(Cause::NotALock));
     assert_eq!(rig.session().expect("up").id, session_id);
 }
 
@@ -121,7 +121,7 @@ async fn s5_a_reply_from_another_incarnation_does_not_count_and_ends_the_session
     // On a slow machine, a heartbeat may have noticed the restart already.
     let is_unaware = rig.session().is_ok_and(|it| it.id == before.id);
     let answer = rig.lock("r").await;
-    assert!(!is_unaware || answer == Err(NodeError::Broken), "{answer:?}");
+    assert!(!is_unaware || answer == Err(Cause::Broken), "{answer:?}");
     rig.back_after(before.id).await;
     assert_ne!(rig.session().expect("up").incarnation.id, before.incarnation.id);
     rig.lock("s").await.expect("answered");

@@ -12,7 +12,7 @@ use test_support::{Server, proxy::Proxy};
 
 use super::rig::{Rig, address, impatient, until};
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, Down, WrongServer},
     node::codec::Script,
     runtime::Clock,
     settings::Settings,
@@ -82,7 +82,7 @@ async fn rights_to_some_keys_only_suffice_for_those() {
     let rig = Rig::open(&url).up().await;
     rig.lock("app:r").await.expect("answered");
     let refused = rig.lock("other").await.expect_err("out of reach");
-    assert_eq!(refused, NodeError::Refused("NOPERM".to_owned()));
+    assert_eq!(refused, Cause::Refused("NOPERM".to_owned()));
     assert!(rig.session().is_ok(), "the other names are not affected");
 }
 
@@ -145,7 +145,7 @@ async fn a_password_is_asked_for_and_checked() {
 async fn a_replica_is_down_and_waits_for_its_term_once_promoted() {
     let server = Server::start_with(&["--replicaof", "127.0.0.1", "1"]);
     let rig = Rig::open(&server.url());
-    let replica = NodeError::Replica;
+    let replica = Cause::Replica;
     assert_eq!(rig.greeted().await, Err(replica.clone()));
     assert_eq!(rig.lock("r").await, Err(replica));
     server.command(&["REPLICAOF", "NO", "ONE"]);
@@ -158,14 +158,14 @@ async fn a_server_that_becomes_a_replica_is_down() {
     let rig = Rig::open(&server.url()).up().await;
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     rig.lock("r").await.expect_err("a replica");
-    let replica = NodeError::Replica;
+    let replica = Cause::Replica;
     until(|| rig.session() == Err(replica.clone())).await;
 }
 
 #[tokio::test]
 async fn a_cluster_without_hash_slots_is_down() {
     let server = Server::start_tcp(&["--cluster-enabled", "yes"]);
-    let unserved = NodeError::Down("no shard serves the locks' hash slot".to_owned());
+    let unserved = Cause::Down(Down::SlotNotServed);
     assert_eq!(Rig::open(&server.url()).greeted().await, Err(unserved));
 }
 

@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 
 use super::subject::{client_of, id, resource_of};
 use crate::{
-    error::{NodeError, WrongServer},
+    error::{Cause, WrongServer},
     node::{
         Context, Inbox, KnownServers, Node,
         codec::{self, Invocation},
@@ -56,6 +56,7 @@ impl Rig {
         let (channel, label) = (client_of("a").channel().into(), "redlock-fifo:test".into());
         let context = Context {
             index,
+            node: "test".into(),
             partition: 0,
             clock,
             settings: Arc::new(settings),
@@ -68,12 +69,12 @@ impl Rig {
         Self { node: Node::open(source, context.clone(), known, clock.now()), context }
     }
 
-    pub(super) fn session(&self) -> Result<SessionInfo, NodeError> {
+    pub(super) fn session(&self) -> Result<SessionInfo, Cause> {
         self.node.status().session
     }
 
     /// The outcome of the first connection attempt.
-    pub(super) async fn greeted(&self) -> Result<SessionInfo, NodeError> {
+    pub(super) async fn greeted(&self) -> Result<SessionInfo, Cause> {
         until(|| self.node.status().attempt.is_some()).await;
         self.session()
     }
@@ -92,7 +93,7 @@ impl Rig {
     /// Why the server behind `url` cannot be a node.
     pub(super) async fn problem(url: &str) -> WrongServer {
         match Self::open(url).greeted().await {
-            Err(NodeError::WrongServer(problem)) => problem,
+            Err(Cause::WrongServer(problem)) => problem,
             other => panic!("not a wrong server: {other:?}"),
         }
     }
@@ -109,12 +110,12 @@ impl Rig {
         self.node.call(session.map_or(0, |session| session.id), batch, now.plus(timeout))
     }
 
-    pub(super) async fn run(&self, op: Op, request: &str, name: &str) -> Result<Reply, NodeError> {
+    pub(super) async fn run(&self, op: Op, request: &str, name: &str) -> Result<Reply, Cause> {
         codec::replies(&self.call(op, request, name, TIMEOUT).await?).remove(0)
     }
 
     /// Takes a lock that must be free.
-    pub(super) async fn lock(&self, name: &str) -> Result<(), NodeError> {
+    pub(super) async fn lock(&self, name: &str) -> Result<(), Cause> {
         let reply = self.run(Op::Enqueue, "a", name).await?;
         assert!(matches!(reply, Reply::Voted { .. }), "{reply:?}");
         Ok(())

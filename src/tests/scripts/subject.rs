@@ -197,7 +197,7 @@ impl Subject {
         let mut answers = self.batch(&commands);
         for (command, reply) in commands.into_iter().zip(codec::replies(&answers)) {
             self.is_semaphore = command.resource.is_semaphore();
-            assert_ne!(reply, Err(crate::error::NodeError::Garbled), "{step}");
+            assert_ne!(reply, Err(crate::error::Cause::Garbled), "{step}");
             if let Ok(Reply::Waiting { ticket, .. } | Reply::Voted { counter: ticket, .. }) = reply
             {
                 self.numbers.insert(command.id, command.ticket.unwrap_or(ticket));

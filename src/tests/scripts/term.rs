@@ -6,7 +6,7 @@ use redis::{Value, from_redis_value};
 use super::subject::{MINUTE, Subject};
 use crate::{
     Recovery,
-    error::NodeError,
+    error::Cause,
     node::{
         codec::{self, Invocation},
         failover::record::{self, MemberEntry, TermCause, TermRecord},
@@ -318,7 +318,7 @@ fn a_full_server_keeps_its_term_record_and_a_replica_refuses_it() {
     group.real.server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let (now, replies) = group.real.call(&join("b", "2"));
     let reply = Value::Array([Value::Int(now as i64)].into_iter().chain(replies).collect());
-    assert_eq!(record::parse(reply), Err(NodeError::deposed()));
+    assert_eq!(record::parse(reply), Err(Cause::deposed()));
 }
 
 #[test]

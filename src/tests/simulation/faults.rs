@@ -67,7 +67,7 @@ pub(super) const VOIDING: &[Fault] = &[
     Fault {
         name: COLD,
         voids: &["S1", "S2", "S3", "S5", "F1", "F4", "L5", "L6", "whole lease"],
-        why: "With `cold_start_grace` off, a client that connects afterwards sees a new deployment.",
+        why: "With `wait_after_cold_start` off, a client that connects afterwards sees a new deployment.",
     },
     Fault {
         name: FOREIGN,

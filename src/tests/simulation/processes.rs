@@ -55,7 +55,7 @@ async fn client_process() {
     // Exit when the parent test closes stdin.
     thread::spawn(|| std::process::exit(std::io::stdin().lines().count() as i32));
     let builder = FifoRedlock::builder().nodes([urls]).restart_grace(GRACE).address_lag(GRACE / 2);
-    let redlock = builder.cold_start_grace(true).connect_lazy().unwrap();
+    let redlock = builder.wait_after_cold_start(true).connect_lazy().unwrap();
     let (mut network, mut rng) = (Network::new(), SeededRng::new(std::process::id().into()));
     network.clock = Clock::Boot;
     let sim = Sim::new(&network, rng.fork(), Settings::default(), Vec::new());

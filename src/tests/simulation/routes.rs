@@ -12,7 +12,7 @@ use super::{
     world::{Sim, World},
 };
 use crate::{
-    error::NodeError,
+    error::SessionEnd,
     testing::{
         network::{Link, NetworkState, Socket},
         server::Condition,
@@ -77,7 +77,7 @@ impl Sim {
                 if route.connection == connection && !(route.is_new && is_down) {
                     continue;
                 }
-                if status.session == Err(NodeError::Down("no reply in time".to_owned())) {
+                if status.session == Err(SessionEnd::Silent.into()) {
                     count("connection replaced after timeouts");
                 }
                 if route.connection.is_some() && route.connected < world.servers[server].started {

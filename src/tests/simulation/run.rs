@@ -329,7 +329,7 @@ impl Stage {
             .clock_drift_factor(settings.drift as f64 / 1000.0)
             // The sweep of failovers covers the default, whose look-ups would disturb the counts
             // here.
-            .cold_start_grace(false)
+            .wait_after_cold_start(false)
             .restart_grace(millis(settings.grace));
         let process = start_client(&self.sim, client, builder);
         self.sim.with(|world| world.clients.push(process.redlock.clone()));

@@ -7,8 +7,8 @@ use test_support::events::Listener;
 
 use super::*;
 use crate::{
-    NodeError,
     driver::releases::CAPACITY,
+    error::Cause,
     proto::resource::term_keys,
     testing::server::{Condition, SERVICE, ServerMode, host_name},
 };
@@ -415,7 +415,10 @@ fn partitions_share_the_work_among_the_shards_and_a_failover_stops_only_its_own_
             stage.fail_over(CRASH, &[0; CLIENTS]);
             pass(2500).await;
             let is_paused = |it: &&crate::NodeHealth| {
-                matches!(it.problem(), Some(NodeError::Failover { .. } | NodeError::Down(_)))
+                matches!(
+                    it.problem().map(|problem| &problem.cause),
+                    Some(Cause::Failover { .. } | Cause::Down(_))
+                )
             };
             assert_eq!(client.health().nodes().iter().filter(is_paused).count(), 2);
             assert!((80..=120).contains(&try_all().await));

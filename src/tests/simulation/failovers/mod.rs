@@ -148,7 +148,7 @@ struct Setup {
     grace: Ms,
     /// `address_lag`.
     lag: Ms,
-    /// `cold_start_grace`, unless it is left at its default.
+    /// `wait_after_cold_start`, unless it is left at its default.
     cold: Option<bool>,
     /// How far the servers' clocks are apart at most.
     apart: Ms,
@@ -394,7 +394,7 @@ impl Stage {
     }
 
     fn builder(&self, urls: &[String]) -> Builder {
-        (self.setup.cold.into_iter().fold(FifoRedlock::builder(), Builder::cold_start_grace))
+        (self.setup.cold.into_iter().fold(FifoRedlock::builder(), Builder::wait_after_cold_start))
             .nodes(urls)
             .partitions(self.setup.partitions)
             .restart_grace(Duration::from_millis(self.setup.grace))

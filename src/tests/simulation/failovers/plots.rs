@@ -380,7 +380,7 @@ impl Plot<'_> {
         };
         let has_record =
             network.state().fleet.servers[server].store.keys(0).any(|it| it.ends_with(":term"));
-        // Without `cold_start_grace`, only the term record shows that a server has restarted.
+        // Without `wait_after_cold_start`, only the term record shows that a server has restarted.
         let is_noticed = self.stage.setup.cold != Some(false) || keeps == Keeps::Keys && has_record;
         is_noticed && !self.primaries[1..].iter().any(is_new)
     }

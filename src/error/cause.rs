@@ -1,0 +1,275 @@
+//! The causes of a node's failure. Only the crate and its tool match on them.
+
+// These types are public only for the tool.
+#![cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+#![allow(missing_docs, reason = "each variant's message says what it means")]
+
+use std::time::Duration;
+
+/// Why one node cannot vote, or sent no usable reply.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum Cause {
+    /// There is no session whose replies count.
+    #[error(transparent)]
+    Down(#[from] Down),
+    #[error("connection refused")]
+    ConnectionRefused,
+    /// This may be temporary, because a failover may be under way.
+    #[error("the server is a replica, not the primary")]
+    Replica,
+    #[error("no reply in time")]
+    TimedOut,
+    /// The connection broke with the command in flight, so the command may have run.
+    #[error("the connection broke")]
+    Broken,
+    /// The server replied with this error code.
+    #[error("the server refuses commands with {0}{meaning}", meaning = meaning(.0))]
+    Refused(String),
+    /// One of the lock's keys has no expiry, or the wrong type.
+    #[error(
+        "the name, or a key of this lock ({{name}}:redlock-fifo:…), is in use by another \
+         application (set key_prefix)"
+    )]
+    NotALock,
+    #[error("no longer has the lease")]
+    NoLease,
+    #[error("the min_hold was not stored in time; a replica may be hanging")]
+    HoldNotStored,
+    #[error("the reply was not understood")]
+    Garbled,
+    /// The command reached the node after its deadline, and did not run.
+    #[error("the request arrived too late")]
+    Late,
+    #[error("the server started recently, so locks resume in {left:.1?} (see restart_grace)")]
+    RestartGrace { left: Duration },
+    #[error("failover: locks resume in {left:.1?} at the latest")]
+    Failover { left: Duration },
+    /// Waiters avoid such a node, because its clock would inflate their tokens (R8).
+    #[error("its clock is far ahead of the other nodes' (synchronize the clocks)")]
+    ClockAhead,
+    #[error(transparent)]
+    WrongServer(#[from] WrongServer),
+}
+
+impl Cause {
+    /// The error of a server whose term as the primary is over.
+    pub(crate) fn deposed() -> Self {
+        Self::Refused("READONLY".to_owned())
+    }
+
+    /// Turns the failure of one attempt into the reason why the node is down. Unlike the failure
+    /// itself, that says nothing about the caller's command, and the next attempt may succeed.
+    pub(crate) fn into_outage(self) -> Self {
+        match self {
+            Self::Down(_) => self,
+            failure => Down::Failed(Box::new(failure)).into(),
+        }
+    }
+
+    /// The failure that the others follow from.
+    pub fn root(&self) -> &Self {
+        let Self::Down(down) = self else { return self };
+        down.underlying().map_or(self, Self::root)
+    }
+
+    /// Whether the server reports that its keys have moved to another server.
+    pub(crate) fn is_deposed(&self) -> bool {
+        matches!(self, Self::Refused(code) if code == "READONLY" || code == "MOVED")
+    }
+
+    /// Whether the command has certainly not run. A bare `ERR` may be a proxy's timeout.
+    pub(crate) fn has_not_run(&self) -> bool {
+        match self {
+            Self::Refused(code) => code != "ERR",
+            Self::Late => true,
+            _ => false,
+        }
+    }
+
+    /// Whether a retry cannot help until somebody changes the setup.
+    pub(crate) fn is_lasting(&self) -> bool {
+        match self {
+            Self::WrongServer(_) | Self::NotALock => true,
+            Self::Refused(code) => code == "NOPERM",
+            _ => false,
+        }
+    }
+}
+
+impl From<SessionEnd> for Cause {
+    fn from(end: SessionEnd) -> Self {
+        Down::Ended(end).into()
+    }
+}
+
+/// Why a node has no session whose replies count. The client keeps trying.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum Down {
+    #[error("still connecting")]
+    Connecting,
+    /// The resolver's message.
+    #[error("DNS: {0}")]
+    Dns(String),
+    #[error("DNS: the lookup is slow")]
+    SlowDns,
+    /// The operating system's message, which contains no login.
+    #[error("cannot connect: {0}")]
+    Io(String),
+    #[error(
+        "the server closed the new connection: it may be at maxclients, expect TLS (rediss://), or \
+         be a proxy whose server is down or that lacks INFO (twemproxy)"
+    )]
+    Closed,
+    #[error("the server has too many clients (raise maxclients)")]
+    TooManyClients,
+    #[error("the server does not answer the TLS handshake (if this port has no TLS, use redis://)")]
+    NoTlsReply,
+    #[error(transparent)]
+    Ended(SessionEnd),
+    #[error("the client's background task has ended")]
+    Stopped,
+    /// See [`Cause::into_outage`].
+    #[error("{0}")]
+    Failed(Box<Cause>),
+    /// The failure of a server that the node's name does not show.
+    #[error("{role} {server}: {cause}")]
+    At { role: Role, server: String, cause: Box<Cause> },
+    /// The last look-up has failed.
+    #[error("{0}; so no look-up confirms the primary")]
+    Unconfirmed(Box<Cause>),
+    #[error("DNS or new connections are too slow, so no look-up confirms the primary")]
+    SlowLookUps,
+    #[error("neither the replicas nor another client has acknowledged this client yet")]
+    NotAdmitted,
+    #[error("its address leads to another process than the sentinels or shards know")]
+    AnotherProcess,
+    #[error("no shard serves the locks' hash slot")]
+    SlotNotServed,
+    /// `is_assumed` says that the number `known` comes from the URL, not from the sentinels.
+    #[error(
+        "{}only {reached} of {known} known sentinels reply ({})",
+        lead_in(first),
+        sentinel_advice(*is_assumed)
+    )]
+    TooFewSentinels { reached: usize, known: usize, is_assumed: bool, first: Option<Box<Cause>> },
+    #[error("{}no majority of the {role}s names the same primary", lead_in(first))]
+    NoMajority { role: Role, first: Option<Box<Cause>> },
+}
+
+impl Down {
+    /// The failure that has caused this one, if there is one.
+    pub fn underlying(&self) -> Option<&Cause> {
+        match self {
+            Self::Failed(cause) | Self::At { cause, .. } | Self::Unconfirmed(cause) => Some(cause),
+            Self::TooFewSentinels { first, .. } | Self::NoMajority { first, .. } => {
+                first.as_deref()
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Why a server cannot be a node until somebody changes the setup.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum WrongServer {
+    #[error("the password is missing or wrong")]
+    NeedsAuthentication,
+    #[error("the password is missing or wrong (add ?sentinel_password=… to the URL)")]
+    NeedsSentinelPassword,
+    /// A command, or a pattern of keys.
+    #[error("the user lacks permission for `{0}`")]
+    MissingRights(String),
+    #[error("the TLS handshake failed: {0}")]
+    Tls(String),
+    #[error("the server is part of a cluster (pass its URL instead of a connection)")]
+    InCluster,
+    /// Behind a load balancer, clients could each get the lock from another server.
+    #[error("the address leads to several servers")]
+    SeveralServers,
+    /// The server is not Redis, is too old, lacks a command, or the like.
+    #[error("{0}")]
+    Unsupported(String),
+    /// The problem of a server that the node's name does not show.
+    #[error("{role} {server}: {problem}")]
+    At { role: Role, server: String, problem: Box<Self> },
+}
+
+impl WrongServer {
+    /// The problem itself, whichever server has it.
+    pub fn root(&self) -> &Self {
+        match self {
+            Self::At { problem, .. } => problem.root(),
+            _ => self,
+        }
+    }
+}
+
+/// A server's part in a look-up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum Role {
+    #[error("sentinel")]
+    Sentinel,
+    #[error("shard")]
+    Shard,
+    #[error("the announced primary")]
+    Primary,
+}
+
+/// Why a session has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum SessionEnd {
+    #[error("the connection broke")]
+    Broken,
+    #[error("no reply in time")]
+    Silent,
+    #[error("a reply was not understood")]
+    Garbled,
+    /// The next handshake reports the details.
+    #[error("the server can no longer be used")]
+    Unusable,
+    #[error("the address leads to several servers")]
+    SeveralServers,
+    #[error("another server is the primary")]
+    Deposed,
+    /// The client's entry in the term record has expired.
+    #[error("this client was silent for too long")]
+    Expelled,
+    /// The client has left the term for good.
+    #[error("the client is shut down")]
+    Left,
+    /// A lone server has got a replica, so the next session must join a term.
+    #[error("the server has got a replica")]
+    Replicated,
+    /// New connections reach another server, although this one is still running.
+    #[error("its address leads to another server")]
+    Moved,
+    /// A proxy has kept the connection open, and switched to another server.
+    #[error("another server replies on the connection")]
+    Switched,
+}
+
+fn lead_in(first: &Option<Box<Cause>>) -> String {
+    first.as_ref().map_or_else(String::new, |cause| format!("{cause}; "))
+}
+
+fn sentinel_advice(is_assumed: bool) -> &'static str {
+    if is_assumed {
+        "list them all; if fewer exist, add ?sentinel_count=… to the URL"
+    } else {
+        "list them all; if some have stopped for good, run SENTINEL RESET on the others"
+    }
+}
+
+fn meaning(code: &str) -> &'static str {
+    match code {
+        "OOM" => " (out of memory)",
+        "MISCONF" => " (it cannot write to its disk)",
+        "NOREPLICAS" => " (too few replicas)",
+        "NOPERM" => " (the user lacks permission)",
+        "DENIED" => " (it is in protected mode: give it a password)",
+        "BUSY" => " (another client's script is running)",
+        "READONLY" | "MOVED" => " (it is not the primary)",
+        "ASK" | "TRYAGAIN" => " (the locks' hash slot is being moved)",
+        _ => "",
+    }
+}
