@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::Key;
-use crate::proto::{nodes::TermInfo, request::Release, time::Time, vote::Removed};
+use crate::proto::{nodes::TermInfo, request::Release, time::Time};
 
 /// The most releases that are kept for one node. Together they take about 8 MB.
 pub(crate) const CAPACITY: usize = 16_384;
@@ -57,9 +57,7 @@ impl Releases {
     /// Otherwise forgets those that the replicas have, or whose votes would have expired by `now`.
     pub(super) fn follow(&mut self, term: TermInfo, now: Time) -> Option<Vec<Release>> {
         if self.first_session == Some(term.first_session) {
-            let may_be_needed =
-                |removed: Removed| term.replicated <= removed.at && now < removed.expires;
-            self.kept.retain(|_, release| may_be_needed(release.removed));
+            self.kept.retain(|_, release| release.may_be_needed(term, now));
             return None;
         }
 

@@ -58,9 +58,9 @@ pub(super) struct Discovery {
     /// Set once the node is known to be in a cluster.
     slot: OnceLock<HashSlot>,
     /// The primaries that the cluster had at the last look-up.
-    shards: Mutex<Vec<Peer>>,
+    shards: Mutex<Vec<Address>>,
     /// The replicas that the cluster had at the last look-up.
-    replicas: Mutex<Vec<Peer>>,
+    replicas: Mutex<Vec<Address>>,
     /// How many connections each sentinel's address gets, since it may lead to several sentinels.
     lines: AtomicUsize,
     connections: VoterConnections,
@@ -74,14 +74,6 @@ type Line = (NodeIndex, String, usize);
 
 /// A connection that is open, or being opened.
 type PendingConnection = Shared<BoxFuture<'static, Result<Connection, Cause>>>;
-
-/// A member of a cluster that a look-up can ask.
-#[derive(Clone)]
-struct Peer {
-    address: Address,
-    /// The member's id, if another member has listed it. A seed may lead to any member.
-    id: Option<String>,
-}
 
 /// The primary according to one sentinel or one member of a cluster.
 #[derive(Clone)]
@@ -201,7 +193,7 @@ impl Discovery {
         lock(&self.shards).len()
     }
 
-    fn shards(&self) -> Vec<Peer> {
+    fn shards(&self) -> Vec<Address> {
         lock(&self.shards).clone()
     }
 
@@ -232,9 +224,13 @@ impl Discovery {
         for _ in 0..ROUNDS {
             let lines = self.lines.load(Ordering::Relaxed);
             poll = Poll { voters: least, ..Poll::default() };
-            if let Some(view) = poll.majority(self.queries(sentinels, lines, service, login)).await
-            {
-                return Ok(view);
+            let queries = lines_to(sentinels, lines)
+                .map(|(sentinel, number)| self.ask_sentinel(sentinel, number, service, login));
+            if poll.majority(queries).await.is_some() {
+                match self.ask_again(&poll, sentinels, service, login).await {
+                    Some(view) => return Ok(view),
+                    None => continue,
+                }
             }
             let needed = poll.voters.div_ceil(sentinels.len()).min(MOST_LINES);
             self.lines.store(needed, Ordering::Relaxed);
@@ -258,8 +254,11 @@ impl Discovery {
             return None;
         };
         let mut poll = Poll { voters: *least, ..Poll::default() };
-        let replies =
-            |lines| futures::future::join_all(self.queries(sentinels, lines, service, login));
+        let replies = |lines| {
+            let queries = lines_to(sentinels, lines)
+                .map(|(sentinel, number)| self.ask_sentinel(sentinel, number, service, login));
+            futures::future::join_all(queries)
+        };
         replies(1).await.into_iter().for_each(|reply| poll.add(reply));
         if poll.views.len() + poll.failures.len() < poll.voters {
             replies(MOST_LINES).await.into_iter().flatten().for_each(|view| poll.add(Ok(view)));
@@ -294,25 +293,45 @@ impl Discovery {
         }
     }
 
-    /// A query for each of the first `lines` connections to each address.
-    fn queries(
+    /// The primary that a majority names, if only the sentinels in `first` count.
+    ///
+    /// A sentinel that restarts from its original file gets a new id, and so may have replied twice
+    /// in `first`. Only one of its ids can reply again.
+    async fn ask_again(
         &self,
+        first: &Poll,
         sentinels: &[Address],
-        lines: usize,
         service: &str,
         login: &Address,
-    ) -> impl Iterator<Item = impl Future<Output = Result<View, Cause>>> {
-        let lines = (0..lines).flat_map(|number| sentinels.iter().map(move |it| (it, number)));
-        lines.map(move |(sentinel, number)| async move {
-            let view = self.primary(sentinel, self.line(sentinel, number), service, login).await;
-            let explain = |error| match error {
-                Cause::WrongServer(WrongServer::NeedsAuthentication) => {
-                    WrongServer::NeedsSentinelPassword.into()
-                }
-                error => error,
-            };
-            view.map_err(|error| error::at(Role::Sentinel, sentinel.server(), explain(error)))
-        })
+    ) -> Option<View> {
+        let queries = first.views.values().map(|earlier| async move {
+            let (_, server, number) = &earlier.line;
+            let sentinel = sentinels.iter().find(|sentinel| sentinel.server() == server);
+            let sentinel = sentinel.ok_or(Cause::Broken)?;
+            let view = self.ask_sentinel(sentinel, *number, service, login).await?;
+            if view.voter == earlier.voter { Ok(view) } else { Err(Cause::Broken) }
+        });
+        Poll { voters: first.voters, ..Poll::default() }.majority(queries).await
+    }
+
+    /// Queries a sentinel over the connection with this `number`.
+    async fn ask_sentinel(
+        &self,
+        sentinel: &Address,
+        number: usize,
+        service: &str,
+        login: &Address,
+    ) -> Result<View, Cause> {
+        let line = self.line(sentinel, number);
+        let cause = match self.primary(sentinel, line.clone(), service, login).await {
+            Ok(view) => return Ok(view),
+            Err(Cause::WrongServer(WrongServer::NeedsAuthentication)) => {
+                WrongServer::NeedsSentinelPassword.into()
+            }
+            Err(cause) => cause,
+        };
+        self.hang_up([line]);
+        Err(error::at(Role::Sentinel, sentinel.server(), cause))
     }
 
     /// The primary of `service`, according to one sentinel.
@@ -354,12 +373,11 @@ impl Discovery {
 
     /// The primary that serves `slot`.
     async fn owner(&self, seeds: &[Address], slot: &HashSlot) -> Result<View, Cause> {
-        let vote = async |shards: Vec<Peer>| {
+        let vote = async |shards: Vec<Address>| {
             let mut poll = Poll { voters: shards.len(), ..Poll::default() };
             let owner = poll
                 .majority(shards.iter().map(|shard| {
-                    self.view(shard, slot)
-                        .map_err(|it| error::at(Role::Shard, shard.address.server(), it))
+                    self.view(shard, slot).map_err(|it| error::at(Role::Shard, shard.server(), it))
                 }))
                 .await;
             owner.ok_or_else(|| poll.failure(|first| Down::NoMajority { role: Role::Shard, first }))
@@ -372,9 +390,7 @@ impl Discovery {
         }
         // A seed may be a name that has moved to another member, so query it over a new connection.
         self.hang_up(seeds.iter().map(|seed| self.line(seed, 0)));
-        let seeds =
-            Vec::from_iter(seeds.iter().map(|seed| Peer { address: seed.clone(), id: None }));
-        let mut owner = self.first_view(&seeds, slot).await;
+        let mut owner = self.first_view(seeds, slot).await;
         // A seed that is only cut off may still be the primary for other clients. A seed that has
         // stopped cannot be.
         if owner.as_ref().is_err_and(|error| *error == Cause::ConnectionRefused) {
@@ -389,7 +405,7 @@ impl Discovery {
 
     /// The primary that serves `slot`, according to the first of `members` that replies. Fails with
     /// [`Cause::ConnectionRefused`] only if all members refuse the connection.
-    async fn first_view(&self, members: &[Peer], slot: &HashSlot) -> Result<View, Cause> {
+    async fn first_view(&self, members: &[Address], slot: &HashSlot) -> Result<View, Cause> {
         let mut views: FuturesUnordered<_> = members.iter().map(|it| self.view(it, slot)).collect();
         let mut failure = Cause::ConnectionRefused;
         while let Some(view) = views.next().await {
@@ -404,34 +420,49 @@ impl Discovery {
 
     /// The primary that serves `slot`, according to one member of the cluster. Remembers the
     /// members that it names.
-    async fn view(&self, peer: &Peer, slot: &HashSlot) -> Result<View, Cause> {
-        let member = &peer.address;
+    async fn view(&self, member: &Address, slot: &HashSlot) -> Result<View, Cause> {
         let line = self.line(member, 0);
-        let [reply] = self
-            .query(member, &line, [(cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots")])
-            .await?;
+        let view = self.ask_member(member, line.clone(), slot).await;
+        view.inspect_err(|_| self.hang_up([line]))
+    }
+
+    async fn ask_member(
+        &self,
+        member: &Address,
+        line: Line,
+        slot: &HashSlot,
+    ) -> Result<View, Cause> {
+        let commands = [
+            (cmd("CLUSTER").arg("SLOTS").clone(), "cluster|slots"),
+            (cmd("CLUSTER").arg("MYID").clone(), "cluster|myid"),
+        ];
+        let [reply, own_id] = self.query(member, &line, commands).await?;
         let reply = reply?;
+        // Some services lack this command.
+        let own_id = own_id.as_ref().ok().and_then(codec::text);
         let Shards { primaries, replicas, owner } =
             codec::shards(&reply, slot.number).ok_or(Cause::Garbled)?;
         let owner = owner.ok_or(Down::SlotNotServed)?;
         // A cluster may announce IP addresses, although its certificate has only host names.
         let own_name = self.target.seeds().iter().find_map(Address::host_name);
-        let listed = |ClusterMember { host, port, id, name }: ClusterMember<'_>| {
+        // A seed may be a name for all members, so it is no member's own address.
+        let is_seed = self.target.seeds().iter().any(|seed| seed.server() == member.server());
+        let address = |ClusterMember { host, port, id, name }: ClusterMember<'_>| {
             // A member that has moved may list itself under its old address (Redis issue 4289).
-            if id.is_some() && id == peer.id.as_deref() {
-                return Some(peer.clone());
+            if id.is_some() && id == own_id && !is_seed {
+                return Some(member.clone());
             }
-            let address = member.at(host, port)?.certified_as(name.or(own_name));
-            Some(Peer { address, id: id.map(str::to_owned) })
+            Some(member.at(host, port)?.certified_as(name.or(own_name)))
         };
-        *lock(&self.shards) = primaries.into_iter().filter_map(listed).collect();
-        *lock(&self.replicas) = replicas.into_iter().filter_map(listed).collect();
-        let primary = listed(owner).ok_or(Cause::Garbled)?.address;
+        *lock(&self.shards) = primaries.into_iter().filter_map(address).collect();
+        *lock(&self.replicas) = replicas.into_iter().filter_map(address).collect();
+        let primary = address(owner).ok_or(Cause::Garbled)?;
         let known_as = KnownAs { epoch: None, process: owner.id.map(str::to_owned) };
         Ok(View {
             primary,
             known_as,
-            voter: member.server().to_owned(),
+            // Two addresses may lead to one member, which must count once.
+            voter: own_id.unwrap_or(member.server()).to_owned(),
             voters: 0,
             down_after: None,
             line,
@@ -450,7 +481,7 @@ impl Discovery {
         let (is_kept, connection) = (pending.peek().is_some(), pending.await?);
         let (commands, rights): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
         let limit = self.context.settings.timing.node_timeout;
-        let replies = match timeout(limit, connection.requests(commands)).await {
+        match timeout(limit, connection.requests(commands)).await {
             Ok(Ok(replies)) => {
                 let replies =
                     replies.into_iter().zip(rights).map(|(it, right)| error::required(it, right));
@@ -459,11 +490,7 @@ impl Discovery {
             Ok(Err(error)) if is_kept => Err(error::failure(&error)),
             Ok(Err(error)) => Err(error::in_handshake(&error)),
             Err(_) => Err(Cause::TimedOut),
-        };
-        if !replies.as_ref().is_ok_and(|it: &[Result<_, _>; N]| it.iter().all(Result::is_ok)) {
-            self.hang_up([line.clone()]);
         }
-        replies
     }
 
     fn line(&self, address: &Address, number: usize) -> Line {
@@ -492,6 +519,11 @@ impl Discovery {
         };
         connections.entry(line.clone()).or_insert_with(open).clone()
     }
+}
+
+/// Each address with the numbers of its first `lines` connections.
+fn lines_to(sentinels: &[Address], lines: usize) -> impl Iterator<Item = (&Address, usize)> {
+    (0..lines).flat_map(|number| sentinels.iter().map(move |sentinel| (sentinel, number)))
 }
 
 impl HashSlot {

@@ -51,6 +51,9 @@ pub(crate) struct TermInfo {
     pub(crate) first_session: u64,
     /// A successor would have all writes that were confirmed before this time.
     pub(crate) replicated: Time,
+    /// When a replica last left or fell silent, at the latest. `replicated` stops waiting for that
+    /// replica, although it may be promoted with the votes of earlier requests.
+    pub(crate) replica_lost: Time,
 }
 
 /// A reading of a node's clock. It gives a lower bound at any time, which is what deadlines

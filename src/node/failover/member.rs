@@ -187,7 +187,11 @@ impl Member {
         Self {
             id: id(),
             joined: reading.heard,
-            info: TermInfo { first_session: session_id, replicated: Time::ORIGIN },
+            info: TermInfo {
+                first_session: session_id,
+                replicated: Time::ORIGIN,
+                replica_lost: Time::ORIGIN,
+            },
             unacknowledged: None,
             admission: Admission::New,
             prolonged: None,
@@ -286,7 +290,9 @@ impl Member {
 
     /// Advances [`TermInfo::replicated`] by what a refresh has found. A look-up last
     /// confirmed the primary at `confirmed`.
-    pub(super) fn note_progress(&mut self, progress: Progress, confirmed: Time) {
+    pub(super) fn note_progress(&mut self, progress: Progress, confirmed: Time, server: &Server) {
+        let replica_lost = progress.settles.minus(server.timing.unsettled);
+        self.info.replica_lost = self.info.replica_lost.max(replica_lost);
         let oldest = *self.unacknowledged.get_or_insert(progress);
 
         // `acknowledged` leaves out a replica that has just left, and that one may be the successor.
@@ -535,7 +541,7 @@ mod tests {
             for &(sent, offset, acknowledged) in refreshes {
                 let progress =
                     Progress { sent: at(sent), offset, acknowledged, settles: at(settles) };
-                member.note_progress(progress, at(100));
+                member.note_progress(progress, at(100), &server());
             }
             assert_eq!(member.info.replicated, at(expected), "{refreshes:?}, settles at {settles}");
         }

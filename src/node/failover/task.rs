@@ -150,6 +150,8 @@ impl Task<'_> {
         loop {
             self.primary.wants_replication.notified().await;
             self.primary.replicate().await;
+            // The backlog may consist of releases that no acknowledgement clears.
+            sleep(ACKNOWLEDGEMENT).await;
         }
     }
 
@@ -292,7 +294,7 @@ impl Task<'_> {
             primary_lease.refresh(sent);
 
             let progress = member.progress(sent, server);
-            member.note_progress(progress, primary_lease.get().confirmed);
+            member.note_progress(progress, primary_lease.get().confirmed, server);
             self.primary.replicated.send_replace(member.info.replicated);
         }
         Ok(member.reading.record.entry)

@@ -8,6 +8,7 @@ use crate::{
     proto::{
         event::EventKind,
         id::HolderId,
+        nodes::TermInfo,
         quorum::NodeIndex,
         resource::Resource,
         time::Time,
@@ -22,10 +23,18 @@ pub(crate) struct Release {
     id: HolderId,
     /// The end of the request's `min_hold`, which a repeat must not erase.
     taken_until: Time,
-    pub(crate) removed: Removed,
+    /// When the request was made.
+    made: Time,
+    removed: Removed,
 }
 
 impl Release {
+    /// Whether a successor of the primary of `term` may still have what this release has removed.
+    pub(crate) fn may_be_needed(&self, term: TermInfo, now: Time) -> bool {
+        let is_replicated = self.removed.at < term.replicated && term.replica_lost < self.made;
+        now < self.removed.expires && !is_replicated
+    }
+
     /// An ended request that sends this release to `node` again.
     pub(crate) fn repeat(self, node: NodeIndex, cx: Cx<'_>) -> Request {
         let ttl = self.id.period();
@@ -45,6 +54,7 @@ impl Request {
             resource: self.resource.clone(),
             id: self.id.clone(),
             taken_until: self.taken_until,
+            made: self.made,
             removed,
         })
     }

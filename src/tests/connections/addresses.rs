@@ -7,7 +7,11 @@ use tokio::time::{sleep, timeout};
 use super::{GRACE, TTL, builder, connections, is_request, millis, secs, servers, tap};
 use crate::{
     FifoRedlock,
-    testing::{MemoryDeployment, Topology, resp::bulk, server::host_name},
+    testing::{
+        MemoryDeployment, Topology,
+        resp::bulk,
+        server::{SERVICE, host_name},
+    },
 };
 
 fn point(cluster: &MemoryDeployment, name: &str, server: usize) {
@@ -182,4 +186,35 @@ fn replace(reply: &mut Value, old: &Value, new: &Value) {
             replace(value, old, new);
         }
     }
+}
+
+/// The address leads to one sentinel alone, which restarts with a new id between any two replies.
+#[tokio::test(start_paused = true)]
+async fn s9_a_sentinel_that_restarts_during_a_look_up_counts_once() {
+    let cluster = MemoryDeployment::replicated(Topology::Sentinel);
+    point(&cluster, "service", 2);
+    let mut restarts = 0;
+    tap(&cluster, move |_, exchange, reply| {
+        if exchange.words == ["SENTINEL", "myid"] {
+            restarts += 1;
+            *reply = Ok(bulk(format!("{restarts:040x}")));
+        }
+    });
+    let mut builder = FifoRedlock::builder().nodes(format!("redis+sentinel://service/{SERVICE}"));
+    builder.transport = Some(cluster.network.transport(0));
+
+    assert!(builder.connect().await.is_err());
+}
+
+/// As when a pod's IP address has passed to another pod.
+#[tokio::test(start_paused = true)]
+async fn s9_a_member_of_a_cluster_counts_once_under_two_addresses() {
+    let cluster = MemoryDeployment::replicated(Topology::Cluster);
+    point(&cluster, "memory-1", 0);
+    cluster.server(2).stop();
+
+    let outcome = builder(&cluster, 0, &["memory-0"]).key_prefix("{b}").connect().await;
+
+    let error = outcome.unwrap_err().to_string();
+    assert!(error.contains("no majority of the shards"), "{error}");
 }

@@ -82,6 +82,7 @@ pub(super) const EXPECTED: &[&str] = &[
     pauses::REPLICA_REMOVED,
     pauses::REPLICA_ADDED,
     pauses::REPLICA_RESTARTS,
+    pauses::REPLICAS_LOST,
     pauses::BLIP,
     pauses::RECONNECT,
     pauses::FRESH_SENTINEL,

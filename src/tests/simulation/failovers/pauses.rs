@@ -15,6 +15,7 @@ use crate::{LockRequest, proto::resource::TERM, testing::server::ServerId};
 pub(super) const REPLICA_REMOVED: &str = "harmless: a replica is removed";
 pub(super) const REPLICA_ADDED: &str = "harmless: a replica is added";
 pub(super) const REPLICA_RESTARTS: &str = "harmless: a replica restarts";
+pub(super) const REPLICAS_LOST: &str = "the replicas lose their link before a failover";
 pub(super) const BLIP: &str = "harmless: no client reaches the servers";
 pub(super) const RECONNECT: &str = "harmless: one client reconnects";
 pub(super) const FRESH_SENTINEL: &str = "harmless: a sentinel restarts afresh";
@@ -26,8 +27,12 @@ const LONGEST_STALL: Ms = 3000;
 /// How long the members may take to get there, once the network leads there.
 const LONGEST_RETURN: Ms = 5000;
 
-/// A vote that nobody releases stalls its queue for this long, which is well above the promise.
-const TTL: Duration = Duration::from_secs(10);
+/// A vote that nobody releases stalls its queue for this long. That is well above the promise, even
+/// after the replicas have been away for [`REPLICAS_AWAY`].
+const TTL: Duration = Duration::from_secs(20);
+
+/// Longer than a client waits for a replica that has left, but too short for the full pause.
+const REPLICAS_AWAY: Ms = 10_000;
 
 const HOLD: Duration = Duration::from_millis(200);
 
@@ -115,8 +120,11 @@ impl Scene<'_> {
 
     /// Fails over while the replicas lack the latest writes. A client may shut down meanwhile.
     async fn fail_over(&mut self) {
-        let replica_lag = self.stage.rng.pick(&[0, 500, 1500]);
+        let replica_lag = self.stage.rng.pick(&[0, 500, 1500, REPLICAS_AWAY]);
         self.stage.stall_replicas(replica_lag + 1);
+        if replica_lag == REPLICAS_AWAY {
+            return self.fail_over_to_a_lost_replica().await;
+        }
         sleep(Duration::from_millis(replica_lag)).await;
 
         let kind = self.stage.kind();
@@ -139,6 +147,29 @@ impl Scene<'_> {
         sleep(self.stage.rng.millis(lag)).await;
         self.shut_down(2).await;
         self.start(2);
+    }
+
+    /// The primaries stop listing their stalled replicas, and one of those is promoted much later.
+    async fn fail_over_to_a_lost_replica(&mut self) {
+        self.stage.sim.with(|world| {
+            world.fault(REPLICAS_LOST, String::new());
+            for server in &mut world.network.state().fleet.servers {
+                server.replication.replicas.clear();
+            }
+        });
+        sleep(Duration::from_millis(REPLICAS_AWAY)).await;
+
+        self.monitor.lock().unwrap().failovers += 1;
+        self.excuse(0);
+        self.stage.fail_over(events::CRASH, &[0; CLIENTS]);
+
+        // The replicas that were not promoted attach again.
+        let deployment = self.stage.group.truth.lock().unwrap().deployment.clone();
+        self.stage.network().change(|state| {
+            for shard in &deployment.shards {
+                deployment.resync(state, shard.primary);
+            }
+        });
     }
 
     fn remove_replica(&mut self) {
@@ -331,6 +362,11 @@ impl Monitor {
         if now <= self.reachable_from {
             self.last_incomplete = now;
             return;
+        }
+
+        // A client that is shutting down leaves its partitions one after the other.
+        if self.members.values().any(|member| member.client.table.is_shut_down()) {
+            self.reachable_from = now;
         }
 
         let is_astray = |(_, member): &(&usize, &FifoRedlock)| !is_at(primaries, member, world);
