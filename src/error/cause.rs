@@ -19,6 +19,8 @@ pub enum Cause {
     Replica,
     #[error("no reply in time")]
     TimedOut,
+    #[error("the request's time limit ended before the reply")]
+    TimeLimit,
     /// The connection broke with the command in flight, so the command may have run.
     #[error("the connection broke")]
     Broken,

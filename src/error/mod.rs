@@ -141,7 +141,7 @@ pub enum ErrorKind {
         waiting: u64,
     },
     /// Redis could not decide the outcome: the server, or a majority of several, is unreachable or
-    /// paused. A lease keeps the time that it has left, and a release goes on in the background.
+    /// paused, or had not replied when the request's time limit ended. A lease keeps the time that it has left, and a release goes on in the background.
     #[error("{}", no_quorum(*nodes, *needed, *agreed, failures))]
     #[non_exhaustive]
     NoQuorum {

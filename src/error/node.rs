@@ -51,7 +51,9 @@ impl NodeError {
             | Cause::Replica
             | Cause::Broken
             | Cause::Garbled => NodeErrorKind::Unreachable,
-            Cause::TimedOut | Cause::Late | Cause::HoldNotStored => NodeErrorKind::TimedOut,
+            Cause::TimedOut | Cause::TimeLimit | Cause::Late | Cause::HoldNotStored => {
+                NodeErrorKind::TimedOut
+            }
             Cause::Refused(code) if code == "NOPERM" => NodeErrorKind::PermissionDenied,
             Cause::Refused(_) => NodeErrorKind::Refused,
             Cause::RestartGrace { .. } | Cause::Failover { .. } => NodeErrorKind::Paused,

@@ -273,7 +273,7 @@ impl Acquisition {
                     .attempts(entry, move |request, cx| request.poll_confirm(it, gives_up, cx))
             })
         });
-        let is_raised = self.unless_lost(try_join_all(raised), Cause::TimedOut).await?;
+        let is_raised = self.unless_lost(try_join_all(raised), Cause::TimeLimit).await?;
         Ok(is_raised.then_some(highest))
     }
 

@@ -351,7 +351,7 @@ fn loss(mode: Meter<'_>, why: LeaseLost) {
 pub(crate) fn call_failed(node: &str, error: &Cause, limits: &Limits, now: Time) {
     let kind = match error {
         Cause::Down(_) | Cause::ConnectionRefused | Cause::Replica => "down",
-        Cause::TimedOut | Cause::HoldNotStored => "timed_out",
+        Cause::TimedOut | Cause::TimeLimit | Cause::HoldNotStored => "timed_out",
         Cause::Broken => "broken",
         Cause::Refused(_) => "refused",
         Cause::NotALock => "not_a_lock",

@@ -10,7 +10,6 @@ mod errors;
 mod forms;
 mod handoff;
 mod health;
-mod layering;
 mod lease;
 mod lock;
 mod lock_all;

@@ -123,7 +123,7 @@ async fn a_lost_lease_reports_which_nodes_failed_and_how_long_it_was_held() {
     let lost = listener.only("lease lost");
     assert_eq!(lost.level, "WARN");
     let faults = "redis://memory-0:6379/0: connection refused; \
-        redis://memory-2:6379/0: not connected (no reply in time)";
+        redis://memory-2:6379/0: no reply in time";
     assert_eq!(lost.get("faults"), faults);
     assert_eq!(lost.get("cause"), "it ran out before it was extended");
     assert!(lost.get("help").contains("`faults`"), "{lost:?}");

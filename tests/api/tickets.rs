@@ -279,7 +279,7 @@ async fn l1_a_ticket_that_stands_aside_unpolled_and_then_cut_off_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c4_an_enqueue_that_is_not_polled_until_its_limit_fails_and_reports_no_rival() {
+async fn c4_an_enqueue_that_is_not_polled_until_its_limit_fails_and_blames_no_node() {
     let redlock = redlock_fifo::FifoRedlock::in_memory(3);
     let request = redlock.lock("r", Duration::from_secs(10)).wait_timeout(Duration::from_secs(1));
     let mut enqueue = Box::pin(request.enqueue());
@@ -287,6 +287,7 @@ async fn c4_an_enqueue_that_is_not_polled_until_its_limit_fails_and_reports_no_r
     sleep(Duration::from_secs(10)).await;
     let error = enqueue.await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::NoQuorum { .. }), "{error}");
+    assert!(error.to_string().contains("the request's time limit ended"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

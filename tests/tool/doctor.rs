@@ -81,7 +81,9 @@ async fn sound_servers_have_no_problem_whether_idle_or_in_use() {
     let _reads = redlock.lock("{tenant}:config", TTL).shared().await.expect("free");
     let _permit = redlock.semaphore("vendor", 3).acquire(TTL).await.expect("free");
     let report = finds(&nodes, "nightly vendor", &[]);
-    assert_eq!(report["findings"], json!([]));
+    // The servers have only just started, which is worth a note.
+    let findings = report["findings"].as_array().expect("a list");
+    assert!(findings.iter().all(|finding| finding["check"] == "pause"), "{report}");
     assert_eq!(report["servers"].as_array().map(Vec::len), Some(3));
     let (told, code) = doctor(&nodes, "");
     assert!(told.ends_with("\nno problems found\n") && code == Some(0), "{told}");
@@ -262,8 +264,10 @@ async fn clients_that_disagree_are_found() {
     let _usual = connect(builder(&servers)).await;
     let _unrelated = connect(odd(builder(&servers[..1])).key_prefix("app:")).await;
     let other_database = format!("{}?db=1", servers[0].url());
-    let _elsewhere = connect(odd(unhurried().nodes([other_database]))).await;
-    finds(&nodes, "--restart-grace 8", &["note clients: but 8s here"]);
+    let elsewhere = connect(odd(unhurried().nodes([other_database]))).await;
+    let expected = ["note clients: but 8s here", "warning clients: another database is used"];
+    finds(&nodes, "--restart-grace 8", &expected);
+    elsewhere.shutdown().await;
 
     let _lone = connect(builder(&servers[..1])).await;
     let list = "warning clients: list of nodes is different";
@@ -301,7 +305,7 @@ async fn a_restart_that_pauses_only_the_connected_clients_is_found() {
     finds(
         &servers[0].url(),
         "--restart-grace 600",
-        &["error pause: clients that knew an earlier one"],
+        &["note pause: clients that knew an earlier one"],
     );
 }
 

@@ -131,7 +131,7 @@ async fn a_lease_is_revoked_only_from_the_reader_that_is_named() {
     let mut writer = client(&servers).await.lock(NAME, TTL).enqueue().await.expect("room");
     let (told, complaint, code) = outcome(start(&servers, &["revoke", NAME, "--now"]));
     assert_eq!((told.as_str(), code), ("", Some(1)));
-    assert!(complaint.contains("name one with --holder"), "{complaint}");
+    assert!(complaint.contains("pass one of these ids to --holder"), "{complaint}");
 
     for (guard, id) in readers {
         assert!(complaint.contains(&escaped(&id)), "{complaint}");

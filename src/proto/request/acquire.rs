@@ -83,9 +83,10 @@ impl Request {
         Step::Ready(Err(match self.ended() {
             Some(End::NotFree) => self.timed_out(limit, cx),
             Some(_) => ErrorKind::ShutDown.into(),
-            None if is_unknown || !self.quorum().possible_without(fatal) => {
+            None if is_unknown && self.is_try || !self.quorum().possible_without(fatal) => {
                 CallFailure::NoQuorum(obstacles)
             }
+            None if is_unknown => self.out_of_time(obstacles, cx),
             None if is_over => self.timed_out(limit, cx),
             None => return Step::Until(end),
         }))
@@ -96,15 +97,17 @@ impl Request {
     pub(crate) fn poll_enqueue(&mut self, limit: Limit, most: u64, cx: Cx<'_>) -> Polled<()> {
         self.attend(cx.now);
         let (end, tally) = (self.gives_up_at(limit, cx), self.record_tally(cx));
-        let fatal =
-            tally.failures.iter().filter(|(_, it)| limit.is_attempt || it.is_lasting()).count();
+        let fatal = tally
+            .failures
+            .iter()
+            .filter(|(_, it)| limit.is_attempt || end <= cx.now || it.is_lasting())
+            .count();
         Step::Ready(match self.recorded() {
             _ if self.ended().is_some() => Err(ErrorKind::ShutDown.into()),
             Some(waiting) if waiting >= most => Err(ErrorKind::QueueFull { waiting }.into()),
             Some(_) => Ok(()),
-            None if end <= cx.now || !self.quorum().possible_without(fatal) => {
-                Err(CallFailure::NoQuorum(tally))
-            }
+            None if !self.quorum().possible_without(fatal) => Err(CallFailure::NoQuorum(tally)),
+            None if end <= cx.now => Err(self.out_of_time(tally, cx)),
             None => return Step::Until(end),
         })
     }
@@ -345,6 +348,22 @@ impl Request {
     /// The time as of which the request knows the queue on a quorum of the nodes.
     fn known_as_of(&self) -> Time {
         self.quorum().reached(self.votes.iter().map(|vote| vote.known_as_of)).unwrap_or_default()
+    }
+
+    /// The failure of a request whose time limit has ended although nothing was in its way. The
+    /// limit was too short, or the caller did not poll, so the silent nodes are not to blame.
+    fn out_of_time(&self, tally: Tally, cx: Cx<'_>) -> CallFailure {
+        // A quorum that agrees has yet to reply to the request's next round.
+        let is_between_rounds = tally.agreed >= self.quorum().size();
+        CallFailure::NoQuorum(self.tally(cx, |node, _| {
+            match tally.failures.iter().find(|(failed, _)| *failed == node) {
+                Some((_, cause)) => Verdict::Fails(cause.clone()),
+                None if is_between_rounds || tally.open.contains(&node) => {
+                    Verdict::Fails(Cause::TimeLimit)
+                }
+                None => Verdict::Agrees,
+            }
+        }))
     }
 
     fn timed_out(&self, limit: Limit, cx: Cx<'_>) -> CallFailure {

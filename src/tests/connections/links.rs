@@ -159,7 +159,9 @@ async fn a_lost_node_is_logged_with_its_cause_and_counted() {
     let warnings = told(&listener, "node not reachable");
     assert!(warnings.len() == 3 && warnings.iter().all(|it| it.get("cause").contains("refused")));
     let refused = client.try_lock("r", TTL).await.unwrap_err();
-    assert_eq!(refused.to_string().matches("connection refused").count(), 3, "{refused}");
+    let message = refused.to_string();
+    assert_eq!(message.matches("redis://memory-").count(), 3, "{message}");
+    assert!(message.contains("connection refused"), "{message}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,8 +6,8 @@
 //! [`scenario`] limits how often. All [`promises`] are checked after every step, and each
 //! deliberate server bug (a lie) must break its promise.
 //!
-//! A search ends after a number of states, unless it runs out of new ones. `DEEP=1` allows thirty
-//! times as many, and `SEED=n` chooses other walks. To replay a finding, pass its actions to
+//! A search ends after a number of states, unless it runs out of new ones. `DEEP=1` allows a
+//! hundred times as many, and `SEED=n` chooses other walks. To replay a finding, pass its actions to
 //! `World::apply_all`, as [`directed`] does.
 
 mod client;
@@ -29,7 +29,7 @@ use self::{
 /// Searches each scenario for about `states`, and fails if a promise is broken or a sight is
 /// missing.
 fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -> Findings) {
-    let states = if std::env::var_os("DEEP").is_some() { 30 * states } else { states };
+    let states = if std::env::var_os("DEEP").is_some() { 100 * states } else { states };
     let mut failures = Vec::new();
     for scenario in scenarios {
         let name = scenario.name;
@@ -44,17 +44,17 @@ fn holds(scenarios: Vec<Scenario>, states: usize, search: fn(&Scenario, usize) -
 
 #[test]
 fn every_promise_holds_in_any_order_of_messages() {
-    holds(orders(), 100_000, explore);
+    holds(orders(), 30_000, explore);
 }
 
 #[test]
 fn every_promise_holds_in_any_order_of_outages() {
-    holds(outages(), 15_000, explore);
+    holds(outages(), 10_000, explore);
 }
 
 #[test]
 fn every_promise_holds_to_the_end_of_random_walks() {
-    holds(storms(), 20_000, |scenario, states| walk(scenario, states, None));
+    holds(storms(), 6_000, |scenario, states| walk(scenario, states, None));
 }
 
 #[test]

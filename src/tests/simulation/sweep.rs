@@ -22,6 +22,9 @@ use crate::proto::id::digest;
 /// The costliest runs take half a minute. One that takes this long has a task that spins.
 const STUCK: Duration = Duration::from_secs(240);
 
+/// How many seeds the test suite runs. `tests/sweeps` runs thousands.
+const SEEDS: u64 = 50;
+
 /// How many failed seeds are reported in full, unless `TOLD` is set.
 const TOLD: usize = 3;
 
@@ -33,12 +36,12 @@ enum Outlook {
     Breaks(String),
 }
 
-/// Runs the seeds that the environment selects, or else `enough` of them for every `expected` case
-/// to occur. Panics if the outcome is not as expected.
+/// Runs the seeds that the environment selects, or else the first [`SEEDS`]. Every `expected` case
+/// must occur in a sweep of at least `enough` seeds. Panics if the outcome is not as expected.
 pub(super) fn sweep(run: fn(u64) -> Outcome, enough: u64, expected: &[&str]) {
     let number = |name: &str| std::env::var(name).ok().map(|number| number.parse().unwrap());
     let first = number("SEED");
-    let many = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { enough });
+    let many = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
     let first = first.unwrap_or(0);
     let seeds = first..first + many;
     // Names the promise that a deliberate bug must be found to break; see tests/mutants.

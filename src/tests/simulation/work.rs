@@ -406,6 +406,14 @@ impl Worker {
     fn fails(&self, call: u16, error: &Error) {
         let error = match error.kind() {
             ErrorKind::TimedOut { .. } => "timed out".to_owned(),
+            // This blames the request's own limit, and not the nodes.
+            ErrorKind::NoQuorum { failures, .. }
+                if failures
+                    .iter()
+                    .any(|failure| failure.cause == crate::error::Cause::TimeLimit) =>
+            {
+                "out of time".to_owned()
+            }
             ErrorKind::NoQuorum { .. } => {
                 self.sim.with(|world| world.check_no_quorum(call));
                 "no quorum".to_owned()
