@@ -267,7 +267,7 @@ async fn clients_that_disagree_are_found() {
     let elsewhere = connect(odd(unhurried().nodes([other_database]))).await;
     let expected = ["note clients: but 8s here", "warning clients: another database is used"];
     finds(&nodes, "--restart-grace 8", &expected);
-    elsewhere.shutdown().await;
+    elsewhere.shutdown(TTL).await.expect("it holds nothing");
 
     let _lone = connect(builder(&servers[..1])).await;
     let list = "warning clients: list of nodes is different";
